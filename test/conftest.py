@@ -12,7 +12,6 @@ from collections.abc import Generator
 from pathlib import Path
 
 import httpx
-import hypothesis
 import pytest
 from httpx._transports import default as httpx_transports
 
@@ -21,23 +20,14 @@ sys.path.insert(0, str(REPOSITORY / "test" / "conformance"))
 sys.path.insert(0, str(REPOSITORY / "test" / "e2e"))
 sys.path.insert(0, str(REPOSITORY / "test"))
 
-import commit  # noqa: E402
-
 # `httpx.get` reads the certificates of all authorities anew, which takes 75 ms of a core. Tests do it several times a
 # second while they wait for a server, and speak to none by TLS.
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
 
-# How long one example takes says more about the machine than about the code.
-hypothesis.settings.register_profile("any machine", deadline=None)
-hypothesis.settings.load_profile("any machine")
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_configure(config: pytest.Config) -> None:
-    """Hypothesis tries the same examples whenever a commit is tested, and others for the next one."""
-    if config.getoption("hypothesis_seed", None) is None:
-        config.option.hypothesis_seed = commit.number() % 10**9
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.import_plugin("tiers")
+    pluginmanager.import_plugin("resumable_run")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -48,19 +38,6 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.enable()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests that show much the same take turns: each commit runs one of them, and ``-m slow`` runs the others.
-
-    One that names what it tests also runs when that has changed.
-    """
-    for item in items:
-        for turn in item.iter_markers("turn"):
-            number, of, *paths = turn.args
-            if commit.number() % of != number and not (paths and commit.changed(paths)):
-                item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish() -> None:
@@ -77,7 +54,7 @@ def pytest_unconfigure() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
-    """For ``scripts/test`` without arguments, which has two workers. Everything else needs no pytest-xdist."""
+    """For the default and the full tier, which run on two workers. Other runs do not need pytest-xdist."""
     from two_ends import FromBothEnds
 
     return FromBothEnds(config, log)

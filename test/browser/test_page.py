@@ -18,8 +18,6 @@ from cases import native
 from server import Server
 from streams import Repeated
 
-pytestmark = pytest.mark.turn(0, 2, "test/browser", "python/sglang_kevlar/frontend/page")
-
 STREAMS = 6
 PATIENCE = 60.0
 

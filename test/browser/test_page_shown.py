@@ -8,8 +8,6 @@ from chromium import Page
 from fake_server import FakeGroups, FakeServer
 from server import free_port
 
-pytestmark = pytest.mark.turn(1, 2, "test/browser", "python/sglang_kevlar/frontend/page")
-
 LIVE = "document.querySelector('#connection').innerText === 'live'"
 HOSTILE = "<img src=x onerror='window.taken=1'><script>window.taken=1</script>\"'&"
 

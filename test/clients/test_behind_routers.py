@@ -1,7 +1,6 @@
 """A server of ours as a worker of sglang-router and of smg: they find what they ask for, and do not notice a kill.
 
-python3 -m venv VENV && VENV/bin/pip install sglang-router==0.3.2 smg==1.13.0
-KEVLAR_ROUTERS=VENV ./scripts/test test/clients/test_behind_routers.py -m slow
+`scripts/setup --full` installs both into an environment of their own. ``KEVLAR_ROUTERS`` names another environment.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import sys
 import time
 import zlib
 from collections.abc import Iterator
@@ -20,12 +20,15 @@ import pytest
 from kills import Watched, same_through_a_kill
 from server import Server, free_port
 
-VENV = os.environ.get("KEVLAR_ROUTERS")
+VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
 #: not by their commands: `smg` is one of both packages
 MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 PROGRAMS = ("chat", "chat_stream", "completions", "many_at_once")
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(VENV is None, reason="KEVLAR_ROUTERS names no environment")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not VENV.exists(), reason=f"no {VENV} (scripts/setup --full makes it)"),
+]
 
 
 @pytest.fixture(scope="module")

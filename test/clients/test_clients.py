@@ -43,16 +43,12 @@ def seed(name: str) -> int:
     return zlib.crc32(name.encode())
 
 
-#: of each client those that differ most are in the short run
-LONGER = {"completions", "tools", "json_schema", "responses", "choices"}
+#: Programs that differ little from another program of the same client.
+SLOW = {"completions", "tools", "json_schema", "responses", "choices"}
 
 
 def names(programs: dict[str, Any]) -> list[Any]:
-    """Of each client a commit runs a third of them, and one at least."""
-    short = [name for name in programs if name not in LONGER]
-    of = min(3, len(short))
-    turns = {name: pytest.mark.turn(at % of, of) for at, name in enumerate(short)}
-    return [pytest.param(name, marks=turns.get(name, pytest.mark.slow)) for name in programs]
+    return [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in programs]
 
 
 @pytest.mark.parametrize("name", names(openai_programs.PROGRAMS))

@@ -54,18 +54,11 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param(kind, marks=pytest.mark.turn(number, 7))
-        for number, kind in enumerate([Slime, Areal, Miles, Colocated, Publisher, Broadcaster, Verl])
-    ],
-)
+@pytest.mark.parametrize("kind", [Slime, Areal, Miles, Colocated, Publisher, Broadcaster, Verl])
 def test_samples_through_kills(kind: type[Trainer], models: Path, other_weights: Path, tmp_path: Path) -> None:
     run(kind, [models / "llama-f32", other_weights], tmp_path)
 
 
-@pytest.mark.turn(1, 2)
 def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weights: Path, tmp_path: Path) -> None:
     """The trainer makes it once. Updates go on while a group is dead, and reach it when it is back."""
     checkpoints = [models / "llama-f32", other_weights]
@@ -105,7 +98,6 @@ def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weight
         assert Judge(server.url, checkpoints).check(samples)
 
 
-@pytest.mark.turn(0, 2)  # the other turn is that of the test above
 def test_a_trainer_that_never_comes_does_not_hold_up_the_end(models: Path, tmp_path: Path) -> None:
     """Neither the processes that join over Gloo, nor the ranks that do so over NCCL."""
     flags = ("--drain-timeout", "10")

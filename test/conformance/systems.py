@@ -59,7 +59,7 @@ BEGIN, END = "<!-- generated: conformance -->", "<!-- end of generated -->"
 def free_port() -> int:
     """Below the ephemeral ones, which a client that polls could connect to itself."""
     while True:
-        port = random.randrange(20_000, 32_000)
+        port = random.SystemRandom().randrange(20_000, 32_000)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port

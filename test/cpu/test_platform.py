@@ -17,6 +17,7 @@ import warm
 
 import sglang_cpu
 from sglang_cpu import activate, threads, torchvision_shim
+from tiers import NOT_APPLICABLE
 
 torchvision_shim.install()
 
@@ -38,11 +39,10 @@ def test_plugin_steps_aside_for_an_accelerator_and_for_upstreams_cpu_engine(monk
     assert activate() is None
 
 
-@pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="torchvision loads by itself")
-@pytest.mark.parametrize(
-    "install",
-    [pytest.param(code, marks=pytest.mark.turn(i, 2)) for i, code in enumerate(["", "t.install(); t.install();"])],
+@pytest.mark.skipif(
+    bool(torch.version.cuda or torch.version.hip), reason=NOT_APPLICABLE + "a GPU build of torch needs no shim"
 )
+@pytest.mark.parametrize("install", ["", "t.install(); t.install();"])
 def test_torchvision_imports_after_the_shim_however_often_it_is_installed(install):
     """On the import of torchvision alone, and before and after it."""
     code = (
@@ -175,7 +175,6 @@ def test_a_hook_whose_target_moved_is_refused(upstream):
         hooks._replace("no_such_module", "name", object())
 
 
-@pytest.mark.turn(0, 3)
 def test_sglang_finds_it_in_a_package_of_somebody_else(tmp_path):
     """With the entry points of its README, and where there is no SGLang-Kevlar."""
     shutil.copytree(FOLDER, tmp_path / "sglang_cpu")

@@ -7,10 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 
-
-@pytest.mark.turn(0, 4)  # the other turn is that of test_watch_upstream.py
 def test_draft_trees_and_slots_are_those_of_the_kernels() -> None:
     program = Path(__file__).with_name("interpreted_kernels.py")
     environment = os.environ | {"TRITON_INTERPRET": "1", "SGLANG_KEVLAR": ""}

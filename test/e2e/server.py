@@ -28,6 +28,8 @@ RESTART = ("--restart-backoff-max", "0.5")
 
 
 _given: set[int] = set()
+#: Not seeded: two test runs on one machine must not try the same ports in the same order.
+_ports = random.SystemRandom()
 
 
 def free_port() -> int:
@@ -35,7 +37,7 @@ def free_port() -> int:
     given once: who asks for two uses neither before it has both. Of two workers of pytest one has the odd ones."""
     odd = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:
-        port = random.randrange(20_000 + odd, 32_000, 2)
+        port = _ports.randrange(20_000 + odd, 32_000, 2)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             if port not in _given:
@@ -47,7 +49,7 @@ def free_pair() -> int:
     """A port of which the next one is free, too. Neither is one that `free_port` gives."""
     second_worker = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:
-        port = random.randrange(18_000 + 2 * second_worker, 20_000, 4)
+        port = _ports.randrange(18_000 + 2 * second_worker, 20_000, 4)
         with socket.socket() as first, socket.socket() as second, contextlib.suppress(OSError):
             first.bind(("127.0.0.1", port))
             second.bind(("127.0.0.1", port + 1))

@@ -11,8 +11,6 @@ from server import Server
 from test_lone_group import run_through_a_kill
 from test_shadow import CHECKS, flush, request, run_all, tokens
 
-pytestmark = pytest.mark.turn(1, 4)  # the other turn is that of test_prefill_groups.py
-
 FLAGS = ("--tp-size", "2", "--attn-dp-size", "2", "--ep-size", "2")
 #: enough for both parts
 CASES = [request(tokens(length, length), 120) for length in (40, 300, 700, 90, 500, 20)]

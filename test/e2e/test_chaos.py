@@ -84,7 +84,6 @@ def new_prompts(server: Server) -> Iterator[list[int]]:
         asking.result()
 
 
-@pytest.mark.turn(3, 4)  # the other turn is that of test_habits.py
 @pytest.mark.timeout(600)
 def test_every_fault_bites_and_no_client_notices(server: Server, tmp_path: Path) -> None:
     scenario = tmp_path / "scenario.yaml"

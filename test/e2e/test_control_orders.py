@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import secrets
 import shutil
 import time
 from collections.abc import Iterator
@@ -23,10 +22,8 @@ from server import Server
 from streams import Repeated
 from test_field_values import epochs
 
-pytestmark = pytest.mark.turn(0, 4, "test/e2e/control_orders.py", "python/sglang_kevlar/frontend/endpoints.py")
+from tiers import SEED
 
-#: Each run takes other sequences, and prints its seed; KEVLAR_SEED=7 takes those of that seed.
-SEED = int(os.environ.get("KEVLAR_SEED") or secrets.randbelow(10**6))
 STREAM = native("stream", sampling_params={"temperature": 0, "max_new_tokens": 30, "ignore_eos": True})
 #: seconds for sequences
 SECONDS = float(os.environ.get("KEVLAR_SECONDS") or 20)
@@ -106,11 +103,10 @@ def play(server: Server, streams: Streams, calls: list[Call], at_once: int = 1, 
     streams.aborts = False
 
 
-@pytest.mark.parametrize("seconds", [SECONDS, pytest.param(1800, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("seconds", [SECONDS, pytest.param(1800, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
 def test_no_order_of_control_calls_ends_a_group_or_blocks_anybody(
     server: Server, calls: list[Call], seconds: float
 ) -> None:
-    print(f"KEVLAR_SEED={SEED}")
     end = time.monotonic() + seconds
     with Streams(server) as streams:
         for calls_of_one, at_once in itertools.chain(((each, 1) for each in HARMFUL), sequences(calls, SEED)):

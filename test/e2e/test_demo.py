@@ -6,7 +6,6 @@ import json
 from pathlib import Path
 
 import httpx
-import pytest
 from server import Server
 
 from clients.kills import Watched
@@ -34,7 +33,6 @@ def ask(server: Server, kill: bool) -> str:
     return text
 
 
-@pytest.mark.turn(2, 4)
 def test_the_answer_is_paris(tmp_path: Path) -> None:
     flag, folder, *flags = demo.flags()
     assert flag == "--model-path"

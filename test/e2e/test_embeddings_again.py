@@ -14,7 +14,6 @@ from server import Server
 HITS = 5
 
 
-@pytest.mark.turn(0, 2)
 @pytest.mark.timeout(900)
 def test_embeddings_are_run_again(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--is-embedding", "--chunked-prefill-size", "64") as server:

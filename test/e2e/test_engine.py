@@ -60,7 +60,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.turn(0, 4)
 @pytest.mark.timeout(400)
 def test_the_offline_engine_survives_the_loss_of_a_group(models: Path) -> None:
     result = warm.program(PROGRAM, str(models / "llama-f32"))
@@ -112,7 +111,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("made", "then"),

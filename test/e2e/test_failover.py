@@ -30,8 +30,6 @@ FAULTS = [
     ("detokenizer", signal.SIGSTOP),
     ("rank", signal.SIGKILL),
 ]
-#: Each commit runs the first, and one of these.
-TURNS = (1, 2, 3, 5)
 
 
 @pytest.fixture(scope="module")
@@ -55,12 +53,8 @@ def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
 
 @pytest.mark.parametrize(
     "round_number",
-    [
-        0,
-        *(pytest.param(n, marks=pytest.mark.turn(at, len(TURNS))) for at, n in enumerate(TURNS)),
-        # what is hit like that before
-        *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 6)),
-    ],
+    # Rounds 4 and 6 repeat the fault of an earlier round.
+    [0, 1, 2, 3, 5, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 6))],
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, undisturbed, round_number) -> None:
@@ -103,9 +97,7 @@ def with_suppress_kill(pid: int, sig: int) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "fraction", [pytest.param(part, marks=pytest.mark.turn(i, 3)) for i, part in enumerate((0.02, 0.3, 0.95))]
-)
+@pytest.mark.parametrize("fraction", [0.02, 0.3, 0.95])
 def test_at_every_point_of_a_request(server: Server, fraction: float) -> None:
     """Queued, in chunked prefill, before the first token, in decode, at the last token: the same answer."""
     case = native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 48})
@@ -124,7 +116,6 @@ def test_at_every_point_of_a_request(server: Server, fraction: float) -> None:
     assert [expected.difference(answer) for answer in answers] == [None] * 24
 
 
-@pytest.mark.turn(0, 2)
 @pytest.mark.timeout(600)
 def test_a_debugger_on_a_rank_moves_its_requests_and_leaves_the_process_alive(server: Server) -> None:
     case = native("debugged", sampling={"max_new_tokens": 150})
@@ -181,7 +172,6 @@ def test_abort_and_disconnect_during_a_failover(server: Server) -> None:
     server.wait(lambda s: all(g["running"] == 0 for g in s["groups"]) and s["held"] == 0, "empty server", 60)
 
 
-@pytest.mark.turn(0, 4)
 @pytest.mark.timeout(600)
 def test_both_groups_die(server: Server) -> None:
     """With no group left requests wait, and go on when one is back."""
@@ -199,7 +189,6 @@ def test_both_groups_die(server: Server) -> None:
     assert [expected.difference(answer) for answer in answers] == [None] * 9
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_one_group_after_the_other_and_one_that_is_starting(server: Server) -> None:
     """The second group dies while it runs the first one's requests, and the first again while it starts."""

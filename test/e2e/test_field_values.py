@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,16 +17,15 @@ from server import Server
 from streams import Repeated
 
 from sglang_cpu import torchvision_shim
+from tiers import SEED
 
 torchvision_shim.install()
 
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
-pytestmark = pytest.mark.turn(1, 2, "python/sglang_kevlar/frontend")  # the other turn: test_guarded_requests.py
 VOCABULARY, CONTEXT = 2048, 32768
-#: Of some 17,000 requests. Each run takes others, and prints its seed; KEVLAR_SEED=7 takes those of that seed.
+#: The share of some 17,000 requests that the default tier sends.
 SHARE = 0.015
-SEED = int(os.environ.get("KEVLAR_SEED") or secrets.randbelow(10**6))
 #: seconds after which the client leaves: many values ask for a very long answer
 PATIENCE = 1.0
 
@@ -134,7 +131,6 @@ def test_a_grammar_that_cannot_be_used_is_refused(server: Server, stream: bool) 
 
 @pytest.mark.parametrize("share", [SHARE, pytest.param(1.0, marks=[pytest.mark.slow, pytest.mark.timeout(7200)])])
 def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(server: Server, share: float) -> None:
-    print(f"KEVLAR_SEED={SEED}")
     everything = list(every_field(server.get("/openapi.json").json(), _sampling(), VOCABULARY, CONTEXT))
     before = epochs(server)
     cases = [
@@ -152,7 +148,6 @@ def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(s
 
 @pytest.mark.parametrize("count", [60, pytest.param(None, marks=[pytest.mark.slow, pytest.mark.timeout(7200)])])
 def test_fields_that_are_fine_alone_are_fine_together(server: Server, count: int | None) -> None:
-    print(f"KEVLAR_SEED={SEED}")
     before = epochs(server)
     cases = [native("stream", sampling_params={"temperature": 0, "max_new_tokens": 60, "ignore_eos": True})]
     requests = list(every_combination()) if count is None else some_of(count, SEED)

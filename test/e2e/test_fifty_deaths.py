@@ -16,11 +16,12 @@ from test_attention_parts import CASES, FLAGS
 from test_lone_group import HOST_TIER
 from test_shadow import CHECKS, assert_same, run_all
 
+from tiers import short_and_soak
+
 STAGES = ("--pp-size", "2")
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=3, soak=50, timeout_each_s=120))
 @pytest.mark.parametrize(
     ("model", "flags"),
     [
@@ -31,12 +32,12 @@ STAGES = ("--pp-size", "2")
         ("llama-f32", HOST_TIER),
     ],
 )
-def test_answers_stay_the_same(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
-    """``KEVLAR_DEATHS`` of them, either rank of either group."""
+def test_answers_stay_the_same(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...], kills: int) -> None:
+    """Each kill hits either rank of either group."""
     chance = random.Random(5)
     with Server(models / model, tmp_path / "log", *flags, "--restart-backoff", "0.1", *MANY, env=CHECKS) as server:
         expected = run_all(server, CASES)
-        for _ in range(int(os.environ.get("KEVLAR_DEATHS", "50"))):
+        for _ in range(kills):
             group = chance.randrange(2)
             before = server.group(group)
             with ThreadPoolExecutor(1) as pool:

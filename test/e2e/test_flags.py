@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
 import re
@@ -24,7 +23,6 @@ from cases import PROMPT, native
 from server import Server, free_pair, free_port
 from streams import Streams, through_a_kill
 
-pytestmark = pytest.mark.turn(1, 2, "python/sglang_kevlar/support_served.py")
 LENGTH = 150
 CASES = [
     native("greedy", sampling={"max_new_tokens": LENGTH}),
@@ -54,9 +52,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, ports: Ports)
         --detokenizer-worker-num 2 --use-ray --log-requests --crash-dump-folder {folder} --watchdog-timeout 200
         --soft-watchdog-timeout 100 --enable-response-store --weight-version first --load-format safetensors
         --enable-custom-logit-processor --enable-strict-thinking --enable-streaming-session
-        --enable-session-radix-cache"""
-    if importlib.util.find_spec("granian") is not None:
-        flags += " --enable-http2"
+        --enable-session-radix-cache --enable-http2"""
     server = Server(models / "llama-f32", folder / "log", "--kv-events-config", json.dumps(events), *flags.split())
     try:
         for group in range(2):
@@ -95,7 +91,6 @@ def lose_the_groups_under(server: Server, **request: Any) -> str:
         return next(event["error"]["message"] for event in events if "error" in event)
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(600)
 def test_requests_go_on_exactly(server: Server) -> None:
     expected = Streams(server, CASES).answers()
@@ -163,7 +158,6 @@ def test_each_group_publishes_at_its_own_port(server: Server, ports: Ports) -> N
         context.destroy(linger=0)
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_token_ids_alone_go_on_exactly(models: Path, tmp_path: Path) -> None:
     flags = f"""--skip-tokenizer-init --disable-radix-cache --enable-metrics --extra-metric-labels {{"site":"here"}}

@@ -28,7 +28,6 @@ from balancer import Balancer, unavailable
 OWN_FLAGS = ("--max-total-tokens", "20000", "--restart-backoff", "0.1", "--restart-backoff-max", "1")
 OWN_FLAGS += ("--poison-deaths", "5", "--drain-timeout", "0.5")
 NAMES = ("a", "b")
-pytestmark = pytest.mark.turn(0, 4)  # the other turn is that of test_frontends_on_one_port.py
 
 
 class Cluster:

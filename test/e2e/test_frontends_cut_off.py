@@ -138,7 +138,7 @@ def part(hosts: Hosts, *, both_ways: bool = True) -> None:
 @pytest.mark.parametrize(
     "both_ways",
     [
-        pytest.param(True, marks=pytest.mark.turn(2, 4), id="both ways"),
+        pytest.param(True, id="both ways"),
         pytest.param(False, marks=pytest.mark.slow, id="one way"),
     ],
 )
@@ -152,7 +152,6 @@ def test_frontends_that_lose_each_other_keep_their_clients(world: World, running
     running.check()
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(240)
 def test_clients_of_a_frontend_that_is_cut_off_go_on_at_the_other(world: World, running: Running) -> None:
     running.wait_tokens()

@@ -21,7 +21,6 @@ FLAGS = ("--tokenizer-worker-num", "2", "--enable-metrics", "--hang-timeout", "1
 CASES = [
     native(f"stream {number}", prompt=f"def f{number}(x):", sampling={"max_new_tokens": 300}) for number in range(3)
 ]
-pytestmark = pytest.mark.turn(3, 4)  # the other turn is that of test_frontends.py
 
 
 class TwoFrontends(Server):
@@ -66,7 +65,6 @@ def run_at_both(server: TwoFrontends) -> list[Answer]:
         return [one.result() for one in running]
 
 
-@pytest.mark.turn(2, 6)
 @pytest.mark.timeout(600)
 def test_streams_of_both_frontends_go_on_when_a_group_dies(server: TwoFrontends) -> None:
     expected = [answer for case in CASES for answer in [case.run(server.url)] * 2]
@@ -119,7 +117,6 @@ def run_resuming(server: TwoFrontends, case: Case) -> Answer:
         return case.run(server.url, client=client)
 
 
-@pytest.mark.turn(3, 6)
 @pytest.mark.timeout(600)
 def test_one_frontend_dies(server: TwoFrontends) -> None:
     """Kept requests of both go on, the port answers, and the frontend comes back."""
@@ -136,7 +133,6 @@ def test_one_frontend_dies(server: TwoFrontends) -> None:
     server.wait_whole()
 
 
-@pytest.mark.turn(1, 6)
 @pytest.mark.timeout(600)
 def test_one_frontend_hangs(server: TwoFrontends, models: Path) -> None:
     """It is replaced. Its kept requests go on in the other one, and new weights wait for its end."""

@@ -19,7 +19,6 @@ from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()  # `PROCESSOR` imports SGLang
 
-pytestmark = pytest.mark.turn(0, 2, "python/sglang_kevlar/frontend")  # the other turn is that of test_field_values.py
 FLAGS = ("--enable-lora", "--max-lora-rank", "16", "--lora-target-modules", "all", "--enable-custom-logit-processor")
 GREEDY = {"temperature": 0, "max_new_tokens": 6, "ignore_eos": True}
 

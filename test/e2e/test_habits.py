@@ -118,7 +118,6 @@ def little_cpu(*pids: int) -> Iterator[None]:
         thread.join()
 
 
-@pytest.mark.turn(0, 4)  # the other turn is that of test_chaos.py
 @pytest.mark.timeout(600)
 def test_signals_debuggers_limits_and_a_log_that_blocks(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
     processes = server.identities()
@@ -146,7 +145,6 @@ def test_signals_debuggers_limits_and_a_log_that_blocks(server: LookedAfter, loa
     assert server.identities() == processes, "somebody was taken for dead"
 
 
-@pytest.mark.turn(1, 2)
 @pytest.mark.timeout(600)
 def test_a_second_server_at_the_same_port(
     server: LookedAfter, load: Callable[[], MeasuredLoad], tmp_path: Path, models: Path
@@ -162,7 +160,6 @@ def test_a_second_server_at_the_same_port(
     assert f"--port {server.port}: [Errno 98] Address already in use" in (tmp_path / "log").read_text()
 
 
-@pytest.mark.turn(0, 2)
 @pytest.mark.timeout(600)
 def test_a_logout_and_a_full_disk(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
     """systemd deletes what a user who logs out has in shared memory. Then there is no room there, nor for metrics."""

@@ -31,7 +31,6 @@ from waiting import eventually, gone
 
 pytestmark = [
     pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason)),
-    pytest.mark.turn(3, 4),  # the other turn is that of test_join.py
 ]
 
 FRONT, WORKERS = "front", ("w1", "w2")
@@ -213,9 +212,9 @@ def test_a_host_that_is_cut_off_is_given_up_and_taken_back(world: World, expecte
 @pytest.mark.parametrize(
     ("fault", "seconds"),
     [
-        pytest.param(Faults(drop=0.3), 1.0, id="loss", marks=pytest.mark.turn(0, 6)),
-        pytest.param(Faults(delay=0.2, jitter=0.2), LEASE + 2, id="delay", marks=pytest.mark.turn(4, 6)),
-        pytest.param(Faults(blocked=True), LEASE / 3, id="outage", marks=pytest.mark.turn(2, 6)),
+        pytest.param(Faults(drop=0.3), 1.0, id="loss"),
+        pytest.param(Faults(delay=0.2, jitter=0.2), LEASE + 2, id="delay"),
+        pytest.param(Faults(blocked=True), LEASE / 3, id="outage"),
     ],
 )
 def test_what_passes_within_the_lease_changes_nothing(
@@ -281,7 +280,6 @@ def test_a_frontend_that_stood_still_finds_its_groups_gone_and_gets_them_back(wo
     assert world.failovers() == before + len(WORKERS)
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(300)
 def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
@@ -302,7 +300,6 @@ def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World,
     world.wait_nothing_runs(known["name"])
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(300)
 def test_groups_that_lose_each_other_lose_their_shadows_and_nothing_else(world: World, expected: Expected) -> None:
     def linked(status: dict[str, Any]) -> list[bool]:

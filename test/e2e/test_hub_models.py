@@ -34,7 +34,6 @@ def post(server: Server, path: str, **body: Any) -> Any:
     return response.json()
 
 
-@pytest.mark.turn(1, 2)
 def test_embeddings_of_an_encoder(tmp_path: Path) -> None:
     name = "sentence-transformers/all-MiniLM-L6-v2"
     tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModel.from_pretrained(name, dtype=torch.float32)

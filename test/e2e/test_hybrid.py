@@ -16,8 +16,6 @@ from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 
 from sglang_kevlar.pool_memory.recurrent_states import INTERVAL
 
-pytestmark = pytest.mark.turn(3, 4)  # the other turn is that of test_windows.py
-
 PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"

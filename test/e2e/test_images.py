@@ -91,7 +91,6 @@ def through_kill(server: Server, case: Case, tokens: int = BEFORE) -> Answer:
     return answer
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("images", [pytest.param(0, marks=pytest.mark.slow), 2])
 def test_an_answer_outlives_a_kill(server: Server, images: int) -> None:
@@ -115,7 +114,6 @@ def test_a_kill_in_the_prefill_of_an_image(server: Server) -> None:
     wait_for_nothing_kept(server)
 
 
-@pytest.mark.turn(0, 2)
 def test_the_shape_of_an_image_counts(server: Server) -> None:
     wide, square = about(png(224, 56)), about(png(112, 112))
     flush(server)
@@ -125,7 +123,6 @@ def test_the_shape_of_an_image_counts(server: Server) -> None:
     assert square.run(server.url).difference(alone) is None
 
 
-@pytest.mark.turn(0, 4)
 def test_the_memory_for_images(server: Server) -> None:
     """One large image fits exactly."""
     wait_for_nothing_kept(server)
@@ -150,7 +147,6 @@ def test_the_memory_for_images(server: Server) -> None:
     assert too_large.status_code == 400 and "--media-memory" in too_large.text
 
 
-@pytest.mark.turn(3, 4)
 def test_nothing_is_left_when_a_client_leaves(server: Server) -> None:
     case = about(png(112, 112, 1), tokens=2000)
     with httpx.stream("POST", server.url + "/generate", json=case.body, timeout=60) as response:

@@ -20,8 +20,6 @@ from cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, 
 from joined import Cluster, Joined
 from server import Server
 
-pytestmark = pytest.mark.turn(0, 4)  # the other turn is that of test_host_faults.py
-
 
 class World:
     """A server with one group of its own, and one that joined."""
@@ -100,11 +98,11 @@ def run_all(
         pytest.param("detokenizer", signal.SIGKILL, "exit", marks=pytest.mark.slow),
         pytest.param("rank", signal.SIGSTOP, "stopped", marks=pytest.mark.slow),
         pytest.param("supervisor", signal.SIGKILL, "exit", marks=pytest.mark.slow),
-        pytest.param("gateway", signal.SIGKILL, "network", marks=pytest.mark.turn(0, 4)),
+        ("gateway", signal.SIGKILL, "network"),
         pytest.param("gateway", signal.SIGSTOP, "network", marks=pytest.mark.slow),
         # As the gateway's death to the frontend; that it joins again is in the next one, too.
         pytest.param("launcher", signal.SIGKILL, "network", marks=pytest.mark.slow),
-        pytest.param("launcher", signal.SIGTERM, "left", marks=pytest.mark.turn(2, 4)),
+        ("launcher", signal.SIGTERM, "left"),
     ],
 )
 @pytest.mark.timeout(300)
@@ -126,7 +124,6 @@ def test_requests_of_a_joined_group_go_on_exactly(world, undisturbed, process, s
     assert back["id"] == known["id"] and back["epoch"] > known["epoch"] and back["link"] == "up"
 
 
-@pytest.mark.turn(0, 4)
 @pytest.mark.timeout(300)
 def test_requests_of_a_local_group_go_on_exactly_in_the_joined_one(world, undisturbed) -> None:
     world.up()
@@ -170,7 +167,6 @@ def test_each_keeps_the_shadow_of_the_other(world) -> None:
     assert moved and max(moved) <= 64, moved
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(300)
 def test_a_joined_group_is_drained_and_restarted_by_the_operator(world, undisturbed) -> None:
     known = world.up().group(world.server)

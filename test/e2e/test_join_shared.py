@@ -67,7 +67,6 @@ def run(server: Server, undisturbed: list[tuple[Case, Answer]]) -> None:
         check(undisturbed, pool.map(lambda pair: pair[0].run(server.url), undisturbed))
 
 
-@pytest.mark.turn(0, 4)
 @pytest.mark.timeout(300)
 def test_each_server_has_its_own_answers(world, undisturbed) -> None:
     with ThreadPoolExecutor(2) as pool:
@@ -77,7 +76,6 @@ def test_each_server_has_its_own_answers(world, undisturbed) -> None:
         assert httpx.get(f"{server.url}/v1/loads", timeout=30).json()["loads"]
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(300)
 def test_a_rank_dies_under_requests_of_both(world, undisturbed) -> None:
     pid = world.group.pid(world.servers[1], "rank")
@@ -97,7 +95,6 @@ def test_a_rank_dies_under_requests_of_both(world, undisturbed) -> None:
         assert server.status()["failovers"][-1]["redirected"] > 0
 
 
-@pytest.mark.turn(0, 4, "python/sglang_kevlar/gateway")
 @pytest.mark.timeout(300)
 def test_the_first_server_alone_may_change_the_group(world) -> None:
     first, second = world.servers

@@ -92,7 +92,6 @@ def redirected_since(server: Server, failovers: int) -> int:
     return sum(record["redirected"] for record in records[failovers:])
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.timeout(600)
 def test_cut_anywhere_every_endpoint_gives_the_undisturbed_answer(server: Server, undisturbed: Any, kill: bool) -> None:

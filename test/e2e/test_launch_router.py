@@ -48,7 +48,6 @@ def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFacto
             server.stop()
 
 
-@pytest.mark.turn(3, 4)
 def test_what_the_frontend_lacks_is_served_by_a_server(servers: list[PlainServer], tmp_path: Path) -> None:
     plain = servers[1]
     two = ("--tokenizer-worker-num", "2")  # processes answer, and the status has what all of them say
@@ -67,7 +66,6 @@ def test_what_the_frontend_lacks_is_served_by_a_server(servers: list[PlainServer
         assert unprotected["requests"] == 3 and "--chat-template" in router.log.read_text()
 
 
-@pytest.mark.turn(0, 4)
 def test_engines_register_at_a_router_without_servers(servers: list[PlainServer], tmp_path: Path) -> None:
     """As slime does: it starts the router, and each engine adds itself when it serves, and removes itself."""
     router = Server(None, tmp_path / "log")
@@ -98,7 +96,6 @@ def test_engines_register_at_a_router_without_servers(servers: list[PlainServer]
         router.stop()
 
 
-@pytest.mark.turn(2, 4)
 def test_answers_go_on_when_a_server_dies(servers: list[PlainServer], tmp_path: Path) -> None:
     """It ends the second server."""
     with Server(None, tmp_path / "log", behind=[server.url for server in servers]) as router:
@@ -107,7 +104,6 @@ def test_answers_go_on_when_a_server_dies(servers: list[PlainServer], tmp_path: 
         assert httpx.get(f"{router.url}/health", timeout=60).status_code == 200
 
 
-@pytest.mark.turn(1, 4)
 def test_answers_move_between_a_group_and_a_server(servers: list[PlainServer], models: Path, tmp_path: Path) -> None:
     """In both directions. It ends the first server."""
     flags = ("--enable-deterministic-inference", "--tool-call-parser", "qwen")

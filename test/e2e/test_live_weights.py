@@ -49,7 +49,6 @@ def update(server: Server, tensors: list[tuple[str, torch.Tensor]], version: str
     post(server, "/end_weight_update")
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(300)
 def test_a_restarted_group_serves_what_only_live_processes_received(server: Server) -> None:
     old = CASE.run(server.url)

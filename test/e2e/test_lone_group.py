@@ -21,7 +21,6 @@ from sglang_kevlar.protocol.launch import Paths
 PROMPT = 600
 #: the KV of `check` fits into the pool, and not much more
 HOST_TIER = ("--enable-hierarchical-cache", "--hicache-size", "1", "--max-total-tokens", "5008")
-apart = pytest.mark.turn(4, 6)  # as in test_shadow.py
 
 
 @pytest.fixture(scope="module")
@@ -64,13 +63,11 @@ def check(server: Server, page: int, kills: int) -> None:
         assert cases[2].run(server.url).cached >= 900 - page
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(600)
 def test_running_requests_compute_one_token_again(server: Server) -> None:
     check(server, 1, 1)
 
 
-@pytest.mark.turn(0, 2)
 def test_the_next_epoch_waits_with_the_same_weights(server: Server) -> None:
     cases = [request(tokens(length, length), 200) for length in (40, 900)]
     expected = run_all(server, cases)
@@ -93,7 +90,6 @@ def pool_size(server: Server) -> int:
     return server.get("/server_info").json()["internal_states"][0]["memory_usage"]["token_capacity"]
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_without_kept_kv_the_next_epoch_has_a_pool_of_its_own(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--keep-kv", "off", groups=1, env=CHECKS) as server:
@@ -150,7 +146,6 @@ def test_the_kv_outlives_the_supervisor_too(server: Server) -> None:
     assert again.cached == PROMPT - 1 and again.token_ids == answer.token_ids
 
 
-@apart
 def test_kv_is_found_by_whom_it_is_for(server: Server) -> None:
     """Not by other tenants, nor with another adapter, after a flush, or where the request opted out of it."""
     flushed = request(tokens(PROMPT, 4), 20)
@@ -180,7 +175,6 @@ def test_an_operators_restart_begins_without(server: Server) -> None:
     assert case.run(server.url).cached == 0
 
 
-@apart
 def test_the_kv_of_new_weights_is_kept_and_that_of_old_ones_is_not_found(
     server: Server, models: Path, other_weights: Path
 ) -> None:

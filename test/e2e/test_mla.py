@@ -15,13 +15,15 @@ import torch
 from resume_cases import cases, check_resumes, prompt
 from resume_engine import Request, ResumeEngine
 
+from tiers import NOT_APPLICABLE
+
 PORT = 33950
 NEW_TOKENS = 48
 #: around chunk and page boundaries, and past the original context of the model's yarn scaling
 LENGTHS = (1, 15, 33, 64, 300, 5000)
 
 CONFIGURATIONS: list[Any] = [
-    pytest.param({"chunked_prefill_size": 1024}, id="overlap-chunked", marks=pytest.mark.turn(0, 4)),
+    pytest.param({"chunked_prefill_size": 1024}, id="overlap-chunked"),
     pytest.param(
         {
             "disable_overlap_schedule": True,
@@ -30,7 +32,6 @@ CONFIGURATIONS: list[Any] = [
             "page_size": 16,
         },
         id="no-overlap-deterministic-small-chunks-pages",
-        marks=pytest.mark.turn(3, 4),
     ),
     pytest.param({"tp_size": 2, "page_size": 64}, id="tp2-pages", marks=pytest.mark.slow),
 ]
@@ -112,7 +113,7 @@ def test_a_resumed_request_goes_on_exactly(engine: ResumeEngine) -> None:
 
 def test_with_deterministic_inference_the_batch_does_not_show(engine: ResumeEngine) -> None:
     if not engine.server_args.enable_deterministic_inference:
-        pytest.skip("only with --enable-deterministic-inference")
+        pytest.skip(NOT_APPLICABLE + "this engine runs without --enable-deterministic-inference")
     requests = [greedy(prompt(40 + i, 20 + 31 * i), return_logprob=True) for i in range(6)]
     alone = []
     for request in requests:

@@ -17,7 +17,6 @@ from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens, up
 
 PROMPT = 600
 SEEDS = itertools.count(1000)  # one for each prompt that nobody has run yet
-apart = pytest.mark.turn(2, 6)  # as in test_shadow.py
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +42,6 @@ def check(server: Server, page: int, kills: int) -> None:
     assert max(answer.recomputed for answer in moved) <= page + 1, [answer.recomputed for answer in moved]
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_moved_requests_compute_one_token_again(server: Server) -> None:
     check(server, 1, 1)
@@ -97,7 +95,6 @@ def copied_by_the_other(server: Server) -> tuple[Case, Answer]:
     return case, copied
 
 
-@pytest.mark.turn(1, 2)
 def test_a_prefix_that_only_the_other_group_has_is_not_computed(server: Server) -> None:
     case, copied = copied_by_the_other(server)
     # What was copied has its names here, too, and so has what was computed behind it.
@@ -110,7 +107,6 @@ def test_a_prefix_that_only_the_other_group_has_is_not_computed(server: Server) 
     assert run_in(server, 1, longer).cached == PROMPT + 39
 
 
-@apart
 def test_tenants_and_adapters_stay_apart(server: Server) -> None:
     salted = kept_in_one(server, cache_salt="one")
     plain = request(salted.body["input_ids"], 20)
@@ -122,13 +118,11 @@ def test_tenants_and_adapters_stay_apart(server: Server) -> None:
     assert run_in(server, 1, adapted).cached == PROMPT - 1
 
 
-@apart
 def test_a_request_can_opt_out(server: Server) -> None:
     case = kept_in_one(server, sampling={"custom_params": {"kevlar_shadow": False}})
     assert run_in(server, 1, case).cached == 0
 
 
-@apart
 def test_what_was_flushed_stays_away(server: Server) -> None:
     case = kept_in_one(server)
     flush(server)
@@ -145,7 +139,6 @@ def test_a_flush_reaches_a_group_that_is_dead(server: Server) -> None:
     assert run_in(server, 0, cases[1]).cached == 0
 
 
-@apart
 def test_only_kv_of_the_same_weights_is_found(server: Server, models: Path, other_weights: Path) -> None:
     case = kept_in_one(server)
     old = run_in(server, 0, case)

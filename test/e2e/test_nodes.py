@@ -112,7 +112,6 @@ def undisturbed(world: World) -> list[Any]:
     return world.answers()
 
 
-@pytest.mark.turn(2, 4)  # the other turn is that of test_own_nodes.py
 @pytest.mark.timeout(400)
 def test_a_rank_on_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
     before = world.group()["epoch"]

@@ -87,7 +87,6 @@ def test_status_health_and_metrics(server: Server) -> None:
     assert set(re.findall(r"^\[[-\d]+ [:\d]+ group (\d)\] ", said, re.M)) == {"0", "1"}
 
 
-@pytest.mark.turn(1, 2)
 @pytest.mark.timeout(600)
 def test_planned_restart_moves_live_requests(server: Server, undisturbed: Answer) -> None:
     server.wait_ready()
@@ -140,7 +139,6 @@ def test_a_drain_moves_live_requests_and_is_taken_back(server: Server, undisturb
     assert "drained by an operator" in ctl(server, "failovers").stdout
 
 
-@pytest.mark.turn(0, 2)
 @pytest.mark.timeout(600)
 def test_a_flushed_group_takes_nothing_over_from_a_busy_one(server: Server) -> None:
     """The busy one is flushed later, and has KV from before until then."""
@@ -165,7 +163,6 @@ def test_a_flushed_group_takes_nothing_over_from_a_busy_one(server: Server) -> N
     assert cases[1].run(server.url).cached == 0
 
 
-@pytest.mark.turn(0, 4)
 @pytest.mark.timeout(600)
 def test_run_time_changes_reach_a_group_that_starts_again(server: Server, models: Path, other_weights: Path) -> None:
     """Weights from disk and an adapter are loaded into all groups, and again into one that died."""
@@ -201,7 +198,6 @@ def test_run_time_changes_reach_a_group_that_starts_again(server: Server, models
     assert CASE.run(server.url).token_ids == before.token_ids
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_weights_go_from_group_to_group(server: Server, models: Path, other_weights: Path) -> None:
     """Under load: each answer is of one version, whole, and says which; also one that is made in several parts."""

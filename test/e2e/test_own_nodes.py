@@ -65,7 +65,6 @@ def a_rank_of(world: World, host: str) -> int:
     return ranks[0]
 
 
-@pytest.mark.turn(1, 4)  # the other turn is that of test_nodes.py
 @pytest.mark.timeout(400)
 def test_a_rank_on_the_second_host_is_killed(world: World) -> None:
     undisturbed = world.answers()

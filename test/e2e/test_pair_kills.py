@@ -5,7 +5,6 @@ The KV goes over TCP, by Mooncake, which needs shared libraries that not every m
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from pathlib import Path
@@ -19,8 +18,8 @@ from server import Server, free_port
 from test_shadow import request, tokens
 
 from sglang_kevlar import transport
+from tiers import short_and_soak
 
-DEATHS = int(os.environ.get("KEVLAR_DEATHS", "20"))
 #: seconds in which an answer has to go on, or to end, when a server has died
 PATIENCE = 10.0
 FLAGS = ("--host", "127.0.0.1", "--disaggregation-transfer-backend", "mooncake_tcp", "--max-total-tokens", "50000")
@@ -57,9 +56,8 @@ def cases() -> list[Case]:
     return [*greedy, request(tokens(500, 4), 100, sampling=seeded), logprobs]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600 + 120 * DEATHS)
-def test_halves_die_under_load(models: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=2, soak=20, timeout_each_s=120))
+def test_halves_die_under_load(models: Path, tmp_path: Path, kills: int) -> None:
     halves = {kind: [half(kind, models, tmp_path / f"{kind}{i}") for i in range(2)] for kind in OF_HALF}
     servers = [*halves["prefill"], *halves["decode"]]
     named = [word for kind in halves for server in halves[kind] for word in (f"--{kind}", server.url)]
@@ -75,7 +73,7 @@ def test_halves_die_under_load(models: Path, tmp_path: Path) -> None:
         router.wait_ready(len(servers))
         router.wait(all_serve, "all servers")
         clients = RestlessClients(router.url, cases(), count=6, salted=True)
-        for turn in range(DEATHS):
+        for turn in range(kills):
             router.wait(all_serve, "all servers")
             time.sleep(chance.uniform(0.1, 3.0))
             victim = chance.choice(halves[("prefill", "decode")[turn % 2]])
@@ -89,7 +87,7 @@ def test_halves_die_under_load(models: Path, tmp_path: Path) -> None:
         for server in servers:
             server.stop()
     prompts = (tmp_path / "log").read_text(errors="replace").count("has its prompt computed anew")
-    print(f"{DEATHS} deaths, {clients.moved} moves, and {prompts} prompts were computed anew")
+    print(f"{kills} deaths, {clients.moved} moves, and {prompts} prompts were computed anew")
     print(f"silent for {clients.silence:.1f} s at most: {dict(clients.results)}")
     print("\n".join(clients.problems))
     assert not clients.results["wrong"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -14,7 +13,8 @@ from plain_server import USUAL, PlainServer
 from restless_clients import RestlessClients
 from server import Server, free_port
 
-DEATHS = int(os.environ.get("KEVLAR_DEATHS", "200"))
+from tiers import short_and_soak
+
 #: what the next death waits for, in seconds: the shortest come during a move, or before the last server is back
 PAUSES = (0.1, 3.0)
 CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
@@ -45,8 +45,7 @@ def drawn_catalogue() -> tuple[list[Case], list[Case]]:
     return [], [native(f"drawn {i}", prompt=f"{PROMPT} {i}", sampling=sampling) for i in range(20)]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(120 + 60 * DEATHS)
+@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=4, soak=200, timeout_each_s=120))
 @pytest.mark.parametrize(
     ("model", "dtype", "flags", "asked"),
     [("llama-f32", "float32", USUAL, catalogue), ("llama-bf16", "bfloat16", (), drawn_catalogue)],
@@ -59,6 +58,7 @@ def test_deaths_under_load(
     dtype: str,
     flags: Sequence[str],
     asked: Callable[[], tuple[list[Case], list[Case]]],
+    kills: int,
 ) -> None:
     logs = [tmp_path / f"server-{i}" for i in range(3)]
     servers = [PlainServer(models / model, free_port(), log, dtype=dtype, usual=flags) for log in logs]
@@ -67,7 +67,7 @@ def test_deaths_under_load(
     try:
         router.wait_ready()
         clients = RestlessClients(router.url, *asked())
-        for _ in range(DEATHS):
+        for _ in range(kills):
             time.sleep(chance.uniform(*PAUSES))
             # Somebody has to live on: where all are dead, clients only wait.
             router.wait(lambda status: sum(group["state"] == "ready" for group in status["groups"]) > 1, "a survivor")
@@ -82,7 +82,7 @@ def test_deaths_under_load(
         router.stop()
         for server in servers:
             server.stop()
-    print(f"{model}: {DEATHS} deaths, {clients.moved} moves: {dict(clients.results)}")
+    print(f"{model}: {kills} deaths, {clients.moved} moves: {dict(clients.results)}")
     assert not clients.results["wrong"], "\n".join(clients.problems)
     assert clients.results["error"] <= clients.results.total() / 100, "\n".join(clients.problems)
-    assert clients.moved > DEATHS
+    assert clients.moved > kills

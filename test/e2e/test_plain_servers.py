@@ -66,7 +66,6 @@ def test_every_feature_survives_the_death_of_its_server(servers: list[PlainServe
     assert sum(record["redirected"] for record in router.status()["failovers"]) > 0
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(300)
 def test_what_cannot_be_exact_goes_on_and_says_so(servers: list[PlainServer], router: Server) -> None:
     """Drawn without a seed, with a penalty that model cards recommend."""

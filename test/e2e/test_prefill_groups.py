@@ -14,7 +14,6 @@ from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 from sglang_kevlar import transport
 
 PREFILL, DECODE = 0, 1
-pytestmark = pytest.mark.turn(2, 4)  # the other turn is that of test_attention_parts.py
 
 #: as on a GPU, where groups cannot read each other's memory
 TRANSFER = ("--disaggregation-transfer-backend", "mooncake_tcp", "--keep-kv", "off", "--shadow-memory", "0")

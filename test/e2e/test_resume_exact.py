@@ -84,7 +84,6 @@ def tested(engine: ResumeEngine) -> list[Case]:
     return made
 
 
-@pytest.mark.turn(0, 2)
 def test_continues_exactly(engine: ResumeEngine, tested: list[Case]) -> None:
     """Nothing of the request is left in the group: no prefix, no compiled grammar."""
     assert check_resumes(engine, tested, before_resume=engine.forget) > 3 * len(tested)
@@ -92,7 +91,6 @@ def test_continues_exactly(engine: ResumeEngine, tested: list[Case]) -> None:
     assert engine.recomputed[0] > 24
 
 
-@pytest.mark.turn(1, 2)
 def test_continues_exactly_over_a_cached_prefix(engine: ResumeEngine, tested: list[Case]) -> None:
     engine.forget()
     engine.recomputed.clear()

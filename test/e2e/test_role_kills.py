@@ -20,8 +20,8 @@ from test_prefill_groups import TRANSFER
 from test_shadow import request, tokens
 
 from sglang_kevlar import transport
+from tiers import short_and_soak
 
-DEATHS = int(os.environ.get("KEVLAR_DEATHS", "20"))
 #: seconds between two kills, at most, if there are groups of both roles
 PAUSE = 4.0
 FLAGS = (
@@ -47,12 +47,11 @@ def kill_one(server: Server, role: str) -> bool:
     return False
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(120 + 60 * DEATHS)
+@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120))
 @pytest.mark.parametrize("between_hosts", [False, True], ids=["one host", "two hosts"])
 @pytest.mark.parametrize("flags", [(), TRANSFER], ids=["without", "with SGLang's transfer"])
 def test_groups_of_either_role_die_at_random(
-    models: Path, tmp_path: Path, flags: tuple[str, ...], between_hosts: bool
+    models: Path, tmp_path: Path, flags: tuple[str, ...], between_hosts: bool, kills: int
 ) -> None:
     if flags:
         try:
@@ -73,7 +72,7 @@ def test_groups_of_either_role_die_at_random(
         clients = RestlessClients(server.url, CASES, count=12, salted=True)
         stack.callback(clients.end)
         dead = 0
-        while dead < DEATHS:
+        while dead < kills:
             dead += kill_one(server, ("prefill", "decode")[dead % 2])
         clients.end()
         print(dict(clients.results), f"{clients.moved} moves", server.status()["hand_overs"])

@@ -17,8 +17,6 @@ from server import START_TIMEOUT, Server, free_port
 
 from sglang_kevlar.router import RouterArgs, launch_router
 
-pytestmark = pytest.mark.turn(1, 2, "python/sglang_kevlar/router", "python/sglang_kevlar/launcher/router")
-
 #: seconds that a request may take, and may wait for others
 TIME, QUEUE = 20, 5
 
@@ -114,7 +112,6 @@ def test_metrics_have_a_port_of_their_own(client: httpx.Client, metrics_port: in
     assert httpx.get(f"{url}/kevlar/status", timeout=60).status_code == 404
 
 
-@pytest.mark.turn(1, 4)
 def test_limits_hold_while_a_server_stands_still(client: httpx.Client, plain: PlainServer) -> None:
     plain.kill(signal.SIGSTOP)
     with ThreadPoolExecutor(3) as pool:
@@ -127,7 +124,6 @@ def test_limits_hold_while_a_server_stands_still(client: httpx.Client, plain: Pl
         assert time.monotonic() < until
 
 
-@pytest.mark.turn(3, 4)
 def test_a_training_framework_starts_a_router(plain: PlainServer) -> None:
     """In a process that is spawned, and that it terminates, as slime and miles do."""
     args = RouterArgs(host="127.0.0.1", port=free_port(), worker_urls=[plain.url])

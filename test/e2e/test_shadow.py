@@ -32,7 +32,6 @@ CHECKS = {"SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY": "1", "SGLANG_ENABLE_RANK
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
 #: KV of other tenants and weights is found in none of three ways: as a shadow, by the next rank (test_lone_group.py),
 #: in another group's pool (test_neighbour_kv.py). Each commit tests one of them.
-apart = pytest.mark.turn(0, 6)
 
 
 def tokens(count: int, seed: int) -> list[int]:
@@ -129,7 +128,6 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         yield server
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.parametrize("each", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.timeout(900)
 def test_little_is_recomputed_whatever_the_context(server: Server, each: int) -> None:
@@ -199,7 +197,6 @@ def run_alone(server: Server, case: Case) -> Answer:
     return case.run(server.url)
 
 
-@pytest.mark.turn(0, 2)
 def test_a_follow_up_turn_hits_the_prefix_that_the_lost_group_had(server: Server) -> None:
     prompt = tokens(1500, 1)
     wait_linked(server)
@@ -235,7 +232,6 @@ def test_what_the_dashboard_asks_of_shadows_is_there(server: Server) -> None:
     server.wait(are_there, "metrics of the shadows, which follow their links", 10)
 
 
-@apart
 def test_adapters_are_kept_apart_and_one_that_was_unloaded_is_gone(server: Server, models: Path) -> None:
     prompt = tokens(600, 7)
     adapted = lose_the_cache_of(server, request(prompt, 80, lora_path="adapter"))
@@ -251,7 +247,6 @@ def test_adapters_are_kept_apart_and_one_that_was_unloaded_is_gone(server: Serve
     assert reloaded.cached == 0 and reloaded.token_ids == adapted.token_ids
 
 
-@apart
 def test_a_flush_reaches_the_shadow(server: Server) -> None:
     prompt = tokens(600, 5)
     with ThreadPoolExecutor(1) as pool:
@@ -266,7 +261,6 @@ def test_a_flush_reaches_the_shadow(server: Server) -> None:
     assert request(prompt, 80).run(server.url).cached == 0
 
 
-@apart
 def test_other_weights_do_not_find_it(server: Server, models: Path, other_weights: Path) -> None:
     prompt = tokens(600, 6)
     before = lose_the_cache_of(server, request(prompt, 80))
@@ -285,7 +279,7 @@ def update(server: Server, weights: Path) -> None:
 
 
 LAYOUTS = [
-    pytest.param("mla-f32", ("--page-size", "16"), id="MLA, page 16", marks=pytest.mark.turn(2, 4)),
+    pytest.param("mla-f32", ("--page-size", "16"), id="MLA, page 16"),
     pytest.param("mla-f32", ("--tp-size", "2"), id="MLA, tp 2", marks=pytest.mark.slow),
     pytest.param("llama-f32", ("--tp-size", "2", "--page-size", "16"), id="tp 2, page 16", marks=pytest.mark.slow),
     pytest.param("llama-f32", ("--pp-size", "2"), id="pp 2", marks=pytest.mark.slow),
@@ -349,7 +343,7 @@ def test_it_travels_by_other_means(models: Path, tmp_path: Path, name: str) -> N
 @pytest.mark.parametrize(
     "model",
     [
-        pytest.param("llama-bf16", marks=pytest.mark.turn(1, 4)),
+        "llama-bf16",
         pytest.param("mla-bf16", marks=pytest.mark.slow),
     ],
 )

@@ -1,6 +1,6 @@
 """Hours in small: constant churn and faults of all kinds, and afterwards nothing has grown and nothing is left.
 
-KEVLAR_SOAK_MINUTES=30 ./scripts/test test/e2e/test_soak.py -m slow
+./scripts/test test/e2e/test_soak.py -m soak
 """
 
 from __future__ import annotations
@@ -14,22 +14,21 @@ from server import Server
 from test_chaos import run_chaos
 from test_shadow import CHECKS, flush, wait_linked
 
-MINUTES = float(os.environ.get("KEVLAR_SOAK_MINUTES", "30"))
+from tiers import short_and_soak
 
 
 def shared_memory(launch: str) -> set[str]:
     return {name for name in os.listdir("/dev/shm") if launch in name}
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(MINUTES * 60 + 900)
-def test_nothing_grows_and_nothing_is_left(models: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("minutes", short_and_soak("KEVLAR_SOAK_MINUTES", short=1.5, soak=30.0, timeout_each_s=60))
+def test_nothing_grows_and_nothing_is_left(models: Path, tmp_path: Path, minutes: float) -> None:
     flags = ("--chunked-prefill-size", "512", "--max-total-tokens", "30000", "--max-running-requests", "4")
     with Server(models / "llama-f32", tmp_path / "log", *flags, "--allow-chaos", env=CHECKS) as server:
         wait_linked(server)
         launch = server.launch_id()
-        length = ("--minutes", str(MINUTES), "--seed", "1")
-        verdict = run_chaos(server, "mixed", tmp_path / "out", *length, timeout=MINUTES * 60 + 700)
+        length = ("--minutes", str(minutes), "--seed", "1")
+        verdict = run_chaos(server, "mixed", tmp_path / "out", *length, timeout=minutes * 60 + 700)
         assert verdict["requests"]["complete"] > 10 * verdict["kills"]
         # Idle now: upstream's own check of pool, tree and locks runs then, and ends the rank that fails it.
         wait_linked(server)

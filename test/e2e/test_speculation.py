@@ -38,8 +38,8 @@ ALGORITHMS = {
     "NEXTN": Algorithm(CHAIN, target="mtp-f32"),
     "NGRAM MLA": Algorithm({"speculative_num_draft_tokens": 8}, target="mtp-f32"),
 }
-#: one of each kind of drafts, which take turns; the others are for `-m slow`
-SHORT = ("EAGLE", "NGRAM", "NEXTN")
+#: One algorithm for each source of draft tokens.
+DEFAULT_TIER = ("EAGLE", "NGRAM", "NEXTN")
 #: the server's test runs it without
 OVERLAPPED = ("EAGLE", "EAGLE3")
 
@@ -82,7 +82,7 @@ def _engine(models: Path, target: str, **flags: Any) -> ResumeEngine:
     )
 
 
-#: the others are for `-m slow`
+#: The cases of the default tier.
 NAMES = (
     "greedy, long prompt", "all penalties", "log-probs", "regex, penalties", "reasoning tokens", "sampled",
     "sampled, min_p, penalties",
@@ -112,8 +112,8 @@ def reference(models: Path) -> Callable[[str], Answers]:
 @pytest.mark.parametrize(
     ("algorithm", "tested"),
     [
-        pytest.param("EAGLE", FEW, id="EAGLE", marks=pytest.mark.turn(2, 4)),
-        pytest.param("NGRAM", FEW, id="NGRAM", marks=pytest.mark.turn(1, 4)),
+        pytest.param("EAGLE", FEW, id="EAGLE"),
+        pytest.param("NGRAM", FEW, id="NGRAM"),
         *(pytest.param(name, TESTED, id=f"{name}, all", marks=pytest.mark.slow) for name in ALGORITHMS),
     ],
 )
@@ -142,8 +142,8 @@ def test_answers_are_those_without_speculation_also_after_a_resume(
 @pytest.mark.parametrize(
     "algorithm",
     [
-        *(pytest.param(name, marks=pytest.mark.turn(turn, len(SHORT))) for turn, name in enumerate(SHORT)),
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ALGORITHMS if name not in SHORT),
+        *DEFAULT_TIER,
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ALGORITHMS if name not in DEFAULT_TIER),
     ],
 )
 @pytest.mark.timeout(600)

@@ -40,14 +40,12 @@ def mapped(models: Path, daemon: weight_cache.Daemon, tmp_path_factory: pytest.T
         yield world
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(600)
 def test_ranks_map_the_weights_of_a_daemon_and_do_not_change_them(mapped: World) -> None:
     weight_cache.check_changes(mapped)
     weight_cache.check_who_maps(mapped)
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.timeout(600)
 def test_the_daemon_dies_and_comes_back(mapped: World, daemon: weight_cache.Daemon) -> None:
     weight_cache.check_death_of_the_daemon(mapped, daemon)

@@ -21,7 +21,6 @@ def lose_all(group: dict[str, Any]) -> int:
     return int(group["epoch"])
 
 
-@pytest.mark.turn(2, 4)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", ["llama-f32", pytest.param("mla-moe-f32", marks=pytest.mark.slow)])
 def test_a_group_comes_back_without_the_model_s_files(models: Path, tmp_path: Path, kind: str) -> None:
@@ -35,7 +34,6 @@ def test_a_group_comes_back_without_the_model_s_files(models: Path, tmp_path: Pa
         world.check_alone(1)
 
 
-@pytest.mark.turn(1, 4)
 @pytest.mark.timeout(300)
 def test_a_joined_group_starts_with_the_weights_of_the_server(models: Path, tmp_path: Path) -> None:
     model = tmp_path / "model"

@@ -14,8 +14,6 @@ from test_lone_group import check as check_alone
 from test_neighbour_kv import check as check_moved
 from test_shadow import CHECKS
 
-pytestmark = pytest.mark.turn(2, 4)  # the other turn is that of test_hybrid.py
-
 PORT = 33960
 
 CONFIGURATIONS: list[Any] = [

@@ -56,7 +56,6 @@ def run_with_new_weights(server: Server, cases: list[Case], updates: int) -> lis
     return answers
 
 
-@pytest.mark.turn(1, 3)
 @pytest.mark.timeout(600)
 def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: Path) -> None:
     pytest.importorskip("cuda.bindings")
@@ -69,7 +68,6 @@ def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: P
         copied_by_the_other(server)
 
 
-@pytest.mark.turn(0, 3)
 @pytest.mark.timeout(600)
 def test_the_next_epoch_goes_on_if_what_is_on_the_gpu_is_good(
     models: Path, other_weights: Path, tmp_path: Path
@@ -121,7 +119,6 @@ def test_the_next_epoch_goes_on_if_what_is_on_the_gpu_is_good(
         server.stop()
 
 
-@pytest.mark.turn(2, 3)
 @pytest.mark.timeout(600)
 def test_a_rank_outlives_its_epoch(models: Path, tmp_path: Path) -> None:
     """With ``--reform on``. The group has one rank, so it is the detokenizer that dies."""

@@ -12,7 +12,6 @@ import pytest
 import warm
 
 HERE = Path(__file__).parent
-SHADOW = ("test/gpu_simulated", "python/sglang_kevlar/shadow")
 #: what a fork of a process runs that has imported SGLang
 PROGRAM = """
 import os, sys
@@ -39,7 +38,6 @@ def on_simulated_gpu(module: str, *arguments: str) -> Any:
     return json.loads(done.stdout.splitlines()[-1])
 
 
-@pytest.mark.turn(0, 4)
 def test_streams() -> None:
     assert on_simulated_gpu("streams_on_device") == {"status": 0}
 
@@ -65,20 +63,18 @@ def test_moved_requests_go_on_exactly_where_passes_run_in_the_stream_of_the_sche
 WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", "writes_are_not_waited_for")
 
 
-@pytest.mark.parametrize("fault", [pytest.param(f, marks=pytest.mark.turn(i, 4, *SHADOW)) for i, f in enumerate(WAITS)])
+@pytest.mark.parametrize("fault", WAITS)
 def test_a_missing_wait_is_found_with_its_lines(models: Path, fault: str) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]
     assert "shadow/pool.py" in result["unordered"]
 
 
-@pytest.mark.turn(0, 2, *SHADOW)
 def test_slots_that_are_not_waited_for_are_no_slots(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "slots_are_not_waited_for")
     assert "IndexError" in result["error"]
 
 
-@pytest.mark.turn(1, 2, *SHADOW)
 def test_copies_that_are_read_too_early_are_wrong(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "copies_are_read_too_early")
     assert result["as in the pool"] < result["copies"]
@@ -98,7 +94,6 @@ def test_memory_of_the_device_outlives_a_process_that_is_killed_while_it_writes(
     assert on_simulated_gpu("kept_memory") == {"killed by": signal.SIGKILL, "missing": [], "wrong": [], "late": []}
 
 
-@pytest.mark.turn(0, 6)
 def test_ranks_go_on_with_the_kv_of_those_that_were_killed_in_the_middle_of_passes(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "9")
@@ -110,8 +105,8 @@ def test_ranks_go_on_with_the_kv_of_those_that_were_killed_in_the_middle_of_pass
 @pytest.mark.parametrize(
     "fault",
     [
-        pytest.param(None, marks=pytest.mark.turn(4, 6)),
-        pytest.param("numbers_are_not_compared", marks=pytest.mark.turn(2, 6)),
+        None,
+        "numbers_are_not_compared",
     ],
 )
 def test_kv_that_was_written_over_is_not_found(models: Path, fault: str | None) -> None:
@@ -122,7 +117,6 @@ def test_kv_that_was_written_over_is_not_found(models: Path, fault: str | None) 
     assert result["answers"] > 10 and min(result["recomputed"]) == 1, result
 
 
-@pytest.mark.turn(0, 2)
 def test_ranks_serve_without_kept_kv_when_nobody_can_keep_it(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "4", "nobody_keeps_descriptors")
@@ -135,7 +129,6 @@ def read_by_others(models: Path, tokens: int, rounds: list[int], *fault: str) ->
     return on_simulated_gpu("read_by_others", str(models / "llama-bf16"), str(tokens), json.dumps(rounds), *fault)
 
 
-@pytest.mark.turn(0, 2)
 def test_what_another_group_has_on_its_gpu_is_not_computed_again(models: Path) -> None:
     result = read_by_others(models, 1000, [0, 0])
     assert result["wrong"] == 0 and result["unordered"] == ""
@@ -147,8 +140,8 @@ def test_what_another_group_has_on_its_gpu_is_not_computed_again(models: Path) -
 @pytest.mark.parametrize(
     "fault",
     [
-        pytest.param(None, marks=pytest.mark.turn(1, 4)),
-        pytest.param("numbers_of_others_are_not_compared", marks=pytest.mark.turn(3, 4)),
+        None,
+        "numbers_of_others_are_not_compared",
     ],
 )
 def test_kv_of_another_group_is_not_used_when_that_writes_over_it(models: Path, fault: str | None) -> None:
@@ -157,7 +150,6 @@ def test_kv_of_another_group_is_not_used_when_that_writes_over_it(models: Path, 
     assert result["unordered"] == "" and min(result["copied"]) > 50
 
 
-@pytest.mark.turn(1, 2)
 def test_a_group_that_cannot_read_another_one_computes(models: Path) -> None:
     result = read_by_others(models, 1000, [0], "others_cannot_be_mapped")
     assert result["wrong"] == 0 and result["copied"] == [0]
@@ -168,7 +160,6 @@ def made_ahead(models: Path, *how: str) -> Any:
     return on_simulated_gpu("made_ahead", str(models / "llama-bf16"), "1000", *how)
 
 
-@pytest.mark.turn(1, 2)
 def test_ranks_that_were_made_ahead_go_on_in_the_middle_of_passes(models: Path) -> None:
     result = made_ahead(models, "4")
     assert result["wrong"] == 0 and result["unordered"] == ""
@@ -179,8 +170,8 @@ def test_ranks_that_were_made_ahead_go_on_in_the_middle_of_passes(models: Path) 
 @pytest.mark.parametrize(
     "fault",
     [
-        pytest.param(None, marks=pytest.mark.turn(3, 8)),
-        pytest.param("the_pool_is_mapped_at_once", marks=pytest.mark.turn(7, 8)),
+        None,
+        "the_pool_is_mapped_at_once",
     ],
 )
 def test_a_rank_that_waits_reaches_no_kv_of_another_one(models: Path, fault: str | None) -> None:
@@ -188,14 +179,12 @@ def test_a_rank_that_waits_reaches_no_kv_of_another_one(models: Path, fault: str
     assert bool(result["wrong"]) is bool(fault)
 
 
-@pytest.mark.turn(1, 4)
 def test_a_rank_does_not_go_on_with_weights_that_have_changed(models: Path) -> None:
     result = made_ahead(models, "3", "weights_change_at_last")
     assert result["weights"] == ["shared memory", "files"] and result["unfit"] == 1
     assert result["wrong"] == 0
 
 
-@pytest.mark.turn(2, 4)
 def test_weights_outlive_their_rank_and_what_has_changed_is_loaded_again(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     ranks = on_simulated_gpu("kept_weights", str(models / "llama-bf16"))

@@ -13,11 +13,8 @@ from sglang_kevlar.upstream.contract import tested_version
 INSTALLED = tested_version()
 VERSION = "from sglang_kevlar.upstream import contract; print(contract.tested_version())"
 TEST = "test/e2e/test_failover.py::test_at_every_point_of_a_request[0.3]"
-#: also if this test has no turn
-ALL = ("-m", "slow or not slow")
 
 
-@pytest.mark.turn(5, 6, "python/sglang_kevlar/patches")  # the other turns are those of test_serving.py
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("version", [version for version in pins.versions() if version != INSTALLED])
 def test_answers_outlive_kills(version: str, wheel: Path, models: Path, tmp_path: Path) -> None:
@@ -28,7 +25,5 @@ def test_answers_outlive_kills(version: str, wheel: Path, models: Path, tmp_path
     install_alone(environment, *{*other.with_dependencies, *other.alone} - {*there.with_dependencies, *there.alone})
     lend_everything(environment)
     assert environment.run("python", "-c", VERSION).stdout == f"{version}\n"
-    done = environment.run(
-        "python", "-m", "pytest", "-p", "no:cacheprovider", *ALL, str(REPOSITORY / TEST), timeout=900
-    )
+    done = environment.run("python", "-m", "pytest", "-p", "no:cacheprovider", str(REPOSITORY / TEST), timeout=900)
     assert done.returncode == 0 and " 1 passed" in done.stdout, done.stdout[-5000:]

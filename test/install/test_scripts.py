@@ -28,7 +28,6 @@ def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedPr
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
 
 
-@pytest.mark.turn(0, 4, "scripts/serve", "scripts/setup")
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
 def test_a_gpu_whose_driver_is_too_old_does_not_become_a_cpu_without_a_word(tmp_path: Path) -> None:
     put_gpu(tmp_path, cuda=12040)

@@ -38,7 +38,6 @@ def installed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environm
     return environment
 
 
-@pytest.mark.turn(0, 6, "pyproject.toml", "python/sglang_kevlar/demo")  # the third turn is that of test_other_sglang.py
 def test_the_command_serves_the_built_in_model_without_a_network(installed: Environment, tmp_path: Path) -> None:
     installed.variables |= {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path)}
     assert answer_of(installed, ["sglang-kevlar", "serve", "--demo", *FLAGS], tmp_path / "log")
@@ -46,7 +45,6 @@ def test_the_command_serves_the_built_in_model_without_a_network(installed: Envi
     assert "asking" in first and "offline mode is enabled" in second and "built-in model is served" in third
 
 
-@pytest.mark.turn(4, 6)
 def test_a_program_serves(models: Path, tmp_path: Path) -> None:
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
     assert answer_of_process(

@@ -24,7 +24,6 @@ from waiting import eventually
 
 SERVER = str(Path(__file__).with_name("http_server.py"))
 pytestmark = [
-    pytest.mark.turn(1, 2, "docker/balancers", "test/net"),
     pytest.mark.skipif(bool(reason := balancer_module.unavailable()), reason=str(reason)),
 ]
 NGINX = pytest.param(

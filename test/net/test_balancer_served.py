@@ -16,7 +16,6 @@ from server import Server
 from net.balancer import Balancer, unavailable
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
-CONFIGURATIONS = ["docker/balancers", "test/net"]
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +30,6 @@ def generate(tokens: int, **fields: object) -> dict[str, object]:
     return {"text": "x", "sampling_params": {"max_new_tokens": tokens, "ignore_eos": True}, **fields}
 
 
-@pytest.mark.turn(1, 2, *CONFIGURATIONS)
 def test_a_request_waits_for_the_only_group(server: Server) -> None:
     with Balancer({"a": ("127.0.0.1", server.port)}) as balancer, ThreadPoolExecutor() as clients:
         balancer.wait({"a": "UP"})
@@ -48,11 +46,10 @@ def test_a_request_waits_for_the_only_group(server: Server) -> None:
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param("haproxy", marks=pytest.mark.turn(0, 4, *CONFIGURATIONS)),
+        "haproxy",
         pytest.param(
             "nginx",
             marks=[
-                pytest.mark.turn(3, 4, *CONFIGURATIONS),
                 pytest.mark.skipif(bool(unavailable("nginx")), reason="no nginx"),
             ],
         ),

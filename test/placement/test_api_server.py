@@ -17,7 +17,6 @@ TOOLS = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster")) / "too
 MISSING = [name for name in ("etcd", "kube-apiserver", "kubectl") if not (TOOLS / name).exists()]
 
 
-@pytest.mark.turn(3, 4)
 @pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: scripts/cluster/install.sh api")
 def test_it_takes_the_manifests_and_finds_mistakes(tmp_path: Path) -> None:
     for example in ("kustomize", "spot"):

@@ -61,14 +61,11 @@ def all_frontends(port: str) -> str:
 def test_flags_are_those_that_the_command_takes(workload: Manifest) -> None:
     python, m, module = container(workload)["command"]
     assert (python, m) == ("python", "-m")
-    if importlib.util.find_spec(module) is None:
-        pytest.skip(f"there is no {module} yet")
+    assert importlib.util.find_spec(module) is not None, f"the manifest runs {module}, which does not exist"
     run = "import runpy, sys; del sys.argv[0]; runpy.run_module(sys.argv[0], run_name='__main__')"
     done = warm.program(run, module, "--help")
     assert done.returncode == 0, done.stderr[-1000:]
     known = set(re.findall(r"(?<![\w-])--([a-z0-9-]+)", done.stdout))
-    if "listen" in flags(workload) and "listen" not in known:
-        pytest.skip("this launch_server has no --listen yet")
     assert flags(workload).keys() <= known
 
 

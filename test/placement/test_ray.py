@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import signal
@@ -15,7 +16,10 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("ray", reason="pip install ray")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(importlib.util.find_spec("ray") is None, reason="no Ray (scripts/setup --full installs it)"),
+]
 
 REPOSITORY = Path(__file__).parents[2]
 CHILD = Path(__file__).with_name("ray_child.py")

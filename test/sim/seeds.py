@@ -10,17 +10,18 @@ from unittest.mock import patch
 import pytest
 from faults import OFTEN
 
-import commit
+from tiers import SEED
 
 #: seeds among which one has to find out a broken variant
 SEARCHED = 200
 
 
 def run_fresh_seeds(simulate: Callable[[int], Any], seeds: int) -> None:
-    """So many that no other commit runs. Pytest shows what is printed when a test fails, so the last seed is the one to
-    replay."""
-    first = commit.number() % 10**9
-    for seed in range(first, first + seeds):
+    """Simulate ``seeds`` seeds, beginning with the seed of this run, which is fresh in ``scripts/test --full``.
+
+    Pytest shows the output of a failed test, so the last seed printed is the one to replay.
+    """
+    for seed in range(SEED, SEED + seeds):
         print(f"seed {seed}")
         simulate(seed)
 

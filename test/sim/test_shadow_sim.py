@@ -86,7 +86,6 @@ OTHER_KV = "holds other KV|cached KV is not"
 NOT_WHOLE = "believes|does not become whole"
 
 
-@pytest.mark.turn(0, 4)
 def test_an_acknowledgement_before_storing_is_noticed(monkeypatch):
     real = ShadowStore.put
 
@@ -150,21 +149,18 @@ def test_a_lost_frame_that_nobody_misses_is_noticed(monkeypatch):
     caught(NOT_WHOLE, first=4)
 
 
-@pytest.mark.turn(1, 4)
 def test_a_lost_acknowledgement_that_nobody_misses_is_noticed(monkeypatch):
     never_missing = property(lambda self: Whatever(), lambda self, value: None)
     monkeypatch.setattr(ShadowSender, "_acknowledgements", never_missing, raising=False)
     caught(NOT_WHOLE, first=79, often={"answer lost": 15.0})
 
 
-@pytest.mark.turn(2, 4)
 def test_keys_that_are_gone_and_believed_to_be_held_are_noticed(monkeypatch):
     real = ShadowLink.acknowledge
     monkeypatch.setattr(ShadowLink, "acknowledge", lambda self, sequence, gone: real(self, sequence, ()))
     caught(NOT_WHOLE, first=4)
 
 
-@pytest.mark.turn(3, 4)
 def test_a_store_that_does_not_say_what_it_evicted_is_noticed(monkeypatch):
     monkeypatch.setattr(ShadowStore, "take_dropped", lambda self: [])
     caught(NOT_WHOLE)

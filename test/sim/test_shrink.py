@@ -31,7 +31,6 @@ def smallest(simulate, steps: int) -> tuple[int, int, Failure]:
     pytest.fail("nothing fails")
 
 
-@pytest.mark.turn(0, 4)
 def test_a_failure_of_the_shadow_shrinks(monkeypatch):
     real = ShadowLink.acknowledge
     monkeypatch.setattr(ShadowLink, "acknowledge", lambda self, sequence, gone: real(self, sequence, ()))
@@ -39,7 +38,6 @@ def test_a_failure_of_the_shadow_shrinks(monkeypatch):
     assert after < before / 4
 
 
-@pytest.mark.turn(3, 4)
 def test_a_failure_of_the_frontend_shrinks(monkeypatch):
     real = Entry.resume_state
 

@@ -76,7 +76,6 @@ def daemon_at(path: Path) -> Iterator[Any]:
         yield started
 
 
-@pytest.mark.turn(1, 4)
 def test_a_rank_ends_with_its_daemon_at_once(tmp_path: Path) -> None:
     with (
         daemon_at(tmp_path / "socket") as daemon,
@@ -103,7 +102,6 @@ def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch)
     assert ended == [EXIT_WEIGHTS_GONE]
 
 
-@pytest.mark.turn(2, 4)
 def test_weights_of_a_daemon_that_cannot_be_watched_are_not_taken(tmp_path: Path) -> None:
     path = tmp_path / "socket"
     with pytest.raises(RuntimeError, match="does not answer"):

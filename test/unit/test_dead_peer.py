@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from dead_peer import lose_peers
 
 
-@pytest.mark.turn(3, 4)
 def test_a_rank_outlives_its_peer() -> None:
     lose_peers("gloo")

@@ -14,8 +14,6 @@ import pytest
 import model_hub
 from sglang_kevlar import demo
 
-pytestmark = pytest.mark.turn(1, 4, "python/sglang_kevlar/demo", "test/model_hub.py")
-
 BUILT_IN = str(Path(demo.__file__).with_name("model"))
 
 

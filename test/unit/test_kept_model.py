@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from sglang_cpu import torchvision_shim
+from tiers import NOT_APPLICABLE
 
 torchvision_shim.install()
 
@@ -63,7 +64,11 @@ def test_what_waits_for_a_dead_rank_past_nccl_has_to_be_off(field: str, value: A
     [
         ("TORCH_DISTRIBUTED_DEBUG", "DETAIL"),
         ("SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM", "1"),
-        pytest.param(LATE_SIZING, "1", marks=pytest.mark.skipif(not hasattr(envs, LATE_SIZING), reason="0.5.21")),
+        pytest.param(
+            LATE_SIZING,
+            "1",
+            marks=pytest.mark.skipif(not hasattr(envs, LATE_SIZING), reason=NOT_APPLICABLE + "SGLang 0.5.21"),
+        ),
     ],
 )
 def test_settings_with_which_a_rank_cannot_leave_are_named(

@@ -13,6 +13,7 @@ import pytest
 
 from sglang_kevlar.upstream import known_warnings
 from sglang_kevlar.upstream.contract import SUPPORTED, tested_version
+from tiers import NOT_APPLICABLE
 
 LINES = [
     (name, line)
@@ -22,7 +23,7 @@ LINES = [
 ]
 
 
-@pytest.mark.skipif(tested_version() != SUPPORTED[-1], reason="older versions say some of it elsewhere")
+@pytest.mark.skipif(tested_version() != SUPPORTED[-1], reason=NOT_APPLICABLE + "older releases log from other modules")
 @pytest.mark.parametrize(("name", "line"), LINES)
 def test_sglang_says_so_there(name: str, line: str) -> None:
     sglang = find_spec("sglang")

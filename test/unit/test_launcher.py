@@ -466,7 +466,6 @@ def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> 
     assert server.wait() == 0
 
 
-@pytest.mark.turn(0, 2)
 def test_supervisor_that_hangs_on_a_later_host_of_a_group_is_replaced(server: Server) -> None:
     server.behave("prepare", prepare(groups=1))
     server.behave("supervisor", TURNING)

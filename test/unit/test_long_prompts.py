@@ -106,7 +106,6 @@ class Gate:
         monkeypatch.setattr(text_threads._IdsOnly, "encode_batch", encode_batch)
 
 
-@pytest.mark.turn(1, 2)
 def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
     manager.context_len = 300_000  # so that it might fit, by its length
 

@@ -295,7 +295,6 @@ def test_cpu_time_of_children_stays_when_they_end():
     process.communicate(b"\n")
 
 
-@pytest.mark.turn(1, 2)
 def test_a_starved_machine_is_no_failure():
     async def scenario(world: World) -> None:
         group = world.group()

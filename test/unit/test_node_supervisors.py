@@ -264,7 +264,6 @@ def test_a_stopped_rank_of_the_second_node_is_found_there(both: Group) -> None:
     both.report("ready")
 
 
-@pytest.mark.turn(1, 2)
 @pytest.mark.parametrize("traced", [0, 1])
 def test_ranks_of_the_second_node_wait_for_one_with_a_debugger(group: Group, traced: int) -> None:
     group.start(0)

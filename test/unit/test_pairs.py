@@ -243,7 +243,6 @@ def test_what_the_frontend_cannot_read_goes_to_both(tmp_path) -> None:
     play(script, tmp_path, how=[PREFILL, PREFILL, DECODE])
 
 
-@pytest.mark.turn(0, 4)
 def test_halves_die_again_and_again(tmp_path) -> None:
     """Simulated: each half of a pair dies 15 times under load."""
 

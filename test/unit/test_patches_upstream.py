@@ -139,14 +139,12 @@ except plugin.UpstreamMismatch as error:
 """
 
 
-@pytest.mark.turn(0, 4)
 def test_a_patch_that_came_too_late_is_named() -> None:
     late = "import sglang.srt.entrypoints.ollama.serving\nfrom sglang.srt.plugins import load_plugins\nload_plugins()\n"
     said = run(SHIM + late + VERIFY)
     assert said.startswith("refused:") and "0001-ollama-last-text.patch (sglang.srt.entrypoints.ollama.serving)" in said
 
 
-@pytest.mark.turn(3, 4)
 def test_a_start_without_the_patches_is_refused() -> None:
     """As `frontend.main.load_upstream` would be with `install` left out, and the plug-in restricted to others."""
     forgotten = "from sglang_kevlar.upstream import patches\npatches.install = lambda: None\n"

@@ -256,7 +256,6 @@ def test_an_aborted_request_ends_at_the_server(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-@pytest.mark.turn(3, 4)
 def test_one_request_ends_two_servers_at_most(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(8)

@@ -25,4 +25,4 @@ def test_a_word_chooses_files() -> None:
 
 def test_a_word_that_no_file_has_is_told() -> None:
     done = quick("no-such-word")
-    assert done.returncode == 2 and "no file of tests has a name with this word" in done.stderr
+    assert done.returncode == 2 and "no test file has 'no-such-word' in its name" in done.stderr

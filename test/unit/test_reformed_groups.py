@@ -151,7 +151,6 @@ def test_given_up_because_a_rank_is_stopped_the_other_stays(group: Group) -> Non
     assert pid_of(second, "rank1") != pid_of(first, "rank1")
 
 
-@pytest.mark.turn(1, 4)
 def test_a_spare_takes_the_place(group: Group) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=2)
     for name in RANKS:
@@ -214,7 +213,6 @@ def test_sigterm_ends_those_that_wait_too(group: Group) -> None:
     assert group.leftovers() == []
 
 
-@pytest.mark.turn(0, 2)
 @pytest.mark.timeout(300)
 def test_whatever_dies_when_the_group_serves_again(group: Group) -> None:
     """Deaths at random moments, also while it forms again, of two at once, and stops."""

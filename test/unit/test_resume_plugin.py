@@ -26,7 +26,6 @@ def run(code: str, enabled: bool = True) -> str:
     return done.stdout
 
 
-@pytest.mark.turn(0, 4)
 def test_hooks_are_applied_and_verified() -> None:
     out = run(
         """
@@ -48,7 +47,6 @@ def test_stock_processes_are_left_alone() -> None:
     assert "False" in out and "True" not in out
 
 
-@pytest.mark.turn(3, 4)
 def test_a_hook_that_did_not_apply_is_named() -> None:
     out = run(
         """

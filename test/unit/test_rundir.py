@@ -42,6 +42,7 @@ def test_directory_is_private_and_removed(base: Path) -> None:
     assert list(base.iterdir()) == []
 
 
+@pytest.mark.skipif(shutil.which("systemd-tmpfiles") is None, reason="no systemd-tmpfiles")
 def test_files_that_are_old_stay_while_the_launch_lives(base: Path) -> None:
     """Many systems remove what nobody has used in the temporary directory for 10 days, and a group that starts reads
     the plan again."""
@@ -53,11 +54,10 @@ def test_files_that_are_old_stay_while_the_launch_lives(base: Path) -> None:
     with pytest.raises(BlockingIOError):
         fcntl.flock(directory, fcntl.LOCK_SH | fcntl.LOCK_NB)  # as the cleaner does
     os.close(directory)
-    if shutil.which("systemd-tmpfiles") is not None:
-        rule = base.parent / "rule.conf"
-        rule.write_text(f"e {base} - - - 0\n")
-        subprocess.run(["systemd-tmpfiles", "--clean", rule], check=True)
-        assert not other.exists()
+    rule = base.parent / "rule.conf"
+    rule.write_text(f"e {base} - - - 0\n")
+    subprocess.run(["systemd-tmpfiles", "--clean", rule], check=True)
+    assert not other.exists()
     assert Path(Paths(run_dir.path).plan).exists()
     run_dir.remove()
     assert not os.path.exists(run_dir.path)

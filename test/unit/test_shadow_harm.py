@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import random
 import time
 
 import msgspec
@@ -35,7 +35,7 @@ def change(**changes):
 
 
 HARMS = {
-    "garbage": lambda message, data: [os.urandom(50)],
+    "garbage": lambda message, data: [random.randbytes(50)],
     "empty": lambda message, data: [b""],
     "not of the union": lambda message, data: [encode({"type": "parcels", "session": "x"})],
     "lost": lambda message, data: [],
@@ -51,10 +51,13 @@ HARMS = {
 }
 
 
-@pytest.mark.parametrize("harm", HARMS)
+# Over TCP the bytes travel with the parcel: see `test_other_bytes_along_with_a_parcel`.
+@pytest.mark.parametrize(
+    ("world", "harm"),
+    [(transport, harm) for transport in TRANSPORTS for harm in HARMS if (transport, harm) != ("tcp", "other bytes")],
+    indirect=["world"],
+)
 def test_whatever_happens_to_a_parcel_the_link_recovers_and_no_wrong_byte_is_found(world, monkeypatch, harm):
-    if harm == "other bytes" and world.transport_name == "tcp":
-        pytest.skip("they come along with it: see below")
     monkeypatch.setattr(sender_module, "SILENCE", 1.0)
     store = world.store()
     proxy = world.proxy(store)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import random
 import socket
 import threading
 import time
@@ -160,7 +160,12 @@ def test_garbage_on_the_port_is_nobodys_business(world, networks):
     store = world.store(network=networks.one())
     source = world.source(network=networks.one()).to(store).linked()
     host, _, port = store.endpoint.removeprefix("tcp://").rpartition(":")
-    for data in (b"", b"GET / HTTP/1.1\r\n\r\n", os.urandom(1000), b"\xff" + b"\0" * 8 + b"\x7f\3\0CURVE" + b"\0" * 60):
+    for data in (
+        b"",
+        b"GET / HTTP/1.1\r\n\r\n",
+        random.randbytes(1000),
+        b"\xff" + b"\0" * 8 + b"\x7f\3\0CURVE" + b"\0" * 60,
+    ):
         with socket.create_connection((host, int(port))) as stranger:
             stranger.sendall(data)
     source.send(sequence(1, 20))

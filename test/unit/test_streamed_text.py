@@ -80,14 +80,8 @@ def test_text_is_that_of_all_tokens(tokenizers: dict[str, Any], kind: str) -> No
         assert got == stock(tokenizer, prompt, answer), (seed, journey)
 
 
-@pytest.mark.parametrize(
-    ("kind", "how"),
-    [
-        pytest.param(kind, how, marks=pytest.mark.turn((i + j) % 2, 2))
-        for i, kind in enumerate(KINDS)
-        for j, how in enumerate(("stop", "stop_regex"))
-    ],
-)
+@pytest.mark.parametrize("how", ["stop", "stop_regex"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_no_client_has_text_that_a_stop_cuts_off(tokenizers: dict[str, Any], kind: str, how: str) -> None:
     tokenizer = tokenizers[kind]
     prompt = tokens_of(tokenizer, "Say: ")

@@ -46,7 +46,7 @@ def run(threads: TextThreads, test: Any) -> None:
         threads.close()
 
 
-@pytest.mark.parametrize("changing", [pytest.param(i == 1, marks=pytest.mark.turn(i, 2)) for i in range(2)])
+@pytest.mark.parametrize("changing", [False, True])
 def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any, changing: bool) -> None:
     """Upstream turns them off with the first text, which fails while a thread has the Rust object."""
     expected = tokenizer(TEXT)["input_ids"]

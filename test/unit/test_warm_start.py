@@ -345,7 +345,6 @@ for told in sys.argv[1:]:
 """
 
 
-@pytest.mark.turn(1, 2)
 @pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="torch is not installed")
 def test_a_fork_computes_with_as_many_threads_as_it_was_told() -> None:
     command = [sys.executable, "-c", THREADS, "2", ""]

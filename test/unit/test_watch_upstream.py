@@ -51,7 +51,6 @@ def run(script: str, *arguments: str, index: Path) -> subprocess.CompletedProces
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
 
 
-@pytest.mark.turn(3, 4)  # the other turn is that of test_speculation_kernels.py
 def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
     make_wheel(tmp_path, "0.5.1", [])  # older than what we support: not looked at
     checked = make_wheel(tmp_path, "91.0", sources)
