@@ -1,6 +1,7 @@
 # SGLang-Kevlar on upstream's own image, for NVIDIA GPUs. From the repository's root:
 #
-#   docker build -f docker/Dockerfile -t sglang-kevlar:0.1.0 .
+#   version=$(scripts/project_version.py)
+#   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version .
 #
 # docs/docker.md says how to run it, and why it is as it is.
 ARG BASE=lmsysorg/sglang:v0.5.23
@@ -15,8 +16,10 @@ COPY . /opt/sglang-kevlar
 RUN /opt/sglang-kevlar/docker/install.sh /opt/sglang-kevlar
 
 ARG UPSTREAM=0.5.23
+# Only for the label, which cannot be read from a file. scripts/project_version.py prints the value.
+ARG KEVLAR_VERSION=""
 LABEL org.opencontainers.image.title="SGLang-Kevlar" \
-      org.opencontainers.image.version="0.1.0" \
+      org.opencontainers.image.version="${KEVLAR_VERSION}" \
       org.opencontainers.image.licenses="Apache-2.0" \
       sglang.version="${UPSTREAM}"
 # USER, for what asks for a name (torch's caches) under a uid that has none.

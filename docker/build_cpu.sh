@@ -10,7 +10,8 @@
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
-tag=sglang-kevlar:0.1.0-cpu
+version=$(sed -n 's/^__version__ = "\(.*\)"$/\1/p' "$root/python/sglang_kevlar/version.py")
+tag=sglang-kevlar:${version:?not found in python/sglang_kevlar/version.py}-cpu
 for candidate in ${BUILDER:-docker podman buildah}; do
     # A client of Docker without a server builds nothing.
     if command -v "$candidate" >/dev/null && { [ "$candidate" != docker ] || docker info >/dev/null 2>&1; }; then
@@ -38,4 +39,4 @@ fi
 if [ -n "${PIP_CONF:-}" ]; then set -- --secret "id=pip,src=$PIP_CONF" "$@"; fi
 # Images in OCI's format have no health check.
 if [ "$builder" != docker ]; then set -- --format docker "$@"; fi
-"$builder" build --file "$root/docker/Dockerfile.cpu" --tag "$tag" "$@" "$root"
+"$builder" build --file "$root/docker/Dockerfile.cpu" --tag "$tag" --build-arg "KEVLAR_VERSION=$version" "$@" "$root"

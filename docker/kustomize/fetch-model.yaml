@@ -6,7 +6,7 @@
   path: /spec/template/spec/initContainers
   value:
     - name: fetch-model
-      image: sglang-kevlar:0.1.0
+      image: sglang-kevlar    # `images` in kustomization.yaml adds the registry and the tag
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       command: [hf, download, Qwen/Qwen3-8B, --local-dir=/models/model]
       volumeMounts:

@@ -2,7 +2,7 @@
 # Hugging Face hub that the frontends were given. For a folder add file_mounts, and --volume to the last command.
 envs:
   FRONTENDS: null
-  IMAGE: registry.example.com/sglang-kevlar:0.1.0
+  IMAGE: registry.example.com/sglang-kevlar:TAG    # the image that you pushed
 secrets:
   SGLANG_KEVLAR_CLUSTER_KEY: null
 resources:

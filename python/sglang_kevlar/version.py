@@ -1,3 +1,3 @@
-"""The version of SGLang-Kevlar, for modules that the package itself imports."""
+"""The single source of the version. Change it with ``scripts/project_version.py --set``, which updates image tags."""
 
 __version__ = "0.1.0"

@@ -85,7 +85,7 @@ class FakeGroups:
             for group, state in self.states.items()
         ]
         return {
-            "version": "0.1.0",
+            "version": "9.8.7",
             "upstream": "0.5.21",
             "uptime_s": 4000.0,
             "held": 0,

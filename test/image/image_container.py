@@ -16,7 +16,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-IMAGE = os.environ.get("KEVLAR_IMAGE", "localhost/sglang-kevlar:0.1.0-cpu")
+from sglang_kevlar import __version__
+
+IMAGE = os.environ.get("KEVLAR_IMAGE", f"localhost/sglang-kevlar:{__version__}-cpu")
 ENVIRONMENT = {**os.environ, "BUILDAH_ISOLATION": "chroot"}
 
 

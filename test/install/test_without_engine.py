@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from install.environments import Environment, install_wheel, lend_declared
+from sglang_kevlar import __version__
 
 INSTALL = "-m sglang_kevlar install-engine"
 
@@ -73,6 +75,12 @@ def test_the_rest_works_without(bare: Environment, command: str, shown: str) -> 
     done = bare.run(*command.split())
     assert done.returncode == 0, done.stderr
     assert shown in done.stdout
+
+
+def test_the_wheel_has_the_version_of_the_source_and_type_markers(wheel: Path) -> None:
+    assert wheel.name.startswith(f"sglang_kevlar-{__version__}-")
+    with zipfile.ZipFile(wheel) as archive:
+        assert {"sglang_kevlar/py.typed", "sglang_cpu/py.typed"} <= set(archive.namelist())
 
 
 def test_an_environment_without_pip_is_told_of_it(bare: Environment) -> None:

@@ -22,7 +22,7 @@ LEASE = 3.0
 #: seconds in which what must happen happens, on a machine that is busy
 PATIENCE = 20.0
 SAME = Configuration(
-    version="0.1.0", upstream="0.5.21", model="llama", model_digest="abc", tp=1, pp=1, dtype="float32",
+    version="9.8.7", upstream="0.5.21", model="llama", model_digest="abc", tp=1, pp=1, dtype="float32",
     kv_cache_dtype="auto", page_size=1, context_length=2048, other={"random_seed": "7"},
 )  # fmt: skip
 READY = GroupState(epoch=1, phase="ready", init_info={"max_total_num_tokens": 1000})

@@ -45,6 +45,7 @@ from sglang_kevlar.processes.process import (
 from sglang_kevlar.processes.status import StatusReader, StatusWriter
 from sglang_kevlar.protocol.files import read_json
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, EXIT_FAILED_START, LAST_ANSWERS, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.version import __version__
 
 #: how many files a process of SGLang wants to have open
 FILES = 65535
@@ -480,7 +481,7 @@ def version_text() -> str:
         upstream = version("sglang")
     except PackageNotFoundError:
         upstream = "not installed"
-    return f"sglang-kevlar {version('sglang-kevlar')} (sglang {upstream})"
+    return f"sglang-kevlar {__version__} (sglang {upstream})"
 
 
 def run(argv: Sequence[str], internal: Internal | None = None) -> int:

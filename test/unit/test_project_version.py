@@ -1,0 +1,76 @@
+"""version.py is the single source of the version; only generated image tags repeat it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from project_version import IMAGE_TAG, MANIFESTS, ROOT, VERSION_FILE, read_version, set_version
+from sglang_kevlar import __version__
+
+#: Recordings show the version that was recorded, and pins are the versions of other packages.
+UNRELATED = (":!docs/img", ":!*requirements*.txt")
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    for name in (VERSION_FILE, *MANIFESTS, "scripts/project_version.py", "docker/build_cpu.sh"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    return tmp_path
+
+
+def contents(root: Path) -> dict[str, str]:
+    return {name: (root / name).read_text() for name in (VERSION_FILE, *MANIFESTS)}
+
+
+@pytest.mark.parametrize("name", MANIFESTS)
+def test_image_tag_is_the_current_version(name: str) -> None:
+    tags = set(IMAGE_TAG.findall((ROOT / name).read_text()))
+    assert tags == {__version__}, f"run scripts/project_version.py --set {__version__}"
+
+
+def test_no_other_file_repeats_the_version() -> None:
+    # Any numbered tag counts, so that a tag of an earlier release is found too.
+    pattern = rf"(^|[^0-9.]){re.escape(__version__)}($|[^0-9])|sglang-kevlar:[0-9]"
+    command = ["git", "grep", "-IE", pattern, "--", *UNRELATED]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60)
+    assert sorted(line.partition(":")[0] for line in found.stdout.splitlines()) == sorted([VERSION_FILE, *MANIFESTS])
+
+
+def test_set_changes_the_version_everywhere_and_nothing_else(checkout: Path) -> None:
+    command = [sys.executable, str(checkout / "scripts/project_version.py"), "--set", "98.7.6rc1"]
+    assert subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout == "98.7.6rc1\n"
+    assert contents(checkout) == {name: text.replace(__version__, "98.7.6rc1") for name, text in contents(ROOT).items()}
+
+
+@pytest.mark.parametrize("version", ["", "latest", "1.2", "v1.2.3", "1.2.3+local", "1.2.3\n"])
+def test_an_invalid_version_changes_no_file(checkout: Path, version: str) -> None:
+    with pytest.raises(ValueError, match="is not a version"):
+        set_version(version, checkout)
+    assert contents(checkout) == contents(ROOT)
+
+
+def test_a_manifest_without_a_tag_changes_no_file(checkout: Path) -> None:
+    (checkout / MANIFESTS[-1]).write_text("image: sglang-kevlar\n")
+    with pytest.raises(ValueError, match=MANIFESTS[-1]):
+        set_version("98.7.6", checkout)
+    assert read_version(checkout) == __version__
+
+
+def test_build_cpu_tags_and_labels_the_image_with_the_version(checkout: Path) -> None:
+    set_version("98.7.6", checkout)
+    environment = {"PATH": os.environ["PATH"], "BUILDER": "echo"}
+    build = subprocess.run(
+        [checkout / "docker/build_cpu.sh"], env=environment, capture_output=True, text=True, check=True, timeout=60
+    )
+    assert f"--tag sglang-kevlar:{read_version(checkout)}-cpu --build-arg KEVLAR_VERSION=98.7.6 " in build.stdout
+    for name in ("Dockerfile", "Dockerfile.cpu"):
+        dockerfile = (ROOT / "docker" / name).read_text()
+        assert "\nARG KEVLAR_VERSION" in dockerfile and 'image.version="${KEVLAR_VERSION}"' in dockerfile
