@@ -1,0 +1,30 @@
+name: Tests
+
+on:
+  push:
+  pull_request:
+
+permissions:
+  contents: read
+
+# A new commit cancels the run of its pull request. Every push keeps its own run, so a failure points to its cause.
+concurrency:
+  group: test-${{ github.event.pull_request.number || github.sha }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  default:
+    name: Default tier
+    runs-on: ubuntu-24.04
+    # Above the timeout in .ci/run, which lets pytest report what hung.
+    timeout-minutes: 100
+    container:
+      image: buildpack-deps:bookworm
+      # Tests create network namespaces, kill processes whose orphans must be reaped, and keep KV in /dev/shm.
+      options: --privileged --init --shm-size 8g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/run
