@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import signal
 import sys
 from pathlib import Path
 
@@ -58,13 +59,14 @@ def _try(cluster: Cluster, args: argparse.Namespace) -> int:
     if unknown := set(args.scenarios) - scenarios.ALL.keys():
         raise SystemExit(f"error: no scenario {', '.join(sorted(unknown))}; there are {', '.join(scenarios.ALL)}")
     alone = not cluster.runs
-    if alone:
-        cluster.up(args.nodes, _tag(), args.image)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
+        if alone:
+            cluster.up(args.nodes, _tag(), args.image)
         Deployed(cluster).prepare()
         return int(not scenarios.play(cluster, args.scenarios or scenarios.ALL))
     finally:
-        if alone:
+        if alone and cluster.runs:
             cluster.down()
 
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
 import json
 import subprocess
 import sys
+from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
 import nodes
 from images import ROOT, copy_code
+from pod_failures import PodFailure, find_startup_failure
 from services import run, until
 from whole_cluster import FOLDER, Cluster
 
@@ -18,6 +23,9 @@ from sglang_kevlar.cluster import keys
 MANIFESTS = Path(__file__).parent / "manifests"
 #: seconds for new pods to serve, on a busy machine
 PATIENCE = 1200
+#: how long `kubectl rollout status` blocks between two checks for failed pods
+ROLLOUT_POLL_INTERVAL_S = 5
+LOG_TAIL_LINES = 30
 
 
 class Deployed:
@@ -62,7 +70,34 @@ class Deployed:
     def wait(self) -> None:
         """Until each workload has all its pods, of its newest version."""
         for workload in self.kubectl("get", "deployments,statefulsets", "-o", "name").split():
-            self.kubectl("rollout", "status", workload, f"--timeout={PATIENCE}s")
+            self._wait_for(f"the rollout of {workload}", functools.partial(self._is_rolled_out, workload))
+
+    def _is_rolled_out(self, workload: str) -> bool:
+        progress = self.kubectl("rollout", "status", workload, f"--timeout={ROLLOUT_POLL_INTERVAL_S}s", quiet=True)
+        return bool(progress) and not progress.splitlines()[-1].startswith("Waiting")
+
+    def _wait_for(self, what: str, condition: Callable[[], bool]) -> None:
+        """Exits as soon as any pod fails to start: frontends and worker groups are not ready without each other."""
+
+        def is_done() -> bool:
+            if condition():
+                return True
+            pods = json.loads(self.kubectl("get", "pods", "-o", "json"))["items"]
+            if failure := find_startup_failure(pods, datetime.now(UTC)):
+                raise SystemExit(f"error: while waiting for {what}: {self._describe(failure)}")
+            return False
+
+        print(f"waiting for {what}", file=sys.stderr, flush=True)
+        until(what, is_done, PATIENCE)
+
+    def _describe(self, failure: PodFailure) -> str:
+        summary = f"container {failure.container} of pod {failure.pod} {failure.description}"
+        logs = ("logs", failure.pod, f"--container={failure.container}", f"--tail={LOG_TAIL_LINES}")
+        # The log is empty if the container has just been restarted.
+        if log := self.kubectl(*logs, quiet=True) or self.kubectl(*logs, "--previous", quiet=True):
+            return f"{summary}\nThe end of its log:\n{log}"
+        events = self.kubectl("events", f"--for=pod/{failure.pod}", quiet=True)
+        return f"{summary}\nIt has no log. The pod's events:\n{events}"
 
     def address(self, pod: str) -> str:
         """Empty if there is none."""
@@ -76,7 +111,7 @@ class Deployed:
             knock = f"exec 3<>/dev/tcp/{address}/{port} && echo open"
             return address not in ("", before) and run(*nodes.inside("cp"), "bash", "-c", knock, quiet=True) == "open"
 
-        until(f"the next {pod}", listens, PATIENCE)
+        self._wait_for(f"the replacement of pod {pod} to listen on port {port}", listens)
 
     def scale(self, workload: str, replicas: int) -> None:
         self.kubectl("scale", workload, f"--replicas={replicas}")
@@ -106,6 +141,9 @@ class Streams:
         self._process = subprocess.Popen(
             [str(part) for part in command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
+        # After a failed scenario the clients would wait for their streams from a cluster that is gone.
+        atexit.register(self._process.kill)
+        print(f"waiting for the first responses from {url}", file=sys.stderr, flush=True)
         self._read()
 
     def _read(self) -> str:

@@ -34,8 +34,10 @@ def copy_code(folder: Path) -> None:
     """Pods that start from now on run the present code."""
     # No container could write what its Python compiles.
     run(sys.executable, "-m", "compileall", "-q", ROOT / "python")
+    packages = [file.parent for file in ROOT.glob("python/*/__init__.py")]
     for version in ("now", NEXT):
-        shutil.copytree(ROOT / "python/sglang_kevlar", folder / "code" / version / "sglang_kevlar", dirs_exist_ok=True)
+        for package in packages:
+            shutil.copytree(package, folder / "code" / version / package.name, dirs_exist_ok=True)
     (folder / "code" / NEXT / "sglang_kevlar/version.py").write_text(f'__version__ = "{NEXT}"\n')
 
 

@@ -1,0 +1,52 @@
+"""One scenario of `scripts/cluster` on a real Kubernetes cluster: a pod is killed under 50 streams."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+COMMAND = [sys.executable, str(Path(__file__).parents[2] / "scripts/cluster")]
+HOME = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster"))
+#: The scenario that kills a pod without a drain, and starts the fewest pods.
+SCENARIO = "force"
+SCENARIO_TIMEOUT_S = 1500
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SCENARIO_TIMEOUT_S + 300)]
+
+
+@pytest.fixture
+def cluster_host() -> Iterator[None]:
+    """A machine that can run a cluster, and has none before or after the test."""
+    install = "run scripts/cluster/install.sh as root"
+    if os.geteuid() != 0:
+        pytest.skip(f"Kubernetes nodes need root: {install}, and this test too")
+    if not Path("/sys/fs/cgroup/cpuset").is_dir():
+        pytest.skip(f"Kubernetes nodes need cgroup v1: boot with systemd.unified_cgroup_hierarchy=0, then {install}")
+    missing = [name for name in ("containerd", "runc", "iptables", "busybox") if shutil.which(name) is None]
+    missing += [name for name in ("kubelet", "kube-apiserver", "coredns") if not (HOME / "tools/bin" / name).exists()]
+    if missing:
+        pytest.skip(f"{', '.join(missing)} not installed: {install}")
+    if (HOME / "cluster").exists():
+        pytest.fail(f"a cluster that this test did not start is in {HOME}; stop it with `python scripts/cluster down`")
+    yield
+    if (HOME / "cluster").exists():
+        subprocess.run([*COMMAND, "down"], check=True, timeout=240)
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_streams_fail_over_when_a_worker_pod_is_force_deleted() -> None:
+    done = subprocess.run([*COMMAND, "try", SCENARIO], stdout=subprocess.PIPE, text=True, timeout=SCENARIO_TIMEOUT_S)
+    print(done.stdout)
+
+    assert done.returncode == 0
+    tallies = [json.loads(line[line.index("{") :]) for line in done.stdout.splitlines() if "{" in line]
+    assert sum(tally["right"] for tally in tallies) == sum(tally["answers"] for tally in tallies) > 0
+    assert sum(tally["moved"] for tally in tallies) > 0, "the deleted pod served no stream"
+    assert not (HOME / "cluster").exists()
