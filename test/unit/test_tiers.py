@@ -1,0 +1,109 @@
+"""The plugins behind the test tiers, in real pytest runs over the sample tests in ``tier_samples``."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+SAMPLES = Path(__file__).with_name("tier_samples")
+PLUGINS = ("tiers", "resumable_run", "_hypothesis_pytestplugin", "xdist.plugin")
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs pytest over copies of the samples, which are named ``test_*`` only there."""
+    for sample in SAMPLES.glob("*.py"):
+        shutil.copy(sample, tmp_path / f"test_{sample.name}")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KEVLAR_", "PYTEST_"))}
+    inherited |= {"PYTHONPATH": str(ROOT / "test"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    def run(*arguments, ignoring=(), **variables):
+        return subprocess.run(
+            [sys.executable, "-m", "pytest", "-q", *(f"-p{name}" for name in PLUGINS), *arguments],
+            cwd=tmp_path,
+            env=inherited | variables,
+            preexec_fn=lambda: [signal.signal(number, signal.SIG_IGN) for number in ignoring],
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+
+    return run
+
+
+def counts(done):
+    """The counts of pytest's closing line."""
+    return {outcome: int(count) for count, outcome in re.findall(r"(\d+) (\w+)", done.stdout.splitlines()[-1])}
+
+
+def test_missing_tool_skips_outside_ci(run):
+    done = run("test_skips.py", "test_missing_module.py")
+    assert done.returncode == 0 and counts(done) == {"skipped": 4}, done.stdout
+
+
+def test_missing_tool_fails_in_ci_but_an_inapplicable_test_still_skips(run):
+    done = run("test_skips.py", "test_missing_module.py", "--continue-on-collection-errors", KEVLAR_REQUIRE_TOOLS="1")
+    assert done.returncode == 1 and counts(done) == {"failed": 1, "errors": 2, "skipped": 1}, done.stdout
+    assert "does not allow this test to skip: no haproxy" in done.stdout
+
+
+def test_random_inputs_depend_on_the_seed_alone(run, tmp_path):
+    def inputs(*arguments, **variables):
+        done = run("-s", "test_random_inputs.py", *arguments, **variables)
+        assert done.returncode == 0, done.stdout
+        return re.findall(r"input: .*", done.stdout)
+
+    first = inputs()
+    # Hypothesis would use the literals of this module, and behaves differently on a CI system.
+    (tmp_path / "other_commit.py").write_text(f"NUMBERS = {list(range(7000, 9000))}\n")
+    assert len(first) > 100 and inputs("-pother_commit", CI="true") == first
+    fresh = inputs(KEVLAR_SEED="7", CI="true")
+    assert fresh[0] != first[0] and fresh[1:] != first[1:]
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_children_of_tests_do_not_inherit_ignored_signals(run, workers):
+    done = run("test_signals.py", "--numprocesses", workers, ignoring=(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT))
+    assert done.returncode == 0 and counts(done) == {"passed": 3}, done.stdout
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_resumed_run_repeats_only_the_tests_that_did_not_pass(run, tmp_path, workers):
+    full = ("--record", "passed.txt", "--numprocesses", workers, "test_fixable.py")
+    assert counts(run(*full)) == {"passed": 2, "failed": 1, "error": 1}
+    (tmp_path / "fixed").touch()
+    resumed = run(*full, "--resume")
+    assert resumed.returncode == 0 and counts(resumed)["passed"] == 2, resumed.stdout
+    assert "resumed: 1 passed in an earlier run" in resumed.stdout
+    nothing_left = run(*full, "--resume")
+    assert nothing_left.returncode == 0 and "resumed: 3 passed" in nothing_left.stdout
+
+
+def test_new_run_of_a_part_forgets_the_records_of_that_part_only(run, tmp_path):
+    record = tmp_path / "passed.txt"
+    record.write_text("abc test_fixable.py::test_fails_until_fixed\nabc test_fixable.py.other::test_kept\n")
+    assert counts(run("--record", "passed.txt", "test_fixable.py"))["failed"] == 1
+    recorded = [line.partition(" ")[2] for line in record.read_text().splitlines()]
+    assert recorded == ["test_fixable.py.other::test_kept", "test_fixable.py::test_passes"]
+
+
+def test_every_folder_of_tests_is_collected_and_is_a_part_of_the_full_tier():
+    folders = {path.relative_to(ROOT).parts[1] for path in (ROOT / "test").rglob("test_*.py")}
+    testpaths = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]["testpaths"]
+    assert {Path(path).name for path in testpaths} == folders
+    parts = subprocess.run([ROOT / "scripts/test", "--full", "--list"], capture_output=True, text=True, check=True)
+    assert set(parts.stdout.split()) == folders - {"gpu"}
+
+
+def test_unknown_part_is_refused_with_the_list_of_parts():
+    done = subprocess.run([ROOT / "scripts/test", "--full", "e3e"], capture_output=True, text=True)
+    assert done.returncode == 2 and "there is no part 'e3e'" in done.stderr and " e2e " in done.stderr
