@@ -18,7 +18,7 @@ from sglang_kevlar.upstream.contract import SUPPORTED
 
 ROOT = Path(__file__).parents[2]
 #: how the README says the outcomes of `recommended`
-README_WORDS = ("ran here with a tiny model", "may start and never ran here", "are refused")
+README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
 
 
 @pytest.fixture(scope="module")
