@@ -21,7 +21,7 @@ import uvicorn
 from test_long_prompts import Client, manager_of, run, until
 from upstream_app import MESSAGES, StubManager, serving
 
-from sglang_kevlar.control.journal import Attempt, Entry
+from sglang_kevlar.control.journal import Journal
 from sglang_kevlar.control.policy_versions import Wish
 from sglang_kevlar.control.standstills import LEAST
 from sglang_kevlar.frontend import plain_streams
@@ -29,6 +29,7 @@ from sglang_kevlar.frontend.direct_stream import DirectLine
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 from sglang_kevlar.frontend.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
+from sglang_kevlar.protocol.launch import KevlarArgs
 from waiting import eventually
 
 WORDS = [" one", ' "two"', "", " drei\n", " 四", " five", " six", " seven"]
@@ -186,10 +187,13 @@ def test_a_slow_client_gets_everything(served: Any, manager: Manager) -> None:
 
 def test_a_token_waits_for_those_of_its_own_answer_alone() -> None:
     written: list[str] = []
-    entry = Entry("r", 3, 9, weights="w", delivered=array("q", [1, 2]), attempt=Attempt("r~1;", 0, 1, 12, 0.0))
+    journal = Journal(KevlarArgs(), "i")
+    entry = journal.open("r", 3, 9)
+    journal.begin_attempt(entry, 0, 1)
+    journal.deliver(entry, [1, 2])
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), holds_back=False)
-    line = DirectLine(request, stream, RollingLatency(), None)
+    line = DirectLine(journal, request, stream, RollingLatency(), None)
     assert not line.give(" d", [4], behind=3)  # the third one is on its way as a message
     assert line.give(" c", [3], behind=2) and line.give(" d", [4], behind=3)
     assert entry.delivered.tolist() == [1, 2, 3, 4] and written == [" c", " d"]

@@ -84,6 +84,7 @@ class Entry:
     not_continuable: str | None = None
     #: the only group that can run this request, because that one has its session; None if any can
     bound_to: int | None = None
+    #: append-only, and written by `Journal.deliver` alone
     delivered: array[int] = field(default_factory=lambda: array("q"))
     attempt: Attempt | None = None
     #: whether the group has begun to run this attempt; before that the request only waits there
@@ -217,12 +218,17 @@ class Journal:
         """The request of an attempt that has not ended."""
         return self._by_wire.get(wire_rid)
 
-    def deliver(self, entry: Entry, tokens: Sequence[int]) -> None:
-        """``tokens`` are being given to the client. After a token the request is suspect no more."""
-        assert entry.attempt is not None, f"token for request {entry.rid}, which runs nowhere"
-        if len(tokens):
+    def deliver(self, entry: Entry, tokens: Sequence[int], recorded: bool = False) -> None:
+        """Append tokens that are being sent to the client. No other code writes to ``entry.delivered``.
+
+        ``recorded``: the tokens come from the record of a failed frontend (`take_over`), not from an attempt.
+        """
+        assert recorded or entry.attempt is not None, f"token for request {entry.rid}, which runs nowhere"
+        entry.delivered.extend(tokens)
+        # An attempt's first token clears the request of earlier crashes. Only `fence` adds suspicion, and it ends the
+        # attempt, so later tokens skip this: the method runs once per token.
+        if not entry.had_token and not recorded and len(tokens):
             entry.started = True
-            entry.delivered.extend(tokens)
             entry.deaths_without_progress.clear()
             entry.intake_deaths.clear()
             entry.suspect = False
@@ -233,7 +239,7 @@ class Journal:
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         if not entry.delivered:
             entry.cached_tokens = cached_tokens
-        entry.delivered.extend(tokens)
+        self.deliver(entry, tokens, recorded=True)
         entry.input_logprobs_sent = True
 
     def go_on(self, entry: Entry) -> None:

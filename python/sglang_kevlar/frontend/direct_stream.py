@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import orjson
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.control.journal import Entry
+from sglang_kevlar.control.journal import Entry, Journal
 from sglang_kevlar.control.standstills import LEAST
 from sglang_kevlar.observability.latency import RollingLatency
 
@@ -162,12 +162,14 @@ class DirectStream:
 class DirectLine:
     """The short way of the tokens of one attempt: into the journal, and to the client's connection."""
 
-    __slots__ = ("_attempt", "_count", "_entry", "_latency", "_request", "_stream")
+    __slots__ = ("_attempt", "_count", "_entry", "_journal", "_latency", "_request", "_stream")
 
-    def __init__(self, request: InFlight, stream: DirectStream, latency: RollingLatency, count: CountTokens) -> None:
+    def __init__(
+        self, journal: Journal, request: InFlight, stream: DirectStream, latency: RollingLatency, count: CountTokens
+    ) -> None:
         """The attempt has had its first token. ``count``: for SGLang's metrics."""
         self._request, self._entry, self._attempt = request, request.entry, request.entry.attempt
-        self._stream, self._latency, self._count = stream, latency, count
+        self._journal, self._stream, self._latency, self._count = journal, stream, latency, count
 
     def give(self, text: str, tokens: Sequence[int], behind: int, now: float | None = None) -> bool:
         """Give the client further tokens. Returns whether it did.
@@ -188,7 +190,7 @@ class DirectLine:
             now = time.monotonic()
             if now - since > LEAST:  # `Outputs` looks at all that stood still
                 return False
-        delivered.extend(tokens)
+        self._journal.deliver(entry, tokens)
         stream.texts.append(text)
         stream.write(text)
         self._latency.tokens(now, now - since, new, False, new if request.holds_back else 1)

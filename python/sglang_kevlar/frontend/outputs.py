@@ -148,7 +148,9 @@ class Outputs:
                 continue
             batch.rids[i] = entry.rid
             if request.direct is not None and request.line is None and not request.replaying:
-                request.line = DirectLine(request, request.direct, self.latency, self._clients.count_tokens)
+                request.line = DirectLine(
+                    self._requests.journal, request, request.direct, self.latency, self._clients.count_tokens
+                )
             kept = None if request.outcome is None else request.outcome.kept
             if kept is not None and kept.is_recorded and kept.unrecordable is None:
                 recorded[i] = kept
