@@ -20,9 +20,6 @@ from sglang_kevlar.ctl import __main__ as ctl
 from sglang_kevlar.install_engine import __main__ as install_engine
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import note_of
-from sglang_kevlar.support_served import EXACTLY, KINDS, SERVED
-from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
-from sglang_kevlar.upstream.contract import SUPPORTED
 
 PAGE = Path(__file__).resolve().parents[1] / "docs/flags.md"
 _INTRODUCTION = """# Flags
@@ -191,36 +188,6 @@ def _positionals(parser: argparse.ArgumentParser) -> list[str]:
     return [row.name for row in arguments(parser) if not row.name.startswith("-")]
 
 
-def _of_sglang() -> list[str]:
-    refused = [(_named(row.field), row.when, _sentence(row.reason)) for row in REFUSED]
-    refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
-    served = [(kind.name, kind) for kind in KINDS]
-    served += [(support_matrix.use(_named(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
-    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "never ran", row.remark) for name, row in served]
-    dropped = []
-    for row in DROPPED:
-        without = ", ".join(version for version in SUPPORTED if row.field not in support_matrix.fields_of(version))
-        dropped.append((f"`{support_matrix.option(row.field)}` ({without})", _sentence(row.reason)))
-    named = {row.field for row in (*REFUSED, *SERVED)}
-    rests = (f"{len(support_matrix.fields_of(version) - named)} of SGLang {version}" for version in SUPPORTED)
-    return [
-        *_table("| Refused | When | Why |", refused),
-        *_table("| Served | Requests of a lost group | Tested by | Remark |", rows),
-        *_table("| Accepted, and does nothing | Why |", dropped),
-        f"The other arguments ({' and '.join(rests)}) pass through with their meaning, and requests are {EXACTLY}.",
-    ]
-
-
-def _named(field: str) -> str:
-    """The option, with the versions that have it unless all do."""
-    having = [version for version in SUPPORTED if field in support_matrix.fields_of(version)]
-    return f"`{support_matrix.option(field)}`" + ("" if len(having) == len(SUPPORTED) else f" ({', '.join(having)})")
-
-
-def _sentence(text: str) -> str:
-    return text[0].upper() + text[1:] + "."
-
-
 def page() -> str:
     server = arguments(parser_of(config.split_args))
     lines = [_INTRODUCTION]
@@ -228,7 +195,7 @@ def page() -> str:
         lines += _section(name, command, server if name == "launch_worker_group" else [])
     rows = [(f"`{f.name}`", f"{f.fate}: {note_of(f).says}".removesuffix(": "), f.otherwise) for f in FLAGS]
     lines += [_ROUTER, *_table("| flag of sglang-router | here | if not given |", rows)]
-    return "\n".join([*lines, _SGLANG, *_of_sglang()]).rstrip() + "\n"
+    return "\n".join([*lines, _SGLANG, support_matrix.markdown()]).rstrip() + "\n"
 
 
 if __name__ == "__main__":

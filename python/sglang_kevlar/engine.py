@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import subprocess
@@ -102,3 +103,33 @@ class Engine(GroupsEngine):
                 manager.stop()
             self._stop_groups()
             super().shutdown()
+
+
+def to_flags(arguments: dict[str, Any]) -> list[str]:
+    """Convert keyword arguments to command-line flags: ``{"tp_size": 2}`` becomes ``["--tp-size", "2"]``.
+
+    None and False are omitted, True is a bare flag, a dict is JSON, and a list or tuple gives one value per item.
+    The conversion depends on names and values alone. ``Engine`` uses ``config.engine_flags``, which also handles
+    SGLang options that are spelled differently from their field.
+    """
+    flags: list[str] = []
+    for name, value in arguments.items():
+        if value is None or value is False:
+            continue
+        flags.append(config.option(name))
+        if name == "lora_paths":
+            flags += _lora_path_values(value)
+        elif isinstance(value, dict):
+            flags.append(json.dumps(value))
+        elif isinstance(value, list | tuple):
+            flags += map(str, value)
+        elif value is not True:
+            flags.append(str(value))
+    return flags
+
+
+def _lora_path_values(paths: Any) -> list[str]:
+    """Values of ``--lora-paths``, from a dict of paths by name or a list of ``path``, ``name=path`` and dicts."""
+    if isinstance(paths, dict):
+        paths = [{"lora_name": name, "lora_path": path} for name, path in paths.items()]
+    return [json.dumps(adapter) if isinstance(adapter, dict) else str(adapter) for adapter in paths]

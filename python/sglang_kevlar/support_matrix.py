@@ -1,19 +1,22 @@
 """Every flag of the supported SGLang versions is refused by name, served with a remark, or passed through.
 
 docs/flags.md has all that is refused or has a remark. `recommended` judges commands that SGLang recommends.
+``python -m sglang_kevlar.support_matrix --markdown`` prints the tables; ``--update FILE`` writes them into a document.
 """
 
 from __future__ import annotations
 
+import sys
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
 from importlib import resources
+from pathlib import Path
 from typing import Any
 
-from sglang_kevlar.support_served import AGAIN, ERROR, SERVED, Served
-from sglang_kevlar.support_table import REFUSED, REFUSED_ENVIRONMENT, RefusedFlag
-from sglang_kevlar.upstream.contract import base_of, tested_version
+from sglang_kevlar.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED, Kind, Served
+from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT, RefusedFlag
+from sglang_kevlar.upstream.contract import SUPPORTED, base_of, tested_version
 
 #: options that are not spelled like their field
 _OPTIONS = {"ep_join_mode": "--elastic-ep-join-mode", "ep_join_rank_offset": "--elastic-ep-join-rank-offset"}
@@ -118,3 +121,73 @@ def _uses(rows: Sequence[RefusedFlag | Served]) -> str:
 
 def use(name: str, row: RefusedFlag | Served) -> str:
     return name if row.when in ("", "set") else f"{name} {row.when}"
+
+
+def model_refusals(model_config: Any) -> list[str]:
+    """Reasons to refuse a model by its config. Kept for existing callers: multimodal models are no longer refused."""
+    return []
+
+
+def markdown() -> str:
+    """The tables of SGLang's flags, as docs/flags.md shows them."""
+    refused = [(_option_with_versions(row.field), row.when, _sentence(row.reason)) for row in REFUSED]
+    refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
+    served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
+    served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
+    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "never ran", row.remark) for name, row in served]
+    dropped = []
+    for flag in DROPPED:
+        without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
+        dropped.append((f"`{option(flag.field)}` ({without})", _sentence(flag.reason)))
+    listed = {row.field for row in REFUSED} | {row.field for row in SERVED}
+    others = " and ".join(f"{len(fields_of(version) - listed)} of SGLang {version}" for version in SUPPORTED)
+    return (
+        _table(("Refused", "When", "Why"), refused)
+        + _table(("Served", "Requests of a lost group", "Tested by", "Remark"), rows)
+        + _table(("Accepted, and does nothing", "Why"), dropped)
+        + f"The other arguments ({others}) pass through with their meaning, and requests are {EXACTLY}.\n"
+    )
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = (" | ".join(cell.replace("|", r"\|") for cell in row) for row in (header, ["---"] * len(header), *rows))
+    return "".join(f"| {line} |\n" for line in lines) + "\n"
+
+
+def _option_with_versions(field: str) -> str:
+    """The option, followed by the SGLang versions that have it unless all do."""
+    versions = [version for version in SUPPORTED if field in fields_of(version)]
+    return f"`{option(field)}`" + ("" if len(versions) == len(SUPPORTED) else f" ({', '.join(versions)})")
+
+
+def _sentence(text: str) -> str:
+    return text[0].upper() + text[1:] + "."
+
+
+#: ``--update`` replaces the text between these two lines.
+BEGIN, END = "<!-- generated: flags -->", "<!-- end of generated -->"
+
+
+def in_document(text: str) -> str:
+    """``text`` with the current tables between ``BEGIN`` and ``END``."""
+    before, _, rest = text.partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not end:
+        raise SystemExit(f"the document has no lines {BEGIN} and {END}; add them where the tables belong")
+    return f"{before}{BEGIN}\n{markdown()}{END}{after}"
+
+
+def main(argv: Sequence[str]) -> int:
+    match list(argv):
+        case ["--markdown"]:
+            print(markdown(), end="")
+        case ["--update", document]:
+            path = Path(document)
+            path.write_text(in_document(path.read_text()))
+        case _:
+            raise SystemExit("usage: python -m sglang_kevlar.support_matrix --markdown | --update FILE")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))
