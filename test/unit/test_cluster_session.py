@@ -91,14 +91,14 @@ def test_a_group_that_differs_is_told_each_difference_with_both_values() -> None
 
 def test_a_group_may_be_of_another_version_if_all_else_is_the_same() -> None:
     upgrading = Sessions("f", SAME, LEASE, identity=Identity(name="f", host="h", instance="i"))
-    refused = refusal(upgrading.on_message(b"A", join(version="0.2.0", dtype="bfloat16", upstream="0.6"), 0.0))
-    assert "dtype" in refused.reason and "upstream" in refused.reason and "'0.2.0'" not in refused.reason
-    (entered,) = of(Joined, upgrading.on_message(b"A", join(version="0.2.0"), 0.0))
-    assert entered.version == "0.2.0"
+    refused = refusal(upgrading.on_message(b"A", join(version="9.9.0", dtype="bfloat16", upstream="0.6"), 0.0))
+    assert "dtype" in refused.reason and "upstream" in refused.reason and "'9.9.0'" not in refused.reason
+    (entered,) = of(Joined, upgrading.on_message(b"A", join(version="9.9.0"), 0.0))
+    assert entered.version == "9.9.0"
     other = msgspec.structs.replace(
-        join("f-1", version="0.2.0"), identity=Identity(kind="frontend", name="g", host="h", instance="j")
+        join("f-1", version="9.9.0"), identity=Identity(kind="frontend", name="g", host="h", instance="j")
     )
-    assert "'0.2.0'" in refusal(upgrading.on_message(b"B", other, 0.0)).reason, "frontends must be of one version"
+    assert "'9.9.0'" in refusal(upgrading.on_message(b"B", other, 0.0)).reason, "frontends must be of one version"
 
 
 def test_a_name_is_taken_as_long_as_its_session_lives() -> None:
