@@ -1,0 +1,138 @@
+"""What docs/api.md lists exists, and no name that a documented module has offered disappears."""
+
+from __future__ import annotations
+
+import importlib.util
+import pkgutil
+import re
+from functools import cache
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from fastapi import FastAPI
+
+from sglang_kevlar import __main__ as cli
+from sglang_kevlar import support_matrix
+from sglang_kevlar.engine import to_flags
+from sglang_kevlar.frontend import endpoints, page, probe_paths, trainers, workers
+from sglang_kevlar.frontend.kept import endpoints as stream_endpoints
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = (ROOT / "docs/api.md").read_text()
+PINNED = [line for line in Path(__file__).with_name("public_names.txt").read_text().splitlines() if line[0] != "#"]
+
+
+def section(heading: str) -> str:
+    return PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
+def table(heading: str) -> list[list[list[str]]]:
+    """The code spans in each cell of each row of the section's table."""
+    rows = [line for line in section(heading).splitlines() if line.startswith("|")][2:]
+    assert rows, f"docs/api.md has no table under {heading}"
+    return [[re.findall(r"`([^`]+)`", cell) for cell in row.split("|")[1:-1]] for row in rows]
+
+
+def first_column(heading: str) -> list[str]:
+    return [name for row in table(heading) for name in row[0]]
+
+
+@cache
+def source() -> str:
+    files = [*(ROOT / "python").rglob("*.py"), ROOT / "docker/Dockerfile", ROOT / "scripts/setup"]
+    return "\n".join(file.read_text() for file in files)
+
+
+def test_every_name_that_was_ever_offered_can_be_imported() -> None:
+    missing = []
+    for name in PINNED:
+        try:
+            pkgutil.resolve_name(name)
+        except (ImportError, AttributeError):
+            missing.append(name)
+    assert not missing, "keep the old names as aliases"
+
+
+def test_listed_python_names_are_pinned() -> None:
+    for (module,), names, _ in table("Python"):
+        assert {f"{module}:{name}" for name in names} <= set(PINNED), "add them to public_names.txt"
+        # A module without names is a plug-in, which imports only where its framework is installed.
+        assert names or importlib.util.find_spec(module) is not None
+
+
+def test_the_page_lists_exactly_the_subcommands() -> None:
+    assert set(first_column("Commands")) == {f"sglang-kevlar {name}" for name in cli._COMMANDS}
+
+
+@pytest.mark.parametrize("module", [row[1][0].removeprefix("python -m ") for row in table("Commands")])
+def test_listed_modules_can_be_run(module: str) -> None:
+    spec = importlib.util.find_spec(module)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = importlib.util.find_spec(f"{module}.__main__")
+    assert spec is not None and spec.origin is not None
+    assert 'if __name__ == "__main__":' in Path(spec.origin).read_text()
+
+
+def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
+    app = FastAPI(openapi_url=None)
+    manager = mock.Mock(**{"server_args.model_path": "model"})
+    with mock.patch.object(endpoints, "remove_routes"):  # This app has no routes of SGLang to replace.
+        endpoints.install(app, manager, health_timeout=1)
+    for module in (stream_endpoints, trainers, workers):
+        module.install(app, manager)
+    routes = {f"{method} {route.path}" for route in app.routes for method in route.methods}
+    routes |= {f"GET {path}" for path in (page.PATH, *probe_paths._SAME)}  # Middleware serves these.
+    assert set(first_column("HTTP routes")) == routes
+
+
+@pytest.mark.parametrize("name", [*first_column("Headers"), *first_column("JSON fields")])
+def test_listed_headers_and_fields_are_spelled_as_in_the_source(name: str) -> None:
+    text = source().lower()
+    found = f'"{name.lower()}"' in text or f"{name}=" in text
+    assert found, "neither a string nor a keyword argument has this name"
+
+
+@pytest.mark.parametrize(
+    "name", [*first_column("Environment variables"), *re.findall(r"`([^`]+)`", section("Metrics and events"))]
+)
+def test_listed_variables_and_telemetry_names_are_spelled_as_in_the_source(name: str) -> None:
+    found = name in source()  # Outside of the assert, which would print all of the source.
+    assert found
+
+
+@pytest.mark.parametrize(
+    ("arguments", "flags"),
+    [
+        ({"model_path": Path("/m"), "tp_size": 2, "port": 0}, ["--model-path", "/m", "--tp-size", "2", "--port", "0"]),
+        ({"enable_lora": True, "disable_radix_cache": False, "port": None}, ["--enable-lora"]),
+        ({"json_model_override_args": {"a": 1}}, ["--json-model-override-args", '{"a": 1}']),
+        ({"numa_node": [0, 1], "peers": ("a",), "empty": []}, ["--numa-node", "0", "1", "--peers", "a", "--empty"]),
+        ({"lora_paths": {"a": "/p"}}, ["--lora-paths", '{"lora_name": "a", "lora_path": "/p"}']),
+        ({"lora_paths": ["/p", "b=/q", {"lora_name": "c"}]}, ["--lora-paths", "/p", "b=/q", '{"lora_name": "c"}']),
+    ],
+)
+def test_to_flags_gives_each_flag_and_value_as_separate_items(arguments: dict[str, Any], flags: list[str]) -> None:
+    assert to_flags(arguments) == flags
+
+
+def test_support_matrix_prints_its_tables_and_updates_a_document(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert support_matrix.main(["--markdown"]) == 0
+    tables = capsys.readouterr().out
+    assert tables.startswith("| Refused |")
+    document = tmp_path / "flags.md"
+    layout = f"intro\n{support_matrix.BEGIN}\n{{}}{support_matrix.END}\noutro\n"
+    document.write_text(layout.format("stale\n"))
+    assert support_matrix.main(["--update", str(document)]) == 0
+    assert document.read_text() == layout.format(tables)
+
+
+def test_support_matrix_leaves_a_document_without_markers_unchanged(tmp_path: Path) -> None:
+    document = tmp_path / "notes.md"
+    document.write_text("notes")
+    with pytest.raises(SystemExit, match="has no lines"):
+        support_matrix.main(["--update", str(document)])
+    assert document.read_text() == "notes"
