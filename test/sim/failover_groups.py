@@ -22,6 +22,7 @@ from sglang_kevlar.control.membership import (
 )
 from sglang_kevlar.frontend.in_flight import Call
 from sglang_kevlar.frontend.outcome import RequestOutcome
+from sglang_kevlar.group_watch.interface import TokenLine
 from sglang_kevlar.messages.requests import (
     CopiedKvOutput,
     CopyKvEarlyReq,
@@ -32,6 +33,7 @@ from sglang_kevlar.messages.requests import (
 from sglang_kevlar.protocol.group import COPIES_KV, GroupReportMessage, ProcessRef
 
 if TYPE_CHECKING:
+    from failover_streams import Stream
     from failover_world import Sim
 
 CAPACITY = 300
@@ -58,6 +60,8 @@ class Client:
     #: when it was last given a token, or a group
     moved_at: float
     outcome: RequestOutcome | None = None
+    #: its HTTP response, if the request is eligible for the fast path
+    stream: Stream | None = None
     tokens: list[int] = field(default_factory=list)
     text: str = ""
     end: str | None = None
@@ -86,9 +90,20 @@ class Run:
     text_sent: int = 0  # characters, from the first token on
 
 
+@dataclass
+class Reader:
+    """What the router's channel (`plain_servers.channel`) keeps of one attempt's response."""
+
+    #: tokens read so far, including those that the attempt resumed from
+    position: int
+    #: cached as in the real channel, so it outlives the attempt's fence
+    line: TokenLine | None = None
+
+
 class SimGroup:
-    def __init__(self, sim: Sim, group: int) -> None:
-        self.sim, self.id = sim, group
+    def __init__(self, sim: Sim, group: int, external: bool = False) -> None:
+        """``external``: outputs arrive as from an external worker, whose channel tries the fast path itself."""
+        self.sim, self.id, self.external = sim, group, external
         self.epoch = 0
         self.phase = "down"
         self.clear()
@@ -96,6 +111,7 @@ class SimGroup:
 
     def clear(self) -> None:
         self.runs: dict[str, Run] = {}
+        self.readers: dict[str, Reader] = {}
         self.input: deque[tuple[Any, str]] = deque()
         self.output: deque[tuple[float, Any]] = deque()
         self.weights = 0
@@ -193,6 +209,7 @@ class SimGroup:
             assert made_under == {self.weights}, f"{message.rid} continues across weights"
             assert client.continuable
             run.position = len(message.resume.output_ids)
+        self.readers[run.wire] = Reader(run.position)
         self.send(StartedReqOutput(rid=message.rid, recomputed_tokens=run.position))
         if client.poison or (run.position and self.sim.faults.strike("crash while resuming", 0.03)):
             self.sim.die(self)
@@ -233,9 +250,25 @@ class SimGroup:
         while self.channel is not None and self.output and self.output[0][0] <= self.sim.loop.now:
             message = self.output.popleft()[1]
             self.sim.count += 1
+            if self.external and isinstance(message, BatchStrOutput) and not self.channel.closed:
+                message = self.try_fast_path(self.channel, message)
+                if message is None:
+                    continue
             if isinstance(message, BatchStrOutput) and self.sim.faults.chance(0.05):
                 self.sim.stray.append((list(message.rids), message))
             self.channel.put(message)
+
+    def try_fast_path(self, channel: FakeChannel, batch: BatchStrOutput) -> BatchStrOutput | None:
+        """Offer each row to the fast path without the actor's lock, as the router's channel does. Returns the rest."""
+        rest = []
+        for row in zip(batch.rids, batch.output_ids, batch.output_strs, batch.finished_reasons, strict=True):
+            wire, tokens, text, reason = row
+            reader = self.readers[wire]
+            reader.line = reader.line or channel.token_line(wire)
+            if reason is not None or reader.line is None or not reader.line.give(text, tokens, reader.position):
+                rest.append(row)
+            reader.position += len(tokens)
+        return str_batch(*rest) if rest else None
 
     def end_epoch(self) -> None:
         """The processes are dead; of what they had sent, some has arrived."""

@@ -3,16 +3,21 @@
 Groups make the tokens of a known oracle and crash, hang, restart, are drained, get new weights, stop reading; messages
 are late and, at a death, lost. A token says by which incarnation and under which weights it was made, so that whatever
 reaches a client can be judged. Time is virtual, every choice is drawn from the seed.
+
+Most single requests stream over a simulated HTTP connection and take the fast path (`failover_streams`).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Hashable
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 from failover_groups import BASE, MAKER, Client, SimGroup, oracle
+from failover_streams import ObservedLine, ResponseState, Stream
 from failover_weights import Rolled, SimWeights
 from faults import Faults, known
 
@@ -31,6 +36,8 @@ from frontend_fakes import (
 from invariants import check_books
 from sglang_kevlar.control.admission import Held, HoldQueue
 from sglang_kevlar.control.membership import Event, GroupMembership
+from sglang_kevlar.frontend import direct_stream as direct_stream_module
+from sglang_kevlar.frontend import outputs as outputs_module
 from sglang_kevlar.frontend import requests as requests_module
 from sglang_kevlar.frontend import rolling_weights as rolling_module
 from sglang_kevlar.frontend.client_side import ClientSide
@@ -87,9 +94,19 @@ class Sim(ClientSide):
             worker_groups=3, standby_groups=standbys, prefill_groups=int(seed % 4 == 3), hold_timeout=2.0, hold_queue=8
         )
         self.membership = GroupMembership(self.args)
-        self.groups = [SimGroup(self, i) for i in range(3)]
+        self.groups = [SimGroup(self, i, external=i < seed % 5) for i in range(3)]
         self.clients: dict[str, Client] = {}
         self.open: dict[str, Client] = {}
+        #: HTTP responses that are not complete. A slow client's response outlives its request.
+        self.streams: list[Stream] = []
+        #: as in SGLang's tokenizer manager, for the requests that have a `Stream`
+        self.rid_to_state: dict[str, ResponseState] = {}
+        #: errors raised in tasks that the actor does not watch
+        self.errors: list[BaseException] = []
+        #: tokens by the path that they took: "endpoint", "fast" (from `Outputs`) or "router" (from a channel)
+        self.tokens_by_path: Counter[str] = Counter()
+        #: how often the fast path met each situation that the tests require
+        self.coverage: Counter[str] = Counter()
         #: how many of each are yet to be submitted
         self.batches: list[tuple[RequestOutcome, Call, int]] = []
         self.fenced: set[int] = set()
@@ -157,21 +174,9 @@ class Sim(ClientSide):
         for i, rid in enumerate(batch.rids):
             if rid == FENCED_RID:
                 continue
-            client = self.open.get(rid)
-            assert client is not None, f"output for {rid}, which ended"
-            tokens = list(batch.output_ids[i])
-            makers = {token // BASE % MAKER for token in tokens}
-            assert not makers & self.fenced, f"{rid} was given a token of a fenced attempt"
-            have = len(client.tokens)
-            client.tokens += tokens
-            client.weights |= {token // BASE // MAKER for token in tokens}
-            mixed = len(client.weights) > 1 and client.updates == self.updates
-            assert not mixed, f"{rid} was made with weights {client.weights}"
-            client.moved_at = self.loop.now
-            client.text += batch.output_strs[i]
-            due = client.answer[have : have + len(tokens)]
-            assert [token % BASE for token in tokens] == due, f"{rid}: other tokens"
-            assert client.answer_text.startswith(client.text), f"{rid}: other text"
+            client = self.accept_output(rid, list(batch.output_ids[i]), batch.output_strs[i], "endpoint")
+            if client.stream is not None:
+                client.stream.add_output(batch.output_strs[i], batch.output_ids[i])
             reason = batch.finished_reasons[i]
             if reason is not None:
                 if reason["type"] == "length":
@@ -183,8 +188,30 @@ class Sim(ClientSide):
                 if self.faults.event("same id again", 0.1):  # a client that is done uses its id again at once
                     self.submit(next((c for c in self.clients.values() if c.end is not None), None))
 
+    def accept_output(self, rid: str, tokens: list[int], text: str, path: str) -> Client:
+        """Check and record an output that the frontend has committed to a client, on any path."""
+        client = self.open.get(rid)
+        assert client is not None, f"output for {rid}, which ended"
+        makers = {token // BASE % MAKER for token in tokens}
+        assert not makers & self.fenced, f"{rid} was given a token of a fenced attempt"
+        have = len(client.tokens)
+        client.tokens += tokens
+        client.weights |= {token // BASE // MAKER for token in tokens}
+        mixed = len(client.weights) > 1 and client.updates == self.updates
+        assert not mixed, f"{rid} was made with weights {client.weights}"
+        client.moved_at = self.loop.now
+        client.text += text
+        due = client.answer[have : have + len(tokens)]
+        assert [token % BASE for token in tokens] == due, f"{rid}: other tokens"
+        assert client.answer_text.startswith(client.text), f"{rid}: other text"
+        self.tokens_by_path[path] += len(tokens)
+        return client
+
     def finish_aborted(self, abort: AbortReq) -> None:
         client = self.open[abort.rid or ""]
+        if client.stream is not None:
+            client.stream.direct.close()  # as `AnswerSide.finish_aborted` does
+            client.stream.add_output("", [])
         reason = (abort.finished_reason or {}).get("err_type")
         if reason == "weights":
             assert self.newest
@@ -201,6 +228,8 @@ class Sim(ClientSide):
         client.end = how
         self.ends[how] = self.ends.get(how, 0) + 1
         del self.open[client.rid]
+        if client.stream is not None:
+            self.rid_to_state.pop(client.rid).finished = True
         self.check_batch(client)
         parts = [*(other.call for other in self.open.values()), *(call for _, call, _ in self.batches)]
         if client.call is not None and not any(call is client.call for call in parts):
@@ -213,7 +242,8 @@ class Sim(ClientSide):
         assert len(weights) <= 1 or stopped, f"parts of a batch have weights {weights}"
 
     def delivered_text(self, rid: str) -> str:
-        return self.open[rid].text
+        state = self.rid_to_state.get(rid)
+        return self.open[rid].text if state is None else state.text
 
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         assert isinstance(reply, Rolled), f"nobody asked for {reply}"
@@ -271,6 +301,11 @@ class Sim(ClientSide):
         poison = not self.faults.over and self.faults.chance(0.01)
         answer = [oracle(rid, k) for k in range(max_new)]
         client = Client(rid, max_new, self.faults.chance(0.9), poison, answer, self.loop.now)
+        if outcome is None and self.faults.event("stream", 0.8):
+            client.stream = Stream(self, client)
+            self.streams.append(client.stream)
+            self.rid_to_state[rid] = client.stream.state
+            outcome = RequestOutcome(direct=client.stream.direct)
         client.outcome = outcome
         client.call = call or Call()
         client.updates = self.updates
@@ -369,6 +404,8 @@ class Sim(ClientSide):
             self.misfortunes()
         if any(group.hung or group.deaf or group.mute for group in self.groups):
             self.well_since = self.loop.now
+        for stream in self.streams:
+            stream.step()
         for group in self.groups:
             group.step()
 
@@ -478,6 +515,8 @@ class Sim(ClientSide):
     async def one(self, running: asyncio.Task[None]) -> None:
         self.step()
         await asyncio.sleep(self.pause)
+        if self.errors:
+            raise self.errors[0]
         if running.done():
             running.result()
         if not self.failover._turn.locked():
@@ -494,6 +533,7 @@ class Sim(ClientSide):
         while self.loop.now < end and (
             actor.requests.in_flight
             or self.batches
+            or self.streams
             or self.control.rolling
             or len(actor.groups.router.groups) < actor._worker_groups.active
         ):
@@ -501,6 +541,7 @@ class Sim(ClientSide):
         assert self.control.rolling is None, f"a weight update does not end: {self.control.driver.status()}"
         assert not actor.requests.calls and actor.requests.journal.other_weights is None
         assert not self.open, f"never ended: {list(self.open)}"
+        assert not self.streams, f"responses never ended: {[stream.client.rid for stream in self.streams]}"
         assert (
             not self.failover.requests.in_flight
             and not len(self.failover.requests.hold)
@@ -526,6 +567,8 @@ def simulate(
     sim.steps = steps
     with (
         patch.object(rolling_module, "time", sim.loop),
+        patch.object(direct_stream_module, "time", sim.loop),
+        patch.object(outputs_module, "DirectLine", partial(ObservedLine, sim)),
         patch.object(requests_module, "GIVEN_AT_ONCE", requests_module.REQUEST_COST * (1 + seed % 3)),
         known(sim),
     ):

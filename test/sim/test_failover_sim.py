@@ -5,7 +5,10 @@ Replay one run with ``python test/sim/campaign.py --world failover --seed N``.
 
 from __future__ import annotations
 
+import inspect
 import logging
+import textwrap
+from collections import Counter
 from functools import partial
 from typing import Any
 
@@ -21,6 +24,7 @@ from sglang_kevlar.control.journal import Entry, Journal
 from sglang_kevlar.control.rolling import Done, RollingUpdate, Switch
 from sglang_kevlar.frontend import failover as failover_module
 from sglang_kevlar.frontend import requests as requests_module
+from sglang_kevlar.frontend.direct_stream import DirectLine, DirectStream
 from sglang_kevlar.frontend.failover import Failover
 from sglang_kevlar.frontend.in_flight import InFlight
 from sglang_kevlar.frontend.outputs import Outputs
@@ -40,21 +44,31 @@ def quiet_log():
 def test_clients_get_exactly_their_answers():
     ends: dict[str, int] = {}
     handed_over = 0
+    tokens: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
     for seed in range(SEEDS):
         sim = simulate(seed)
         assert sim.count > STEPS
         handed_over += sim.failover.hand_overs.record.status()["done"]
+        tokens += sim.tokens_by_path
+        coverage += sim.coverage
         for how, times in sim.ends.items():
             ends[how] = ends.get(how, 0) + times
     named = {"length", "abort", "aborted", "poison", "not_continuable", "weights", "no_group", "queue_full"}
     assert set(ends) - {"redirect_limit"} == named, ends
     assert ends["length"] > sum(ends.values()) * 0.4, ends
     assert handed_over > SEEDS
+    # Without these the simulation could pass while it bypasses the fast path.
+    assert tokens["fast"] + tokens["router"] > tokens.total() * 0.3, tokens
+    assert min(tokens["fast"], tokens["router"]) > tokens.total() * 0.1, tokens
+    for situation in ("after a failover", "after a drain", "slow client", "client has left", "fenced attempt"):
+        assert coverage[situation] >= 5, coverage
 
 
 def test_a_seed_replays():
     first, second = simulate(3), simulate(3)
     assert first.trace == second.trace and first.ends == second.ends
+    assert first.tokens_by_path == second.tokens_by_path and first.coverage == second.coverage
 
 
 def test_fresh_seeds():
@@ -227,3 +241,49 @@ def test_requests_that_begin_with_weights_that_nobody_has_are_noticed(monkeypatc
         RollingUpdate, "next", lambda self, serving, old_requests: Done() if self.switched else Switch()
     )
     caught("waits while|nothing happens")
+
+
+def mutate(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, old: str, new: str) -> None:
+    """Replace one piece of a method's source, so that the broken variant follows later changes to the real code."""
+    function = getattr(owner, method)
+    source = textwrap.dedent(inspect.getsource(function))
+    assert source.count(old) == 1, f"{owner.__name__}.{method} no longer contains {old!r} exactly once"
+    defined: dict[str, Any] = {}
+    exec("from __future__ import annotations\n" + source.replace(old, new), function.__globals__, defined)
+    monkeypatch.setattr(owner, method, defined[method])
+
+
+#: name: (class, method, source to replace, replacement, expected error)
+FAST_PATH_BUGS = {
+    "overtakes queued tokens": (
+        DirectLine, "give", "len(delivered) != behind", "False", "other tokens|connection got wrong text",
+    ),
+    "tokens not journaled": (
+        DirectLine, "give", "self._journal.deliver(entry, tokens)", "pass", "token ids differ|not continued where",
+    ),
+    "text not written": (
+        DirectLine, "give", "stream.write(text)", "pass", "connection got wrong text|connection lacks text",
+    ),
+    "close drops text": (DirectStream, "close", "state.append_text(text)", "pass", "SGLang's text differs"),
+    "close drops token ids": (DirectStream, "close", "state.output_ids.extend", "list", "token ids differ"),
+    "endpoint repeats text": (DirectStream, "close", "self._passed += len(text)", "pass", "connection got wrong text"),
+    "buffered text dropped": (
+        DirectStream, "write", "self._waiting.append(text)", "pass", "connection got wrong text|connection lacks text",
+    ),
+    "no backpressure": (DirectStream, "write", " or cycle.flow.write_paused", "", "write to a paused connection"),
+    "writes after disconnect": (DirectStream, "write", "not cycle.disconnected", "True", "write to a closed"),
+    "wrong chunk size": (DirectStream, "write", "len(json)", "len(text)", "malformed HTTP chunk"),
+    "not closed before the endpoint writes": (Outputs, "_deliver", "request.direct.close()", "pass", "differ|wrong"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("bug", FAST_PATH_BUGS)
+def test_a_bug_in_the_fast_path_is_caught(monkeypatch, bug):
+    *mutation, error = FAST_PATH_BUGS[bug]
+    mutate(monkeypatch, *mutation)
+    caught(error)
+
+
+def test_a_fast_path_without_the_fence_check_is_caught(monkeypatch):
+    mutate(monkeypatch, DirectLine, "give", "entry.attempt is not self._attempt", "False")
+    caught("fenced attempt|runs nowhere", first=19)
