@@ -8,16 +8,20 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
+import shlex
 import shutil
 import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from sglang_kevlar import __version__
 
+ROOT = Path(__file__).parents[2]
 IMAGE = os.environ.get("KEVLAR_IMAGE", f"localhost/sglang-kevlar:{__version__}-cpu")
 ENVIRONMENT = {**os.environ, "BUILDAH_ISOLATION": "chroot"}
 
@@ -29,15 +33,31 @@ def buildah(*arguments: str, timeout: float = 600) -> str:
     return done.stdout.strip()
 
 
-def missing() -> str | None:
-    """Why there is nothing to test; None: there is."""
+def provide() -> str | None:
+    """Build the image unless it is newer than its sources, or ``KEVLAR_IMAGE`` names one. Returns why it is missing."""
     if os.geteuid() != 0 or shutil.which("buildah") is None:
         return "needs root and buildah (Debian: apt-get install buildah)"
-    try:
-        buildah("inspect", "--type", "image", IMAGE)
-    except RuntimeError as error:
-        return f"no image {IMAGE}: docker/build_cpu.sh ({error})"
+    if "KEVLAR_IMAGE" in os.environ or _is_up_to_date():
+        return None
+    if "DEBOOTSTRAP" not in os.environ:
+        (base,) = re.findall(r"^ARG BASE=(\S+)$", (ROOT / "docker/Dockerfile.cpu").read_text(), re.MULTILINE)
+        try:
+            buildah("pull", base)
+        except RuntimeError as error:
+            return f"cannot pull the base image; docker/README.md says how to build without a registry ({error})"
+    command = [ROOT / "docker/build_cpu.sh", *shlex.split(os.environ.get("KEVLAR_BUILD_ARGS", ""))]
+    subprocess.run(command, env={**ENVIRONMENT, "BUILDER": "buildah"}, stdin=subprocess.DEVNULL, check=True)
     return None
+
+
+def _is_up_to_date() -> bool:
+    try:
+        created = json.loads(buildah("inspect", "--type", "image", IMAGE))["Docker"]["created"]
+    except RuntimeError:
+        return False
+    sources = [path for folder in ("python", "docker") for path in (ROOT / folder).rglob("*") if path.is_file()]
+    changed = max(path.stat().st_mtime for path in sources if path.suffix != ".pyc")
+    return datetime.fromisoformat(created).timestamp() > changed
 
 
 def configuration() -> dict[str, Any]:

@@ -1,6 +1,6 @@
-"""The CPU image, run for real: it serves, survives a kill inside its container, and drains. Build it before:
+"""The CPU image, run for real: it serves, survives a kill inside its container, and drains.
 
-docker/build_cpu.sh && ./scripts/test test/image -m slow
+The tests build the image from the working tree. docker/README.md has the settings of that build.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ DOCKERFILE = Path(__file__).parents[2] / "docker/Dockerfile.cpu"
 #: of SGLang
 PINNED = re.findall(r"^ARG UPSTREAM=(\S+)$", DOCKERFILE.read_text(), re.MULTILINE)[0]
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif((reason := image_container.missing()) is not None, reason=reason or ""),
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2700)]  # the first test waits for the build
 CASE = native("greedy", sampling={"max_new_tokens": 400})
+
+
+@pytest.fixture(scope="module", autouse=True)
+def image() -> None:
+    if reason := image_container.provide():
+        pytest.skip(reason)
 
 
 class Served:
