@@ -17,7 +17,7 @@ import orjson
 from uvicorn.protocols.http.flow_control import FlowControl
 
 from sglang_kevlar.control.journal import Entry
-from sglang_kevlar.frontend.direct_stream import ClientConnection, DirectLine, DirectStream
+from sglang_kevlar.frontend.direct_stream import ClientConnection, DirectLine, DirectStream, synced_state
 
 if TYPE_CHECKING:
     from failover_groups import Client
@@ -30,6 +30,7 @@ DONE = b"data: [DONE]\n\n"
 class ResponseState:
     """The part of SGLang's ``ReqState`` that the fast path and the endpoint use."""
 
+    obj: Client
     text: str = ""
     output_ids: list[int] = field(default_factory=list)
     #: text of the outputs that the endpoint has not read yet
@@ -95,7 +96,7 @@ class Stream:
         self._text_field = "text" if sim.faults.event("completion", 0.3) else "content"
         #: whether each output repeats all earlier text, as without SGLang's --incremental-streaming-output
         self._cumulative = sim.faults.seed % 3 != 2
-        self.state = ResponseState()
+        self.state = ResponseState(client)
         self.connection = Connection(sim, client, self._text_field)
         self._client_connection = ClientConnection(self.connection.send)
         self.direct = DirectStream(self._client_connection, self._text_field.encode())
@@ -146,12 +147,7 @@ class Stream:
             yield {"text": state.text if self._cumulative else "".join(queued)}
 
     def _ends(self) -> tuple[ResponseState, Entry] | None:
-        """Mirrors `KevlarTokenizerManager._direct_ends`, whose module loads code that other tests must patch first."""
-        state = self._sim.rid_to_state.get(self.client.rid)
-        entry = self._sim.failover.requests.journal.get(self.client.rid)
-        if state is None or entry is None or state.out_list or len(state.output_ids) != len(entry.delivered):
-            return None
-        return state, entry
+        return synced_state(self.client, self._sim.rid_to_state, self._sim.failover.requests.journal)
 
     async def _endpoint(self) -> None:
         send, sent = self._client_connection.send, 0

@@ -25,7 +25,7 @@ from sglang_kevlar.control.journal import Journal
 from sglang_kevlar.control.policy_versions import Wish
 from sglang_kevlar.control.standstills import LEAST
 from sglang_kevlar.frontend import plain_streams
-from sglang_kevlar.frontend.direct_stream import DirectLine
+from sglang_kevlar.frontend.direct_stream import DirectLine, synced_state
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 from sglang_kevlar.frontend.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
@@ -183,6 +183,15 @@ def test_a_slow_client_gets_everything(served: Any, manager: Manager) -> None:
     pieces = [json.loads(event[6:]) for event in re.findall(r"data: {.*}", text)]
     assert "".join(p["choices"][0]["delta"].get("content") or "" for p in pieces) == "".join(manager.words)
     assert len(pieces) < len(manager.words)  # what waited came together
+
+
+def test_stream_of_a_finished_request_does_not_attach_to_a_new_request_with_its_id() -> None:
+    finished, new = SimpleNamespace(rid="r"), SimpleNamespace(rid="r")
+    journal = Journal(KevlarArgs(), "i")
+    entry = journal.open("r", 3, 9)
+    states = {"r": State(obj=new, out_list=[], output_ids=[])}
+    assert synced_state(new, states, journal) == (states["r"], entry)
+    assert synced_state(finished, states, journal) is None
 
 
 def test_a_token_waits_for_those_of_its_own_answer_alone() -> None:

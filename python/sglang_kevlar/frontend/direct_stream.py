@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import orjson
@@ -32,6 +32,19 @@ SCOPE_KEY = "kevlar.connection"
 
 #: gets SGLang's state of an answer, and how many tokens it has; None without metrics
 CountTokens: TypeAlias = "Callable[[ReqState, int], None] | None"
+
+
+def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> tuple[ReqState, Entry] | None:
+    """SGLang's state and the journal's entry of the request ``obj``, if both have the same tokens; otherwise None."""
+    state = states.get(obj.rid) if isinstance(obj.rid, str) else None
+    # The id of a finished request can be reused while a slow client is still reading the old response.
+    if state is None or state.obj is not obj:
+        return None
+    entry = journal.get(obj.rid)
+    # SGLang yields to the event loop between the requests of a batch, so the journal may be ahead of it.
+    if entry is None or state.out_list or len(state.output_ids) != len(entry.delivered):
+        return None
+    return state, entry
 
 
 class ClientConnection:

@@ -39,7 +39,7 @@ from sglang.srt.runtime_context import get_lora
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.control.fates import ModelFacts
-from sglang_kevlar.control.journal import Entry, mark_of
+from sglang_kevlar.control.journal import mark_of
 from sglang_kevlar.control.membership import Event
 from sglang_kevlar.control.weights import AT_START
 from sglang_kevlar.frontend import control_calls, endpoint_threads, plain
@@ -48,6 +48,7 @@ from sglang_kevlar.frontend.call_check import check_call, check_embeddings, chec
 from sglang_kevlar.frontend.calls import AdapterRegistry, CallsUnderWay
 from sglang_kevlar.frontend.client_sessions import OPEN_AGAIN, OPEN_TIMEOUT
 from sglang_kevlar.frontend.control_requests import ControlRequests
+from sglang_kevlar.frontend.direct_stream import synced_state
 from sglang_kevlar.frontend.failover import Failover
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.frontend.history import History
@@ -265,7 +266,8 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             stream = outcome.kept.watch(stream)
         elif outcome is not None and outcome.direct is not None and wish is None and not self.crash_dump_folder:
             repeats = not self.incremental_streaming_output
-            stream = outcome.direct.watch(stream, repeats, lambda: self._direct_ends(obj.rid))
+            journal = self.failover.requests.journal
+            stream = outcome.direct.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
         counted = outcome is None or outcome.kept is None
         self._generating += counted
         try:
@@ -288,15 +290,6 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             self.failover.requests.call_ended(call)
             self._calls.ended(call)
             await stream.aclose()
-
-    def _direct_ends(self, rid: Any) -> tuple[ReqState, Entry] | None:
-        """What upstream's code and the journal know of an answer; None if they do not have the same tokens."""
-        state = self.rid_to_state.get(rid) if isinstance(rid, str) else None
-        entry = self.failover.requests.journal.get(rid) if state is not None else None
-        # Upstream's code pauses between the requests of a batch, so the journal may be ahead of it.
-        if state is None or entry is None or state.out_list or len(state.output_ids) != len(entry.delivered):
-            return None
-        return state, entry
 
     async def _tokenize_one_request(self, obj: GenerateReqInput | EmbeddingReqInput) -> Any:
         self._calls.tokenizes(_current_call.get(), obj)
