@@ -16,7 +16,7 @@ from tiers import SEED
 SEARCHED = 200
 
 
-def run_fresh_seeds(simulate: Callable[[int], Any], seeds: int) -> None:
+def simulate_from_run_seed(simulate: Callable[[int], Any], seeds: int) -> None:
     """Simulate ``seeds`` seeds, beginning with the seed of this run, which is fresh in ``scripts/test --full``.
 
     Pytest shows the output of a failed test, so the last seed printed is the one to replay.

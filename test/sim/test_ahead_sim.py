@@ -11,7 +11,7 @@ from typing import Any
 
 from ahead_world import Group, World, simulate
 from faults import Faults, known
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.control import detection
 from sglang_kevlar.control.breaker import Breaker
@@ -38,8 +38,8 @@ def test_a_seed_replays():
     assert simulate(3).trace == simulate(3).trace
 
 
-def test_fresh_seeds():
-    run_fresh_seeds(simulate, 3)
+def test_invariants_hold_for_the_seeds_of_this_run():
+    simulate_from_run_seed(simulate, 3)
 
 
 def test_it_ends_whenever_it_is_told_to():

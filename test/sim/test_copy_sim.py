@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from copy_world import simulate, simulate_copier
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.pool_memory import reading
 from sglang_kevlar.pool_memory.page_hashes import PageHashTable
@@ -36,9 +36,9 @@ def test_what_a_copier_sends_is_true():
     assert sum(world.faults.counts["written meanwhile"] for world in worlds) > SEEDS
 
 
-def test_fresh_seeds():
-    run_fresh_seeds(simulate, 5)
-    run_fresh_seeds(simulate_copier, 5)
+def test_invariants_hold_for_the_seeds_of_this_run():
+    simulate_from_run_seed(simulate, 5)
+    simulate_from_run_seed(simulate_copier, 5)
 
 
 # What the judgement is worth: each of these leaves one check out, and must be found out.

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from failover_world import STEPS, simulate
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from frontend_fakes import (
     FakeChannel,
@@ -71,8 +71,8 @@ def test_a_seed_replays():
     assert first.tokens_by_path == second.tokens_by_path and first.coverage == second.coverage
 
 
-def test_fresh_seeds():
-    run_fresh_seeds(simulate, 4)
+def test_invariants_hold_for_the_seeds_of_this_run():
+    simulate_from_run_seed(simulate, 4)
 
 
 # What the invariants are worth: each of these frontends is broken in one place, and must be found out.

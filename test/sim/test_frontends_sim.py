@@ -10,7 +10,7 @@ from collections import Counter
 import frontends_world
 import pytest
 from frontends_world import World, simulate
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.control.directory import Directory
 from sglang_kevlar.control.lineage import Lineage
@@ -37,8 +37,8 @@ def test_a_seed_replays() -> None:
     assert first.faults.happened == second.faults.happened and first.trace == second.trace
 
 
-def test_fresh_seeds() -> None:
-    run_fresh_seeds(simulate, 3)
+def test_invariants_hold_for_the_seeds_of_this_run() -> None:
+    simulate_from_run_seed(simulate, 3)
 
 
 # What the invariants are worth: each of these is broken in one place, and must be found out.

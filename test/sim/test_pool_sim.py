@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from device_pool_world import DeviceRank
 from pool_world import Rank, agree, simulate
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.pool_memory.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
 
@@ -28,8 +28,8 @@ def test_what_a_successor_finds_is_true_and_the_same_on_all_ranks(simulate):
 
 
 @on_both
-def test_fresh_seeds(simulate):
-    run_fresh_seeds(simulate, 12)
+def test_invariants_hold_for_the_seeds_of_this_run(simulate):
+    simulate_from_run_seed(simulate, 12)
 
 
 # What the judgement is worth: each of these leaves one step of the order out, and must be found out.

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from reform_process import Process
 from reform_world import Group, simulate
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.control.breaker import Breaker
 from sglang_kevlar.control.life_cycle import EpochEnd
@@ -48,8 +48,8 @@ def test_a_seed_replays():
     assert simulate(3).trace == simulate(3).trace
 
 
-def test_fresh_seeds():
-    run_fresh_seeds(simulate, 5)
+def test_invariants_hold_for_the_seeds_of_this_run():
+    simulate_from_run_seed(simulate, 5)
 
 
 # What the invariants are worth: each of these is broken in one place, and must be found out.

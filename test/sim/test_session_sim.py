@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 from session_sim import GROUPS, STEPS, simulate
 
 from sglang_kevlar.control import session
@@ -32,8 +32,8 @@ def test_what_is_delivered_is_what_was_sent_and_every_group_joins_again() -> Non
     assert len({kind for world in worlds for kind in world.faults.counts}) >= 16, "kinds of faults"
 
 
-def test_fresh_seeds() -> None:
-    run_fresh_seeds(simulate, 8)
+def test_invariants_hold_for_the_seeds_of_this_run() -> None:
+    simulate_from_run_seed(simulate, 8)
 
 
 def test_a_seed_replays_and_its_schedule_does() -> None:

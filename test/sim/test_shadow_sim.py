@@ -10,7 +10,7 @@ import logging
 from typing import Any
 
 import pytest
-from seeds import find_out, run_fresh_seeds
+from seeds import find_out, simulate_from_run_seed
 from shadow_pool import Copied
 from shadow_sim import ShadowWorld, simulate
 
@@ -39,8 +39,8 @@ def test_what_is_found_is_true_and_a_shadow_becomes_whole():
     assert len({kind for world in worlds for kind in world.faults.counts}) >= 31, "kinds of faults"
 
 
-def test_fresh_seeds():
-    run_fresh_seeds(simulate, 3)
+def test_invariants_hold_for_the_seeds_of_this_run():
+    simulate_from_run_seed(simulate, 3)
 
 
 def test_a_seed_replays_and_its_schedule_does():
