@@ -1,4 +1,4 @@
-"""SGLang that does not notice a dead worker: integrated failover for the real engine."""
+"""Fault-tolerant LLM serving for SGLang: requests resume on another replica when theirs fails."""
 
 from __future__ import annotations
 

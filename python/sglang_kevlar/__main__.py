@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 _HELP = """usage: sglang-kevlar COMMAND [arguments]
 
-SGLang that does not notice a dead worker.
+Fault-tolerant LLM serving for SGLang.
 
 commands:
   serve MODEL [flags]    start a server; takes most flags of `sglang serve`, and --worker-groups N
