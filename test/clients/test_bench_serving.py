@@ -17,18 +17,10 @@ import pytest
 from kills import Kills, Watched
 from server import Server
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 PROMPTS, TOKENS = 150, 64
-#: `python -m sglang.bench_serving` in the installation without CUDA: torch and torchvision do not fit each other, and
-#: `datasets` is missing, which it imports and needs for data sets that we do not ask for
-START = """
-import importlib.util, runpy, sys, types
-from sglang_cpu import torchvision_shim
-torchvision_shim.install()
-if importlib.util.find_spec("datasets") is None:
-    sys.modules["datasets"] = types.ModuleType("datasets")
-    sys.modules["datasets"].load_dataset = None
-runpy.run_module("sglang.bench_serving", run_name="__main__", alter_sys=True)
-"""
+START = PROGRAMS / "run_bench_serving.py"
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +32,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 def bench(server: Server, models: Path, file: Path, backend: str) -> dict[str, Any]:
-    command = [sys.executable, "-c", START, "--backend", backend, "--base-url", server.url, "--seed", "3"]
+    command = [sys.executable, str(START), "--backend", backend, "--base-url", server.url, "--seed", "3"]
     command += ["--model", str(models / "llama-f32"), "--served-model-name", "tiny", "--dataset-name", "random-ids"]
     command += ["--num-prompts", str(PROMPTS), "--random-input-len", "100", "--random-output-len", str(TOKENS)]
     command += ["--random-range-ratio", "1.0", "--request-rate", "12", "--max-concurrency", "16"]

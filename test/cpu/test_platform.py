@@ -19,6 +19,8 @@ import sglang_cpu
 from sglang_cpu import activate, threads, torchvision_shim
 from tiers import NOT_APPLICABLE
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 torchvision_shim.install()
 
 FOLDER = Path(sglang_cpu.__file__).parent
@@ -42,16 +44,12 @@ def test_plugin_steps_aside_for_an_accelerator_and_for_upstreams_cpu_engine(monk
 @pytest.mark.skipif(
     bool(torch.version.cuda or torch.version.hip), reason=NOT_APPLICABLE + "a GPU build of torch needs no shim"
 )
-@pytest.mark.parametrize("install", ["", "t.install(); t.install();"])
+@pytest.mark.parametrize("install", ["on-import", "also-directly"])
 def test_torchvision_imports_after_the_shim_however_often_it_is_installed(install):
     """On the import of torchvision alone, and before and after it."""
-    code = (
-        "from sglang_cpu import torchvision_shim as t; import sys; t.install_on_import();"
-        f"t.install_on_import(); assert 'torch' not in sys.modules; {install}"
-        f"import gc, torchvision; gc.collect(); {install}"
-        "import torch; assert hasattr(torch.ops.torchvision, 'nms'); assert t._watch not in sys.meta_path"
+    done = subprocess.run(
+        [sys.executable, PROGRAMS / "import_torchvision.py", install], capture_output=True, text=True, timeout=120
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
 
 
@@ -141,28 +139,14 @@ def test_cores_that_do_not_parse_are_refused():
 
 def test_hooks_fit_the_installed_sglang():
     # In a process of its own: they replace module attributes.
-    code = (
-        "from sglang_cpu import torchvision_shim; torchvision_shim.install();"
-        "from sglang_cpu.hooks import register_cpu_hooks; register_cpu_hooks(); register_cpu_hooks();"
-        "import sglang.srt.layers.sampler as s, sglang.srt.lora.layers as l, sglang.srt.batch_invariant_ops as b;"
-        "from sglang_cpu import batch_invariance as ours;"
-        "assert s.murmur_hash32 is ours.murmur_hash32 and b.enable_batch_invariant_mode is ours.enable;"
-        "assert l.torch.tensor([1], pin_memory=True).pin_memory().tolist() == [1];"
-        "from sglang.srt.layers.moe.fused_moe_native import moe_forward_native as experts;"
-        "assert experts.__module__ == 'sglang_cpu.expert_parallel'"
-    )
-    done = warm.program(code)
+    done = warm.program(PROGRAMS / "check_cpu_hooks.py")
     assert done.returncode == 0, done.stderr
 
 
 def test_sglang_takes_gpt_oss(tmp_path):
     config = {"architectures": ["GptOssForCausalLM"], "model_type": "gpt_oss", "num_hidden_layers": 2}
     (tmp_path / "config.json").write_text(json.dumps(config))
-    code = (
-        "import sys; from sglang.srt.server_args import prepare_server_args;"
-        "prepare_server_args(['--model-path', sys.argv[1], '--device', 'cpu', '--dtype', 'float32']).resolve_once()"
-    )
-    done = warm.program(code, str(tmp_path))
+    done = warm.program(PROGRAMS / "resolve_server_args.py", str(tmp_path))
     assert done.returncode == 0, done.stderr
 
 
@@ -185,20 +169,12 @@ def test_sglang_finds_it_in_a_package_of_somebody_else(tmp_path):
     (tmp_path / "somebody-1.dist-info").mkdir()
     (tmp_path / "somebody-1.dist-info/entry_points.txt").write_text("\n".join(lines))
     (tmp_path / "somebody-1.dist-info/METADATA").write_text("Metadata-Version: 2.1\nName: somebody\nVersion: 1\n")
-    code = """
-import sys
-for name in [name for name in sys.modules if name.startswith("sglang_kevlar")]:
-    del sys.modules[name]  # hooks of this environment have imported it
-sys.modules["sglang_kevlar"] = None
-from sglang_cpu import hooks, torchvision_shim
-torchvision_shim.install()
-from sglang.srt.plugins import load_plugins
-load_plugins()
-from sglang.srt.platforms import current_platform
-print(hooks._applied, type(current_platform).__name__, hooks.__file__)
-"""
     chosen = {"SGLANG_PLATFORM": "sglang_cpu", "SGLANG_PLUGINS": "sglang_cpu", "PYTHONPATH": str(tmp_path)}
     done = subprocess.run(
-        [sys.executable, "-c", code], env=os.environ | chosen, capture_output=True, text=True, timeout=120
+        [sys.executable, PROGRAMS / "load_platform_alone.py"],
+        env=os.environ | chosen,
+        capture_output=True,
+        text=True,
+        timeout=120,
     )
     assert done.stdout.split() == ["True", "TorchCpuPlatform", f"{tmp_path}/sglang_cpu/hooks.py"], done.stderr

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +21,8 @@ from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool  # noqa: E402
 
 from sglang_cpu import batch_invariance, mla_attention  # noqa: E402
 from sglang_kevlar.shadow.pool import PoolRows  # noqa: E402
+
+PROGRAMS = Path(__file__).with_name("programs")
 
 HEADS, RANK, NOPE, ROPE, VALUE = 4, 64, 32, 16, 24
 WIDTH = RANK + ROPE
@@ -157,16 +160,5 @@ def test_sparse_attention_is_refused() -> None:
 
 def test_upstream_asks_us_how_to_compute_and_hands_over_whole_latents() -> None:
     # In a process of its own: hooks replace module attributes.
-    code = (
-        "from sglang_cpu import torchvision_shim; torchvision_shim.install();"
-        "from sglang_cpu.hooks import mla_attention, register_cpu_hooks; register_cpu_hooks();"
-        "import sglang.srt.models.deepseek_common.attention_backend_handler as handlers;"
-        "import sglang.srt.models.deepseek_common.utils as utils;"
-        "handler = handlers.AttentionBackendRegistry.get_handler('torch_native');"
-        "assert handler is mla_attention.absorb_always;"
-        "assert handler(None, None) is handlers.AttnForwardMethod.MLA;"
-        # A backend in this list gets the part with the positions apart.
-        "assert 'torch_native' not in utils.FORWARD_ABSORB_CORE_ATTENTION_BACKENDS"
-    )
-    done = warm.program(code)
+    done = warm.program(PROGRAMS / "check_mla_hooks.py")
     assert done.returncode == 0, done.stderr

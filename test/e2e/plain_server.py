@@ -22,44 +22,7 @@ import psutil
 import warm
 
 #: Upstream starts its processes with new interpreters, each of which would import SGLang again.
-_ORIGIN = """
-import json, multiprocessing, os, runpy, signal, socket, sys
-import sglang_kevlar.stock, sglang.launch_server
-import sglang.srt.entrypoints.http_server, sglang.srt.managers.scheduler, sglang.srt.managers.detokenizer_manager
-from sglang.srt.managers import load_snapshot
-address, path_of = sys.argv[1], load_snapshot.shm_path_for
-# Servers that are killed leave these files.
-load_snapshot.shm_path_for = lambda name: address + os.path.basename(path_of(name))
-start_method = multiprocessing.set_start_method
-multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
-signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-listener = socket.socket(socket.AF_UNIX)
-listener.bind(address + ".new")
-listener.listen()
-os.rename(address + ".new", address)
-while True:
-    connection, _ = listener.accept()
-    asked = json.loads(connection.makefile().readline())
-    pid = os.fork()
-    if pid == 0:
-        listener.close()
-        connection.close()
-        os.setsid()
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        log = os.open(asked["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        os.dup2(log, 1)
-        os.dup2(log, 2)
-        os.environ.update(asked["environment"])
-        sys.argv = ["sglang.launch_server", *asked["arguments"]]
-        for name in ("sglang_kevlar.stock", "sglang.launch_server"):
-            sys.modules.pop(name)
-        try:
-            runpy.run_module("sglang_kevlar.stock", run_name="__main__")
-        finally:
-            os._exit(1)
-    connection.sendall(str(pid).encode())
-    connection.close()
-"""
+_ORIGIN = Path(__file__).with_name("programs") / "fork_stock_servers.py"
 #: What the seeds of a request need, and tiny models with random weights, which fill JSON with white space.
 USUAL = ("--enable-deterministic-inference", "--constrained-json-disable-any-whitespace", "--random-seed", "7")
 

@@ -22,7 +22,7 @@ from model_parts import copy_tokenizer, write_json
 LENGTHS = (20, 90, 300, 600)
 #: The last token has no KV yet. A recurrent state is copied every 16 tokens.
 RECOMPUTED = {"lfm2": 17, "lfm2_moe": 17, "qwen3_5_moe_text": 17}
-CONFIG = "from transformers import PretrainedConfig\n\n\nclass Config(PretrainedConfig):\n    model_type = '{}'\n"
+CONFIG = Path(__file__).with_name("programs") / "remote_code_config.py"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
@@ -60,7 +60,7 @@ def test_models_with_a_config_of_their_own_go_on(architecture: str, tmp_path: Pa
     names = {"architectures": [architecture], "auto_map": {"AutoConfig": "configuration.Config"}}
     common = {"num_hidden_layers": 2, "hidden_act": "silu", "rope_theta": 10000.0, "dtype": "float32"}
     write_json(model / "config.json", COMMON | common | fields | names)
-    (model / "configuration.py").write_text(CONFIG.format(fields["model_type"]))
+    (model / "configuration.py").write_text(CONFIG.read_text().replace("MODEL_TYPE", fields["model_type"]))
     copy_tokenizer(model)
     weights = ("--load-format", "dummy", "--trust-remote-code")
     answers = check_goes_on(model, *weights, env={"KEVLAR_TEST_BROKEN": "lively_dummies"})

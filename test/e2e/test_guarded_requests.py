@@ -17,6 +17,8 @@ from server import Server
 
 from sglang_cpu import torchvision_shim
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 torchvision_shim.install()  # `PROCESSOR` imports SGLang
 
 FLAGS = ("--enable-lora", "--max-lora-rank", "16", "--lora-target-modules", "all", "--enable-custom-logit-processor")
@@ -54,21 +56,12 @@ def test_a_harmful_request_is_refused_with_the_reason(server: Server, fields: di
     assert answer.status_code == 400 and reason in answer.text, answer.text
 
 
-#: what a client has in a program of its own
-PROCESSOR = """
-from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor
-
-class Raises(CustomLogitProcessor):
-    def __call__(self, logits, custom_param_list=None):
-        if any(parameters["raises"] for parameters in custom_param_list):
-            raise RuntimeError("this processor does not work")
-        return logits
-"""
+PROCESSOR = PROGRAMS / "raising_logit_processor.py"
 
 
 def test_a_processor_that_raises_ends_its_own_request_alone(server: Server) -> None:
     program: dict[str, Any] = {"__name__": "__main__"}
-    exec(PROCESSOR, program)
+    exec(PROCESSOR.read_text(), program)  # not imported: the class must be pickled by value
     processor = program["Raises"].to_str()
 
     def run(raises: bool) -> httpx.Response:

@@ -317,29 +317,7 @@ def test_flags_and_the_end_of_the_server(models: Path, tmp_path: Path, flags: st
 
 
 #: SGLang imports these modules to change the rate of sound, which ours does not need, and to decode videos.
-STAND_INS = {
-    "torchaudio": "",
-    "decord": """
-import numpy
-
-def cpu(device): ...
-
-class Frames(numpy.ndarray):
-    def asnumpy(self):
-        return numpy.asarray(self)
-
-class VideoReader:
-    def __init__(self, path, ctx):
-        self.frames = numpy.load(path).view(Frames)
-    def __len__(self):
-        return len(self.frames)
-    def __getitem__(self, index):
-        return self.frames[index]
-    get_batch = __getitem__
-    def get_avg_fps(self):
-        return 4.0
-""",
-}
+STAND_INS = Path(__file__).with_name("programs") / "media_stand_ins"
 
 
 def sound() -> bytes:
@@ -366,16 +344,12 @@ def video() -> bytes:
     ],
 )
 def test_audio_and_video(models: Path, tmp_path: Path, model: str, place: str, data: dict[str, bytes]) -> None:
-    modules = tmp_path / "modules"
-    modules.mkdir()
-    for name, content in STAND_INS.items():
-        (modules / f"{name}.py").write_text(content)
     prompt = f"<|im_start|>user\n{place}What is it?<|im_end|>\n<|im_start|>assistant\n"
     fields = {name: base64.b64encode(content).decode() for name, content in data.items()}
     if "audio_data" in fields:
         fields["audio_data"] = "data:audio/wav;base64," + fields["audio_data"]
     case = native("media", prompt=prompt, sampling={"max_new_tokens": 300}, **fields)
-    with Server(models / model, tmp_path / "log", env={"PYTHONPATH": f"{modules}:{PYTHONPATH}"}) as server:
+    with Server(models / model, tmp_path / "log", env={"PYTHONPATH": f"{STAND_INS}:{PYTHONPATH}"}) as server:
         expected = case.run(server.url)
         assert expected.status == 200, expected
         moved = through_kill(server, case)

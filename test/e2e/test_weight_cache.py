@@ -12,7 +12,8 @@ import weight_cache
 from losing_ranks import MANY, World
 from server import Server
 
-DAEMON = "import sys, daemon_on_cpu; daemon_on_cpu.main(sys.argv[1], sys.argv[2:])"
+PROGRAMS = Path(__file__).with_name("programs")
+DAEMON = PROGRAMS / "weight_cache_daemon.py"
 
 
 @pytest.fixture(scope="module")

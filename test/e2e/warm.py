@@ -38,6 +38,7 @@ import types
 import unittest
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing import connection, forkserver
+from pathlib import Path
 from typing import Any, NoReturn
 
 import setproctitle
@@ -104,21 +105,8 @@ _READ_LATER = {
 #: variables that no library reads before SGLang is imported
 _READ_WITH_SGLANG = ("SGLANG_", "KEVLAR_")
 #: What a fork of the process with the libraries runs to import the rest. Its standard output is the channel.
-_BECOME_ORIGIN = [sys.executable, "-c", "import warm; warm.become_origin()"]
-#: What `fork_server` runs. Its standard output is the listener, and its standard error a pipe that the test has open.
-_FORK_SERVER = """
-import os, sys
-listener, alive = os.dup(1), os.dup(2)
-output = os.open(f"/proc/{sys.argv[1]}/fd/2", os.O_WRONLY | os.O_APPEND)
-os.dup2(output, 1)
-os.dup2(output, 2)
-from sglang_cpu import torchvision_shim
-from sglang_kevlar.upstream import patches
-patches.install()
-torchvision_shim.install()
-from multiprocessing import forkserver
-forkserver.main(listener, alive, ["sglang.srt.managers.scheduler"])
-"""
+_BECOME_ORIGIN = [sys.executable, str(Path(__file__).with_name("programs") / "become_origin.py")]
+_FORK_SERVER = Path(__file__).with_name("programs") / "fork_server.py"
 
 
 class Imported(enum.IntEnum):
@@ -156,22 +144,22 @@ def popen(
     return _living_origin(variables, Imported.ALL).start(command, stdout.fileno(), stdout.fileno(), env, apart)
 
 
-def python(code: str, *arguments: str, env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    """As `subprocess.run` of ``python -c code arguments``, with its output as text. It fails after 5 minutes."""
-    return _run_python(code, arguments, env, imported=Imported.LIBRARIES)
+def python(path: Path, *arguments: str, env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    """As `subprocess.run` of ``python path arguments``, with its output as text. It fails after 5 minutes."""
+    return _run_python(path, arguments, env, imported=Imported.LIBRARIES)
 
 
-def program(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+def program(path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """As `python`, in a process that has imported SGLang and SGLang-Kevlar."""
-    return _run_python(code, arguments, {**os.environ, "OMP_NUM_THREADS": "1"}, imported=Imported.ALL)
+    return _run_python(path, arguments, {**os.environ, "OMP_NUM_THREADS": "1"}, imported=Imported.ALL)
 
 
 def _run_python(
-    code: str, arguments: Sequence[str], env: Mapping[str, str] | None, imported: Imported
+    path: Path, arguments: Sequence[str], env: Mapping[str, str] | None, imported: Imported
 ) -> subprocess.CompletedProcess[str]:
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
         started = start_python(
-            code, *arguments, env=env, stdout=output.fileno(), stderr=errors.fileno(), imported=imported
+            path, *arguments, env=env, stdout=output.fileno(), stderr=errors.fileno(), imported=imported
         )
         try:
             status = started.wait(_IMPORTS)
@@ -183,15 +171,15 @@ def _run_python(
 
 
 def start_python(
-    code: str,
+    path: Path,
     *arguments: str,
     env: Mapping[str, str] | None = None,
     stdout: int,
     stderr: int,
     imported: Imported = Imported.LIBRARIES,
 ) -> Process | subprocess.Popen[str]:
-    """As `subprocess.Popen` of ``python -c code arguments``, with its output into these files."""
-    command = [sys.executable, "-c", code, *arguments]
+    """As `subprocess.Popen` of ``python path arguments``, with its output into these files."""
+    command = [sys.executable, str(path), *arguments]
     env = os.environ if env is None else env
     if any(map(os.path.exists, _GPU_DRIVERS)):
         return subprocess.Popen(command, env=env, stdout=stdout, stderr=stderr, text=True)
@@ -517,22 +505,26 @@ def _break_ranks(how: str) -> None:
 
 
 def _run(command: Sequence[str]) -> NoReturn:
-    """As `python -m` would, to the end of the process."""
+    """As `python -m module` or `python path` would, to the end of the process."""
     if how := os.environ.get(BROKEN):
         _break_ranks(how)
     gc.freeze()  # what the parent holds is not ours to close
     gc.enable()
     sys.path[:0] = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in ("", *sys.path)]
-    sys.argv = list(command[2:])
     status = 0
     try:
-        if command[1] == "-c":
-            sys.argv[0] = "-c"
-            main = sys.modules["__main__"] = types.ModuleType("__main__")
-            exec(compile(command[2], "<string>", "exec"), main.__dict__)
-        else:
+        if command[1] == "-m":
+            sys.argv = list(command[2:])
             sys.modules.pop(command[2], None)  # it is to be __main__ alone
             runpy.run_module(command[2], run_name="__main__", alter_sys=True)
+        else:
+            # Not runpy.run_path: it drops the program's globals before its threads and exit handlers have run.
+            sys.argv = list(command[1:])
+            path = Path(command[1]).resolve()
+            sys.path.insert(0, str(path.parent))
+            main = sys.modules["__main__"] = types.ModuleType("__main__")
+            main.__file__ = str(path)
+            exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), main.__dict__)
     except SystemExit as end:
         if isinstance(end.code, int):
             status = end.code
@@ -603,7 +595,7 @@ def main() -> None:
 
         assert "torch" not in sys.modules
         # What tests start in place of ours.
-        MODULES.update(("fake_template", "fake_member", "fake_prepare", "fake_supervisor", "fake_frontend"))
+        MODULES.update(("fake_template", "fake_member", "fake_launcher_child"))
         process.subprocess = started.subprocess = _Subprocess  # type: ignore[assignment]
     gc.collect()
     gc.freeze()

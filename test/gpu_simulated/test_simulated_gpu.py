@@ -12,17 +12,7 @@ import pytest
 import warm
 
 HERE = Path(__file__).parent
-#: what a fork of a process runs that has imported SGLang
-PROGRAM = """
-import os, sys
-sys.path[:0] = [{folder!r}, {folder!r} + "/../gpu"]
-import simulated_sglang
-simulated_sglang.prepare()
-import {module}
-{module}.main()
-sys.stdout.flush()
-os._exit(0)  # SGLang has threads that do not end
-"""
+PROGRAM = HERE / "programs" / "run_on_simulated_gpu.py"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,7 +23,7 @@ def device() -> None:
 
 
 def on_simulated_gpu(module: str, *arguments: str) -> Any:
-    done = warm.program(PROGRAM.format(folder=str(HERE), module=module), *arguments)
+    done = warm.program(PROGRAM, module, *arguments)
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
     return json.loads(done.stdout.splitlines()[-1])
 

@@ -15,6 +15,7 @@ import pytest
 from install.environments import Environment
 from install.served import answer_of
 
+PROGRAMS = Path(__file__).with_name("programs")
 #: shuts these files and folders for the command behind "--"
 HIDE = """
 empty=$1; shift
@@ -25,27 +26,7 @@ done
 shift
 exec "$@"
 """
-#: Kernels for an H100, with the environment that a server has. The second one is linked with the driver's library. That
-#: cannot be loaded without a GPU.
-COMPILE = """
-import os
-from sglang_kevlar.launcher import engine_environment
-
-engine_environment.prepare([])
-print(os.environ["CUDA_HOME"])
-import torch
-from sglang.kernels.jit.utils.arch import override_jit_cuda_arch
-from sglang.kernels.ops.communication import all_reduce
-from sglang.kernels.ops.layernorm.norm import _jit_rmsnorm_module
-
-with override_jit_cuda_arch(9, 0):
-    print(_jit_rmsnorm_module(4096, torch.bfloat16))
-    try:
-        all_reduce._init_ipc_manager()
-        print("all kernels are loaded")
-    except RuntimeError as error:
-        print(str(error).splitlines()[-1])
-"""
+COMPILE = PROGRAMS / "compile_kernels.py"
 
 
 def toolkits() -> list[str]:
@@ -95,7 +76,7 @@ def test_kernels_are_compiled_by_what_pip_brings(wheel: Path, models: Path, tmp_
         # It has compiled one to see whether that works.
         assert list((tmp_path / "kernels").rglob("*kvcache*.so"))
 
-        compiled = environment.run("python", "-c", COMPILE, timeout=1800)
+        compiled = environment.run("python", str(COMPILE), timeout=1800)
         assert compiled.returncode == 0, compiled.stderr[-3000:]
         home, module, linked = compiled.stdout.splitlines()
         assert home == str(environment.packages / "nvidia/cu13") and "Module" in module

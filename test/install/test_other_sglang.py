@@ -10,8 +10,9 @@ from install.environments import REPOSITORY, Environment, install_alone, install
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.upstream.contract import tested_version
 
+PROGRAMS = Path(__file__).with_name("programs")
 INSTALLED = tested_version()
-VERSION = "from sglang_kevlar.upstream import contract; print(contract.tested_version())"
+VERSION = PROGRAMS / "print_tested_version.py"
 TEST = "test/e2e/test_failover.py::test_at_every_point_of_a_request[0.3]"
 
 
@@ -24,6 +25,6 @@ def test_answers_outlive_kills(version: str, wheel: Path, models: Path, tmp_path
     # These few differ; the rest is that of the tests' own environment.
     install_alone(environment, *{*other.with_dependencies, *other.alone} - {*there.with_dependencies, *there.alone})
     lend_everything(environment)
-    assert environment.run("python", "-c", VERSION).stdout == f"{version}\n"
+    assert environment.run("python", str(VERSION)).stdout == f"{version}\n"
     done = environment.run("python", "-m", "pytest", "-p", "no:cacheprovider", str(REPOSITORY / TEST), timeout=900)
     assert done.returncode == 0 and " 1 passed" in done.stdout, done.stdout[-5000:]

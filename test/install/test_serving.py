@@ -11,17 +11,9 @@ import warm
 from install.environments import REPOSITORY, Environment, install_wheel, lend_everything
 from install.served import answer_of, answer_of_process
 
+PROGRAMS = Path(__file__).with_name("programs")
 FLAGS = ["--dtype", "float32", "--worker-groups", "1", "--port", "PORT"]
-PROGRAM = """
-import sys
-from sglang_kevlar.launch_server import launch_server
-from sglang.srt.server_args import ServerArgs
-
-if __name__ == "__main__":
-    arguments = ServerArgs(model_path=sys.argv[1], port=int(sys.argv[2]), dtype="float32")
-    launch_server(arguments, worker_groups=1, launch_callback=lambda: print("called back", flush=True))
-    print("ended", flush=True)
-"""
+PROGRAM = PROGRAMS / "serve_from_python.py"
 
 
 @pytest.fixture(scope="module")
@@ -30,10 +22,9 @@ def installed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environm
     install_wheel(environment, wheel)
     lend_everything(environment)
     # As install-engine leaves it.
-    hook = "from sglang_kevlar.install_engine import torchvision_hook as hook; print(hook.LINE, end='')"
-    line = environment.run("python", "-c", hook).stdout
+    line = environment.run("python", str(PROGRAMS / "print_torchvision_hook.py")).stdout
     (environment.packages / "sglang_kevlar_torchvision.pth").write_text(line)
-    place = environment.run("python", "-c", "import sglang_kevlar; print(sglang_kevlar.__file__)").stdout
+    place = environment.run("python", str(PROGRAMS / "print_package_path.py")).stdout
     assert place.startswith(str(environment.packages))
     return environment
 

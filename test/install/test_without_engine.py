@@ -10,6 +10,7 @@ import pytest
 from install.environments import Environment, install_wheel, lend_declared
 from sglang_kevlar import __version__
 
+PROGRAMS = Path(__file__).with_name("programs")
 INSTALL = "-m sglang_kevlar install-engine"
 
 
@@ -42,16 +43,9 @@ def test_what_needs_sglang_says_in_one_line_how_to_install_it(bare: Environment,
     assert "SGLang is not installed" in line and line.endswith(INSTALL)
 
 
-@pytest.mark.parametrize(
-    "program",
-    [
-        "from sglang_kevlar.launch_server import launch_server; launch_server(None)",
-        "from sglang_kevlar.router import RouterArgs, launch_router; launch_router(RouterArgs())",
-        "from sglang_kevlar import Engine",
-    ],
-)
+@pytest.mark.parametrize("program", ["call_launch_server.py", "call_launch_router.py", "import_engine.py"])
 def test_a_program_gets_that_line_as_an_error(bare: Environment, program: str) -> None:
-    last = bare.run("python", "-c", program).stderr.splitlines()[-1]
+    last = bare.run("python", str(PROGRAMS / program)).stderr.splitlines()[-1]
     assert last.startswith("ImportError: SGLang is not installed") and last.endswith(INSTALL)
 
 

@@ -19,6 +19,8 @@ from net.hosts import Host, Hosts, unavailable
 from net.link_faults import NONE, Faults
 from waiting import eventually
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))
 
 ECHO = str(Path(__file__).with_name("echo.py"))
@@ -204,21 +206,12 @@ def alive(pid: int) -> bool:
         return False
 
 
-OTHER_TEST = """
-import signal, sys, time
-from net.hosts import Hosts
-signal.signal(signal.SIGINT, signal.default_int_handler)  # which a shell's background processes ignore
-with Hosts("a", "b", wire=True, grace=0.1) as hosts:
-    child = hosts["a"].popen(["sh", "-c", "sleep 1000 & echo $!; wait"])
-    while len(hosts["a"].pids()) < 2: time.sleep(0.01)
-    print("\\n", hosts.prefix, hosts._wire.pid, flush=True)
-    {then}
-"""
+OTHER_TEST = PROGRAMS / "hold_hosts.py"
 
 
 def other_test(then: str) -> tuple[subprocess.Popen, str, int]:
     process = subprocess.Popen(
-        [sys.executable, "-c", OTHER_TEST.format(then=then)],
+        [sys.executable, OTHER_TEST, then],
         env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])},
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -234,10 +227,10 @@ def left_of(prefix: str) -> list[str]:
     return [name for name in os.listdir("/run/netns") if name.startswith(prefix)]
 
 
-@pytest.mark.parametrize("then", ["raise RuntimeError", "time.sleep(1000)"], ids=["failure", "ctrl-c"])
+@pytest.mark.parametrize("then", ["fail", "sleep"], ids=["failure", "ctrl-c"])
 def test_nothing_is_left_of_a_test_that_fails_or_is_interrupted(then: str) -> None:
     process, prefix, wire = other_test(then)
-    if "sleep" in then:
+    if then == "sleep":
         process.send_signal(signal.SIGINT)
     process.wait(PATIENCE)
     assert not left_of(prefix)
@@ -245,7 +238,7 @@ def test_nothing_is_left_of_a_test_that_fails_or_is_interrupted(then: str) -> No
 
 
 def test_the_next_test_removes_what_a_killed_one_left() -> None:
-    process, prefix, wire = other_test("time.sleep(1000)")
+    process, prefix, wire = other_test("sleep")
     left = left_of(prefix)
     assert len(left) == 2
     with Hosts("a"):

@@ -18,6 +18,7 @@ from sglang_kevlar.launcher import own_nodes
 from sglang_kevlar.launcher.main import STOP_TIMEOUT
 from sglang_kevlar.protocol.launch import DRAIN_TIMEOUT
 
+PROGRAMS = Path(__file__).with_name("programs")
 DIRECTORY = Path(__file__).parents[2] / "docker/kubernetes"
 Manifest = dict[str, Any]
 MANIFESTS: list[Manifest] = [
@@ -62,8 +63,7 @@ def test_flags_are_those_that_the_command_takes(workload: Manifest) -> None:
     python, m, module = container(workload)["command"]
     assert (python, m) == ("python", "-m")
     assert importlib.util.find_spec(module) is not None, f"the manifest runs {module}, which does not exist"
-    run = "import runpy, sys; del sys.argv[0]; runpy.run_module(sys.argv[0], run_name='__main__')"
-    done = warm.program(run, module, "--help")
+    done = warm.program(PROGRAMS / "run_module.py", module, "--help")
     assert done.returncode == 0, done.stderr[-1000:]
     known = set(re.findall(r"(?<![\w-])--([a-z0-9-]+)", done.stdout))
     assert flags(workload).keys() <= known

@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(importlib.util.find_spec("ray") is None, reason="no Ray (scripts/setup --full installs it)"),
@@ -24,15 +26,7 @@ pytestmark = [
 REPOSITORY = Path(__file__).parents[2]
 CHILD = Path(__file__).with_name("ray_child.py")
 PATIENCE = 60.0
-DRIVER = """
-import runpy, sys
-address, directory, status = sys.argv[1:]
-example = runpy.run_path({example!r})
-example["main"](
-    ["--address", address, "--groups", "2", "--patience", "50", "--join", "front:31000", "--", "--standby"],
-    [sys.executable, {child!r}, directory, status],
-)
-"""
+DRIVER = PROGRAMS / "ray_driver.py"
 
 
 class Children:
@@ -93,9 +87,11 @@ def children(tmp_path: Path) -> Iterator[Children]:
 
 
 def start(cluster: str, children: Children, status: int = 0) -> subprocess.Popen:
-    code = DRIVER.format(example=str(REPOSITORY / "docker/ray/worker_groups.py"), child=str(CHILD))
+    example = REPOSITORY / "docker/ray/worker_groups.py"
     return subprocess.Popen(
-        [sys.executable, "-c", code, cluster, str(children.directory), str(status)], stderr=subprocess.PIPE, text=True
+        [sys.executable, DRIVER, example, CHILD, cluster, str(children.directory), str(status)],
+        stderr=subprocess.PIPE,
+        text=True,
     )
 
 

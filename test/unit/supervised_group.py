@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import signal
-import textwrap
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -16,109 +15,23 @@ from typing import Any
 import msgspec
 import warm
 import zmq
+from programs import behaviors
 
 from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage
 from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
 
+PROGRAMS = Path(__file__).with_name("programs")
 #: of this process: others may run such tests at the same time
 LAUNCH_ID = f"{os.getpid():07x}b"
 
-#: a member: leaves what real ones leave, then does what the test's file for it says
-MEMBER = """
-from sglang_kevlar.processes.process import die_with_parent
-if __name__ == "__main__":
-    die_with_parent()
-import json, os, signal, socket, subprocess, sys, time
 
-class Left(Exception): ...
+SUPERVISOR = PROGRAMS / "group_supervisor.py"
 
-def leave(*_):
-    raise Left
 
-def main():
-    run_dir, group, name = sys.argv[1:4]
-    ready_fd, orders = int(sys.argv[-3]), os.fdopen(int(sys.argv[-1]), "rb")
-    def say(**message):
-        os.write(ready_fd, json.dumps(message).encode() + b"\\n")
-    exec(open(f"{run_dir}/{name}.load.py").read(), {**globals(), **locals()})
-    signal.signal(signal.SIGUSR2, signal.SIG_IGN)
-    say(status="loaded", can_leave=name.startswith("rank"))
-    while line := orders.readline():
-        order = json.loads(line)
-        epoch = str(order["epoch"])
-        if order.get("ahead") and name.startswith("rank"):
-            say(status="waits", epoch=int(epoch))
-            assert json.loads(orders.readline()) == {**order, "ahead": False}
-        error = serve(run_dir, group, name, epoch, say)
-        signal.signal(signal.SIGUSR2, signal.SIG_IGN)
-        say(status="left", error=error, epoch=int(epoch))
-
-def serve(run_dir, group, name, epoch, say):
-    channel = socket.socket(socket.AF_UNIX)
-    channel.bind(f"{run_dir}/g{group}e{epoch}.{name}")
-    open(f"/dev/shm/sglang_loads_kevlar-LAUNCH_ID-g{group}e{epoch}_{name}.shm", "w").close()
-    more = {}
-    try:
-        exec(open(f"{run_dir}/{name}.py").read(), {**globals(), **locals()})
-        signal.signal(signal.SIGUSR2, leave)
-        say(status="ready", max_req_input_len=7, epoch=int(epoch), **more)
-        try:
-            exec(open(f"{run_dir}/{name}.serve.py").read(), {**globals(), **locals()})
-        except OSError as problem:
-            return str(problem)
-        time.sleep(1000)
-    except Left:
-        return ""
-    finally:
-        channel.close()
-
-if __name__ == "__main__":
-    main()
-""".replace("LAUNCH_ID", LAUNCH_ID)
-
-#: what they can be forked of
-TEMPLATE = """
-from sglang_kevlar.processes.process import die_with_parent
-die_with_parent()
-import os, socket, subprocess, sys, threading, time
-from sglang_kevlar.worker import template
-run_dir = sys.argv[1]
-open(f"{run_dir}/templates", "a").write(f"{os.getpid()}\\n")
-exec(open(f"{run_dir}/template.py").read())
-template.MEMBERS = ("fake_member",)
-import fake_member
-template.serve(socket.socket(fileno=int(sys.argv[3])))
-"""
-
-SUPERVISOR = """
-import os, sys, msgspec
-from sglang_kevlar.processes.process import die_with_parent
-die_with_parent()
-from sglang_kevlar.control import life_cycle, reforming_group
-from sglang_kevlar.processes.status import StatusWriter
-from sglang_kevlar.protocol.launch import LaunchPlan, Paths
-from sglang_kevlar.protocol.nodes import MeetingMessage
-from sglang_kevlar.worker.supervisor import supervisor_class
-reforming_group.LEAVE_WITHIN = 2.0
-run_dir, warm, fail_fast = sys.argv[1], sys.argv[2] == "1", sys.argv[3] == "1"
-exec(open(f"{run_dir}/supervisor.py").read())
-status = os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-paths = Paths(run_dir)
-plan = msgspec.json.decode(open(paths.plan, "rb").read(), type=LaunchPlan)
-commands = {
-    name: [sys.executable, "-m", "fake_member", run_dir, "0", name] for name in ("rank0", "rank1", "detokenizer")
-}
-sys.exit(supervisor_class(plan)(
-    paths,
-    plan,
-    0,
-    commands,
-    lambda: MeetingMessage(port=1),
-    template=[sys.executable, "-m", "fake_template", run_dir] if warm else None,
-    status=StatusWriter(status),
-    exit_on_failed_start=fail_fast,
-).run())
-"""
+def supervisor_environment(launch_id: str) -> dict[str, str]:
+    """The environment in which a supervisor finds the fake members, and they know their launch."""
+    search = os.pathsep.join([str(PROGRAMS), os.environ.get("PYTHONPATH", "")])
+    return {**os.environ, "PYTHONPATH": search, "KEVLAR_TEST_LAUNCH_ID": launch_id}
 
 
 class Group:
@@ -129,12 +42,6 @@ class Group:
         self.warm = warm
         self.paths = Paths(str(run_dir))
         self.configure()
-        (run_dir / "fake_member.py").write_text(MEMBER)
-        (run_dir / "fake_template.py").write_text(TEMPLATE)
-        for name in ("rank0", "rank1", "detokenizer", "template", "supervisor"):
-            self.behave(name, "")
-            self.behave(f"{name}.load", "")
-            self.behave(f"{name}.serve", "")
         self.context = zmq.Context()
         self.listen()
         self.process: Any = None
@@ -151,22 +58,22 @@ class Group:
         )  # fmt: skip
         Path(self.paths.plan).write_bytes(msgspec.json.encode(plan))
 
-    def behave(self, name: str, code: str) -> None:
-        (self.run_dir / f"{name}.py").write_text(textwrap.dedent(code))
+    def behave(self, point: str, behavior: behaviors.Behavior | None, *arguments: object) -> None:
+        """``point``: "supervisor", "template", or a member's name, alone or followed by ".load" or ".serve"."""
+        behaviors.assign(self.run_dir, point, behavior, *arguments)
 
     def listen(self) -> None:
         self.router = self.context.socket(zmq.ROUTER)
         self.router.bind(self.paths.control)
 
     def start(self, fail_fast: bool = False) -> None:
-        search = os.pathsep.join([str(self.run_dir), os.environ.get("PYTHONPATH", "")])
         self._close_errors()
         reader, writer = os.pipe()
         self.errors = open(reader, "rb")  # noqa: SIM115
         self.process = warm.start_python(
             SUPERVISOR,
             *(str(self.run_dir), str(int(self.warm)), str(int(fail_fast))),
-            env={**os.environ, "PYTHONPATH": search},
+            env=supervisor_environment(LAUNCH_ID),
             stdout=writer,
             stderr=writer,
             imported=warm.Imported.SUPERVISION,

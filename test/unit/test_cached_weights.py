@@ -28,35 +28,18 @@ from sglang_kevlar.protocol.launch import EXIT_WEIGHTS_GONE  # noqa: E402
 from sglang_kevlar.worker import weight_cache  # noqa: E402
 from sglang_kevlar.worker.weights import rank as rank_module  # noqa: E402
 
-DAEMON = """
-import socket, sys
-from sglang.srt.weight_cache.protocol import recv_msg, send_msg
-listener = socket.socket(socket.AF_UNIX)
-listener.bind(sys.argv[1])
-listener.listen()
-while True:
-    line, _ = listener.accept()
-    with line:
-        recv_msg(line)
-        send_msg(line, {"status": "ok"})
-"""
+PROGRAMS = Path(__file__).with_name("programs")
+DAEMON = PROGRAMS / "fake_weight_cache_daemon.py"
 
-#: a rank that has mapped the weights of a daemon
-RANK = """
-import sys, time
-from sglang_kevlar.worker import weight_cache
-weight_cache._end_with(sys.argv[1], int(sys.argv[2]))
-print("mapped", flush=True)
-time.sleep(60)
-"""
+RANK = PROGRAMS / "rank_with_cached_weights.py"
 
 
 @contextmanager
-def process(code: str, *arguments: str) -> Iterator[Any]:
+def process(program: Path, *arguments: str) -> Iterator[Any]:
     """With what it prints, and its errors."""
     (output, stdout), (errors, stderr) = os.pipe(), os.pipe()
     with open(output) as said, open(errors) as wrong:
-        started = warm.start_python(code, *arguments, stdout=stdout, stderr=stderr, imported=warm.Imported.ALL)
+        started = warm.start_python(program, *arguments, stdout=stdout, stderr=stderr, imported=warm.Imported.ALL)
         os.close(stdout)
         os.close(stderr)
         try:

@@ -11,6 +11,7 @@ import pytest
 
 from sglang_kevlar.chaos.scenario import Kill, ScenarioError, load, parse, shipped
 
+PROGRAMS = Path(__file__).with_name("programs")
 GOOD = """
 description: a test
 duration: 10
@@ -119,6 +120,6 @@ def test_without_a_server_it_says_so_and_ends(tmp_path) -> None:
 
 
 def test_it_imports_neither_torch_nor_sglang() -> None:
-    code = "import sys, sglang_kevlar.chaos.__main__; print(sorted({'torch', 'sglang', 'numpy'} & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.chaos.__main__"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang", "numpy"} & set(done.stdout.split())

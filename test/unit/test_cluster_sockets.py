@@ -30,32 +30,11 @@ from sglang_kevlar.protocol.cluster import (
     WelcomeMessage,
 )
 
-PEER = """
-import sys, time
-from cluster_world import dialling
-from sglang_kevlar.cluster.keys import ClusterKey
-address, name, secret, public = sys.argv[1:]
-key = ClusterKey(secret.encode(), public.encode()) if secret else None
-with dialling(address, key, name) as (dialler, heard):
-    while True:
-        dialler.poll(0.02)
-"""
+PROGRAMS = Path(__file__).with_name("programs")
+PEER = PROGRAMS / "cluster_dialler.py"
 
 
-FRONTEND = """
-import sys
-from cluster_world import listening
-from sglang_kevlar.control.session import Joined, OutputsMessage
-with listening(None, lease=1.0) as (listener, heard):
-    print(listener.address, flush=True)
-    while True:
-        heard.events.clear()
-        listener.poll(0.02)
-        for joined in heard.of(Joined):
-            listener.requests(joined.session, 1, joined.session.encode())
-        for output in heard.of(OutputsMessage):
-            print(output.session, output.payload.decode(), flush=True)
-"""
+FRONTEND = PROGRAMS / "cluster_listener.py"
 
 
 @pytest.fixture
@@ -71,7 +50,7 @@ def test_a_stopped_frontend_believes_in_a_session_until_it_reads_that_it_ended(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *sys.path])}
-    peer = subprocess.Popen([sys.executable, "-c", FRONTEND], env=environment, stdout=subprocess.PIPE)
+    peer = subprocess.Popen([sys.executable, FRONTEND], env=environment, stdout=subprocess.PIPE)
     peers.append(peer)
     assert peer.stdout is not None
     with peer.stdout, dialling(peer.stdout.readline().decode().strip(), None) as (dialler, heard):
@@ -96,7 +75,7 @@ def start(peers: list[subprocess.Popen[bytes]], listener: Listener, name: str, k
     here = Path(__file__).parent
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(here), *sys.path])}
     secret, public = (key.secret.decode(), key.public.decode()) if key else ("", "")
-    arguments = [sys.executable, "-c", PEER, listener.address, name, secret, public]
+    arguments = [sys.executable, PEER, listener.address, name, secret, public]
     peers.append(subprocess.Popen(arguments, env=environment))
     return peers[-1].pid
 

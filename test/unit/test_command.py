@@ -13,6 +13,8 @@ import pytest
 from sglang_kevlar.upstream.command import REPLACE, flags
 
 REPOSITORY = Path(__file__).parents[2]
+#: given to `python -c`, which must not count as a start of the server
+IMPORT_ONLY = (Path(__file__).with_name("programs") / "import_launch_server.py").read_text()
 FAKES = {
     "sglang/__init__.py": "",
     "sglang/launch_server.py": "import sys; print('upstream', sys.argv[1:])",
@@ -40,7 +42,7 @@ FAKES = {
         ),
         (["/bin/sglang", "serve"], ["python3", "/bin/sglang", "serve"], []),
         (["/bin/sglang", "version"], ["python3", "/bin/sglang", "version"], None),
-        (["-c"], ["python3", "-c", "import sglang.launch_server"], None),
+        (["-c"], ["python3", "-c", IMPORT_ONLY], None),
         ([""], ["python3"], None),
         ([], [], None),
     ],
@@ -79,7 +81,7 @@ def test_upstreams_command_starts_upstreams_server(run, replace: str | None) -> 
 
 def test_and_ours_where_the_variable_says_so(run) -> None:
     assert run("-u", "-m", "sglang.launch_server", "--tp", "2", replace="1").stdout == "ours ['--tp', '2']\n"
-    assert run("-c", "import sglang.launch_server", replace="1").stdout == "upstream []\n", "a process of --stock"
+    assert run("-c", IMPORT_ONLY, replace="1").stdout == "upstream []\n", "a process of --stock"
 
 
 def test_a_variable_that_says_neither_starts_nothing(run) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -15,6 +16,8 @@ from sglang_kevlar.flag_table import FLAGS
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.support_matrix import fields_of
 from sglang_kevlar.upstream.contract import SUPPORTED
+
+PROGRAMS = Path(__file__).with_name("programs")
 
 
 def test_flags_of_sglang_pass_through_in_order_and_ours_are_taken_out():
@@ -140,9 +143,9 @@ def test_all_groups_may_be_on_other_hosts_where_they_can_join():
 
 
 def test_config_imports_nothing_heavy():
-    code = "import sys, sglang_kevlar.config; print(sorted({'torch', 'sglang', 'zmq'} & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.config"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang", "zmq"} & set(done.stdout.split())
 
 
 def test_stock_becomes_sglangs_own_server_with_the_remaining_flags(monkeypatch):
@@ -154,7 +157,7 @@ def test_stock_becomes_sglangs_own_server_with_the_remaining_flags(monkeypatch):
 
 
 def test_help_shows_both_ours_and_sglangs(capfd):
-    done = warm.program("from sglang_kevlar import config; config.split_args(['--help'])")
+    done = warm.program(PROGRAMS / "print_help.py")
     assert done.returncode == 0, done.stderr
     ours, _, theirs = done.stdout.partition("\nSGLang\n")
     assert "SGLang-Kevlar:" in ours and "--worker-groups" in ours and "--stock" in ours

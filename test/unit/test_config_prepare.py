@@ -16,6 +16,7 @@ from sglang_kevlar.launcher import checks, prepare
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.upstream import saved_args
 
+PROGRAMS = Path(__file__).with_name("programs")
 CONFIG = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
@@ -29,41 +30,10 @@ CONFIG = {
     "torch_dtype": "float32",
 }
 
-#: what every process of a launch does with the record
-LOAD = """
-import os, sys
-from sglang_kevlar.upstream import saved_args
-record = saved_args.load(sys.argv[1])
-from sglang.srt.runtime_context import SpawnRanks, assert_published, get_device, get_exec, get_lora, publish
-publish(record, role="scheduler", ranks=SpawnRanks(world_rank=1, gpu_id=0))
-assert_published(record, role="scheduler")
-print(get_device().random_seed, [(ref.lora_name, ref.lora_id) for ref in get_lora().lora_paths],
-      get_exec().deterministic.enable_deterministic_inference, record._model_config.hf_config.hidden_size,
-      os.environ["SGLANG_ENABLE_DETERMINISTIC_INFERENCE"])
-"""
+LOAD = PROGRAMS / "load_saved_args.py"
 
 
-#: Runs every case in a fork of one process. A case says how many GPUs its host has; None: what this one has.
-FORKS = """
-import json, os, sys
-import torch
-from sglang_kevlar.launcher import checks, prepare
-for run_dir, argv, gpus in json.loads(sys.argv[1]):
-    if (child := os.fork()) == 0:
-        if gpus is not None:
-            torch.cuda.device_count = lambda: gpus
-            torch.cuda.mem_get_info = lambda device: (140 << 30, 141 << 30)
-        os.dup2(os.open(f"{run_dir}/stderr", os.O_WRONLY | os.O_CREAT), 2)
-        status = 1
-        try:
-            status = prepare.main(argv)
-        except SystemExit as exit_:
-            status = exit_.code
-        finally:
-            sys.stderr.flush()
-            os._exit(status)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
-"""
+FORKS = PROGRAMS / "prepare_in_forks.py"
 
 
 class Done(NamedTuple):

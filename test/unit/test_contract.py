@@ -17,6 +17,8 @@ from sglang_kevlar.upstream import contract, differences
 from sglang_kevlar.upstream.contract import InstalledSource, Seam, UpstreamMismatch, judge
 from source_tree import SourceTree
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 torchvision_shim.install()
 
 SOURCES = Path(__file__).parents[2] / "python"
@@ -105,11 +107,7 @@ def test_the_installed_version_holds(role):
 
 def test_the_installed_version_holds_for_the_cpu_platform():
     """In a process of its own: importing what the others use applies what that platform changes."""
-    code = (
-        "from sglang_cpu import torchvision_shim; torchvision_shim.install()\n"
-        "from sglang_kevlar.upstream import contract; contract.check('cpu')"
-    )
-    done = warm.python(code)
+    done = warm.python(PROGRAMS / "check_cpu_contract.py")
     assert done.returncode == 0, done.stderr[-3000:]
 
 

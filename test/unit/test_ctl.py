@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,6 +17,8 @@ import pytest
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.moves import Moves
 from sglang_kevlar.ctl.server import Failed, KeyRefused, Server, Unreachable
+
+PROGRAMS = Path(__file__).with_name("programs")
 
 
 class Fake:
@@ -328,6 +331,6 @@ def test_sizing_is_shadow_sizing(tmp_path: Any) -> None:
 
 
 def test_it_needs_no_engine() -> None:
-    found = "import sys, sglang_kevlar.ctl.__main__; print([m for m in ('torch', 'sglang') if m in sys.modules])"
-    shown = subprocess.run([sys.executable, "-c", found], capture_output=True, text=True, timeout=50)
-    assert shown.stdout.strip() == "[]", shown
+    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.ctl.__main__"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang"} & set(done.stdout.split())

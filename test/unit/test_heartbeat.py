@@ -15,6 +15,8 @@ from supervised_group import first_free_file
 from sglang_kevlar.group_watch.heartbeat import HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.protocol.heartbeat import Heartbeat, Phase
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 
 def read(reader: HeartbeatReader) -> Heartbeat:
     beat = reader.read()
@@ -88,20 +90,12 @@ def test_who_can_open_no_more_files_reads_the_page_later(tmp_path: Path) -> None
     del writer
 
 
-WRITER = """
-import sys
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-writer = HeartbeatWriter(sys.argv[1])
-step = 0
-while True:
-    step += 1
-    writer.forward(step)  # tokens and steps are always the same number
-"""
+WRITER = PROGRAMS / "write_heartbeats.py"
 
 
 def test_reader_never_sees_half_a_write(tmp_path: Path) -> None:
     page = str(tmp_path / "page")
-    process = subprocess.Popen([sys.executable, "-c", WRITER, page])
+    process = subprocess.Popen([sys.executable, WRITER, page])
     try:
         reader = HeartbeatReader(page)
         while reader.read() is None:

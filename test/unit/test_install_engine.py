@@ -19,6 +19,7 @@ from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.protocol.launch import EXIT_CONFIG
 from sglang_kevlar.upstream.contract import SUPPORTED
 
+PROGRAMS = Path(__file__).with_name("programs")
 REPOSITORY = Path(__file__).parents[2]
 #: what SGLang pins otherwise, or what belongs to another PyTorch
 DIFFERENT = {"compressed-tensors", "numpy", "openai", "sentencepiece", "soundfile", "torch", "torchvision", "triton"}
@@ -101,9 +102,8 @@ def test_outside_of_a_virtual_environment_it_says_what_to_do(monkeypatch: pytest
 
 def test_the_hook_does_nothing_where_the_package_is_gone(tmp_path: Path) -> None:
     (tmp_path / "hook.pth").write_text(torchvision_hook.LINE)
-    program = f"import site, sys; site.addsitedir({str(tmp_path)!r}); print(*map(type, sys.meta_path))"
     for options, hooked in ((["-I", "-S"], False), ([], True)):
-        command = [sys.executable, *options, "-c", program]
+        command = [sys.executable, *options, PROGRAMS / "print_import_hooks.py", tmp_path]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
         assert done.stderr == "" and ("torchvision_shim" in done.stdout) is hooked
 

@@ -15,6 +15,7 @@ from sglang_kevlar.upstream import known_warnings
 from sglang_kevlar.upstream.contract import SUPPORTED, tested_version
 from tiers import NOT_APPLICABLE
 
+PROGRAMS = Path(__file__).with_name("programs")
 LINES = [
     (name, line)
     for lines in (known_warnings._LINES, known_warnings._LINES_ON_CPU)
@@ -35,15 +36,8 @@ def test_sglang_says_so_there(name: str, line: str) -> None:
 
 
 def test_only_these_lines_are_hidden() -> None:
-    program = """
-import logging
-from sglang_kevlar.upstream import known_warnings
-known_warnings.silence()
-logger = logging.getLogger("sglang.srt.utils.common")
-logger.warning("Fail to set RLIMIT_NOFILE: current limit exceeds maximum limit")
-logger.warning("Fail to set RLIMIT_STACK: %s", "why")
-"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    program = PROGRAMS / "log_rlimit_warnings.py"
+    done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=60)
     assert done.stderr == "Fail to set RLIMIT_STACK: why\n", done.stderr
 
 

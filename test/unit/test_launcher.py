@@ -17,6 +17,7 @@ import msgspec
 import psutil
 import pytest
 import warm
+from programs import behaviors, child_behaviors
 from small_disk import with_small_disk
 from supervised_group import alive, first_free_file
 
@@ -24,62 +25,16 @@ from sglang_kevlar.control.backoff import Backoff
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan
 from waiting import eventually
 
-#: a launcher whose children are scripts in the test's directory
-LAUNCHER = """
-import os, sys, tempfile, msgspec
-tempfile.tempdir = None  # the process that this one is forked of may have looked it up
-from sglang_kevlar.launcher import hangs, next_frontend, start_notes
-from sglang_kevlar.launcher.main import Internal, launch
-from sglang_kevlar.protocol.launch import KevlarArgs
-hangs.LEAST, hangs.SUPERVISOR_HANGS, start_notes.EVERY = 0, 2, 0.3
-next_frontend.AFTER = float(os.environ["NEXT_AFTER"])
-scripts, settings, internal = sys.argv[1:4]
-def make(run_dir):
-    def commands(role, group):
-        return [sys.executable, "-m", f"fake_{role}", run_dir.path, str(group), run_dir.launch_id]
-    return commands
-sys.exit(launch(
-    msgspec.json.decode(settings, type=KevlarArgs), msgspec.json.decode(internal, type=Internal), make
-))
-"""
-
-PREAMBLE = """
-import json, os, signal, subprocess, sys, time
-from sglang_kevlar.processes.process import die_with_parent
-die_with_parent()
-run_dir, group, launch_id, scripts = sys.argv[1], sys.argv[2], sys.argv[3], os.path.dirname(sys.argv[0])
-role = os.path.basename(sys.argv[0]).removeprefix("fake_").removesuffix(".py")
-role += group if role == "supervisor" else ""
-with open(f"{scripts}/log", "a") as log:
-    log.write(f"{role} {os.getpid()}\\n")
-def say(**message):
-    os.write(int(sys.argv[sys.argv.index("--status-fd") + 1]), json.dumps(message).encode() + b"\\n")
-"""
+PROGRAMS = Path(__file__).with_name("programs")
+LAUNCHER = PROGRAMS / "launcher_with_fake_children.py"
 
 
-def prepare(groups: int, host: str = "", port: int = 0, frontends: int = 1) -> str:
-    """A preparation that comes to a plan for so many groups."""
+def plan_json(groups: int, host: str = "", port: int = 0, frontends: int = 1) -> str:
+    """The plan that a preparation writes for so many groups."""
     kevlar, what = KevlarArgs(worker_groups=groups, keep_kv="off"), {"version": 1, "upstream": "", "launch_id": ""}
     size = {"tp_size": 1, "pp_size": 1, "gpu_ids": [], "frontends": frontends}
     plan = LaunchPlan(**what, **size, kevlar=kevlar, host=host, port=port, server_args_file="")
-    return f"open(f'{{run_dir}}/plan.json', 'w').write({msgspec.json.encode(plan).decode()!r})"
-
-
-#: with a child that nobody would miss, and shared memory
-SUPERVISOR = """
-helper = subprocess.Popen(["sleep", "1000"])
-with open(f"{scripts}/log", "a") as log:
-    log.write(f"helper {helper.pid}\\n")
-open(f"/dev/shm/sglang_loads_kevlar-{launch_id}-g{group}e1_x.shm", "w").close()
-say(status="ready")
-signal.signal(signal.SIGTERM, lambda *_: (helper.kill(), sys.exit(0)))
-while True: time.sleep(1000)
-"""
-FRONTEND = """
-say(status="ready")
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-while True: time.sleep(1000)
-"""
+    return msgspec.json.encode(plan).decode()
 
 
 class Server:
@@ -92,12 +47,12 @@ class Server:
         self.process: Any = None
         #: when the launcher starts the next frontend
         self.next_after = 1000.0
-        self.behave("prepare", prepare(groups=2))
-        self.behave("supervisor", SUPERVISOR)
-        self.behave("frontend", FRONTEND)
+        self.behave("prepare", child_behaviors.write_plan, plan_json(groups=2))
+        self.behave("supervisor", child_behaviors.supervise)
+        self.behave("frontend", child_behaviors.serve)
 
-    def behave(self, role: str, code: str) -> None:
-        (self.scripts / f"fake_{role}.py").write_text(PREAMBLE + code)
+    def behave(self, role: str, behavior: behaviors.Behavior, *arguments: object) -> None:
+        behaviors.assign(self.scripts, role, behavior, *arguments)
 
     def start(
         self,
@@ -108,7 +63,7 @@ class Server:
     ) -> None:
         encoded = [msgspec.json.encode(what).decode() for what in (self.settings, internal)]
         arguments = [LAUNCHER, str(self.scripts), *encoded]
-        search = os.pathsep.join([str(self.scripts), os.environ.get("PYTHONPATH", "")])
+        search = os.pathsep.join([str(PROGRAMS), os.environ.get("PYTHONPATH", "")])
         environment = {**os.environ, "TMPDIR": str(self.base), "PYTHONPATH": search}
         environment["NEXT_AFTER"] = str(self.next_after)
         with (self.scripts / "stderr").open("wb") as errors:
@@ -119,7 +74,7 @@ class Server:
                 )
                 return
             self.process = subprocess.Popen(
-                [*(command or []), sys.executable, "-c", *arguments],
+                [*(command or []), sys.executable, *arguments],
                 env=environment,
                 stderr=errors,
                 pass_fds=pass_fds,
@@ -217,18 +172,7 @@ def test_signals_that_operators_send_by_habit_end_nothing(server: Server) -> Non
 
 
 def test_a_frontend_never_waits_for_who_reads_its_log(server: Server) -> None:
-    server.behave(
-        "frontend",
-        """
-say(status="ready")
-for number in range(10**9):
-    print("x" * 1000, file=sys.stderr)
-    print("y" * 1000)
-    if number % 100 == 0:
-        open(f"{scripts}/written", "w").write(str(number))
-    time.sleep(0.00005)
-""",
-    )
+    server.behave("frontend", child_behaviors.flood_log)
 
     def written() -> int:
         path = server.scripts / "written"
@@ -249,8 +193,8 @@ for number in range(10**9):
 
 
 def test_silence_at_the_start_is_announced(server: Server) -> None:
-    server.behave("prepare", f"while not os.path.exists(f'{{scripts}}/go'): time.sleep(0.01)\n{prepare(groups=1)}")
-    server.behave("supervisor", "while True: time.sleep(1000)")
+    server.behave("prepare", child_behaviors.write_plan_after_go, plan_json(groups=1))
+    server.behave("supervisor", child_behaviors.hang)
     server.start()
     eventually(lambda: "SGLang's code is loaded to check the flags" in server.stderr())
     eventually(lambda: "s: the check of the flags and the model's configuration" in server.stderr())
@@ -272,19 +216,7 @@ def test_a_start_that_is_over_is_not_announced(server: Server) -> None:
 
 
 def test_groups_serve_while_the_frontend_drains(server: Server) -> None:
-    server.behave(
-        "frontend",
-        """
-pids = [int(l.split()[1]) for l in open(f"{scripts}/log") if l.startswith("supervisor")]
-def drain(*_):
-    time.sleep(0.5)
-    alive = [int(l.split()[1]) for l in open(f"{scripts}/log") if l.startswith("supervisor")]
-    open(f"{scripts}/alive", "w").write(str(all(os.path.exists(f"/proc/{p}") for p in alive)))
-    sys.exit(3)
-signal.signal(signal.SIGTERM, drain)
-while True: time.sleep(1000)
-""",
-    )
+    server.behave("frontend", child_behaviors.drain_on_sigterm)
     server.start()
     server.up()
     server.process.terminate()
@@ -293,7 +225,7 @@ while True: time.sleep(1000)
 
 
 def test_second_signal_ends_at_once(server: Server) -> None:
-    server.behave("frontend", "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nwhile True: time.sleep(1000)")
+    server.behave("frontend", child_behaviors.hang_and_ignore_sigterm)
     server.start()
     server.up()
     server.process.terminate()
@@ -312,7 +244,7 @@ def test_sigkill_of_the_launcher_leaves_nothing(server: Server) -> None:
 
 
 def test_sigkill_during_preparation_leaves_nothing(server: Server) -> None:
-    server.behave("prepare", "time.sleep(1000)")
+    server.behave("prepare", child_behaviors.hang)
     server.start()
     server.wait_started("prepare")
     server.process.kill()
@@ -321,7 +253,7 @@ def test_sigkill_during_preparation_leaves_nothing(server: Server) -> None:
 
 
 def test_signal_during_preparation(server: Server) -> None:
-    server.behave("prepare", "time.sleep(1000)")
+    server.behave("prepare", child_behaviors.hang)
     server.start()
     server.wait_started("prepare")
     time.sleep(0.2)
@@ -332,8 +264,8 @@ def test_signal_during_preparation(server: Server) -> None:
 
 @pytest.mark.parametrize("groups", [1, 3])
 def test_the_preparation_decides_how_many_groups_there_are(server: Server, groups: int) -> None:
-    server.behave("prepare", prepare(groups=groups))
-    server.behave("supervisor", 'open(f"{scripts}/groups", "w").write(os.environ["SGLANG_CPU_SERVERS"])' + SUPERVISOR)
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=groups))
+    server.behave("supervisor", child_behaviors.record_group_count_and_supervise)
     server.start()
     server.wait_started(f"supervisor{groups - 1}")
     eventually(lambda: len(server.started("helper")) == groups)
@@ -345,7 +277,7 @@ def test_the_preparation_decides_how_many_groups_there_are(server: Server, group
 
 @pytest.mark.parametrize("status", [2, EXIT_CONFIG])
 def test_refused_launch_starts_nothing(server: Server, status: int) -> None:
-    server.behave("prepare", f"sys.exit({status})")
+    server.behave("prepare", child_behaviors.exit_with, status)
     server.start()
     assert server.wait() == status
     assert server.started("supervisor0") == []
@@ -356,8 +288,8 @@ def test_a_port_is_the_server_s_until_it_is_told_to_end(server: Server, other: S
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     for each in (server, other):
-        each.behave("prepare", prepare(1, "127.0.0.1", port))
-    server.behave("frontend", "signal.signal(signal.SIGTERM, signal.SIG_IGN); say(status='ready'); time.sleep(1000)")
+        each.behave("prepare", child_behaviors.write_plan, plan_json(1, "127.0.0.1", port))
+    server.behave("frontend", child_behaviors.serve_and_ignore_sigterm)
     server.start()
     server.wait_started("frontend")
     other.start()
@@ -376,7 +308,7 @@ def test_a_port_is_the_server_s_until_it_is_told_to_end(server: Server, other: S
 
 
 def test_the_launcher_sleeps_during_preparation(server: Server) -> None:
-    server.behave("prepare", "time.sleep(1000)")
+    server.behave("prepare", child_behaviors.hang)
     server.start()
     server.wait_started("prepare")
     launcher = psutil.Process(server.process.pid)
@@ -399,18 +331,10 @@ def test_dead_child_is_replaced_and_the_others_stay(server: Server, role: str) -
     eventually(lambda: server.stderr().count("killed by SIGKILL") == 2)
 
 
-WAITING = """
-if "--turn-fd" in sys.argv:
-    os.read(int(sys.argv[sys.argv.index("--turn-fd") + 1]), 1) or sys.exit()
-    with open(f"{scripts}/log", "a") as log:
-        log.write(f"turn {os.getpid()}\\n")
-"""
-
-
 def test_the_next_frontend_waits_and_serves_at_once(server: Server) -> None:
     server.settings["restart_backoff"] = server.settings["restart_backoff_max"] = 1000
     server.next_after = 0.1
-    server.behave("frontend", WAITING + FRONTEND)
+    server.behave("frontend", child_behaviors.serve_after_promotion)
     server.start()
     server.up()
     for times in (1, 2):
@@ -427,32 +351,18 @@ def test_the_next_frontend_waits_and_serves_at_once(server: Server) -> None:
 
 def test_with_several_frontends_none_waits(server: Server) -> None:
     server.next_after = 0.0
-    server.behave("prepare", prepare(groups=2, frontends=2))
-    server.behave("frontend1", FRONTEND)
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
+    server.behave("frontend1", child_behaviors.serve)
     server.start()
     server.up()
     assert len(server.started("frontend")) == 1
 
 
-#: its event loop turns, as that of a real one
-TURNING = """
-import asyncio
-from sglang_kevlar.group_watch.event_loop_beats import beats
-from sglang_kevlar.protocol.launch import Paths
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-async def serve():
-    beats(Paths(run_dir)).start()
-    say(status="ready")
-    await asyncio.sleep(1000)
-asyncio.run(serve())
-"""
-
-
 def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> None:
     server.settings["hang_timeout"] = 2.0
-    server.behave("prepare", prepare(groups=2, frontends=2))
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
     for name in ("frontend", "frontend1"):
-        server.behave(name, TURNING)
+        server.behave(name, child_behaviors.serve_with_heartbeats)
     server.start()
     server.up()
     stopped, other = server.wait_started("frontend1"), server.started("frontend")
@@ -467,8 +377,8 @@ def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> 
 
 
 def test_supervisor_that_hangs_on_a_later_host_of_a_group_is_replaced(server: Server) -> None:
-    server.behave("prepare", prepare(groups=1))
-    server.behave("supervisor", TURNING)
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=1))
+    server.behave("supervisor", child_behaviors.serve_with_heartbeats)
     server.start(groups_only=True, follows=True)
     stopped = server.wait_started("supervisor0")
     time.sleep(3)
@@ -519,17 +429,8 @@ def test_child_in_a_stopped_state_is_ended_too(server: Server, role: str) -> Non
     assert server.wait() == 0
 
 
-FAILING = """
-fails = ONLY in (None, int(group))
-if fails:
-    WAIT
-    say(status="failed", cause=f"rank0 failed to start: no weights for group {group}")
-    sys.exit(79 if "--exit-on-failed-start" in sys.argv else 1)
-"""
-
-
 def test_first_start_that_fails_ends_the_server_with_its_cause(server: Server) -> None:
-    server.behave("supervisor", FAILING.replace("ONLY", "None").replace("WAIT", ""))
+    server.behave("supervisor", child_behaviors.fail_to_start_group)
     server.start()
     assert server.wait() == 1
     assert "failed to start: no weights for group" in server.stderr()
@@ -537,14 +438,14 @@ def test_first_start_that_fails_ends_the_server_with_its_cause(server: Server) -
 
 
 def test_failed_start_beside_a_ready_group_is_tried_again(server: Server) -> None:
-    server.behave("supervisor", FAILING.replace("ONLY", "1").replace("WAIT", "time.sleep(2)") + SUPERVISOR)
+    server.behave("supervisor", child_behaviors.fail_late_in_group, 1)
     server.start()
     server.wait_started("supervisor1", times=2)
     assert server.process.poll() is None
 
 
 def test_a_frontend_that_cannot_start_ends_the_server_with_its_cause(server: Server) -> None:
-    server.behave("frontend", 'time.sleep(0.5); say(status="failed", cause="OSError: no template"); sys.exit(1)')
+    server.behave("frontend", child_behaviors.fail_to_start_frontend, "OSError: no template")
     server.start()
     assert server.wait() == 1
     assert "frontend exited with status 1 before it was ready" in server.stderr()
@@ -555,7 +456,7 @@ def test_a_frontend_that_cannot_start_ends_the_server_with_its_cause(server: Ser
 def test_a_frontend_that_has_served_is_tried_again_whatever_happens(server: Server) -> None:
     server.start()
     server.up()
-    server.behave("frontend", "sys.exit(1)")
+    server.behave("frontend", child_behaviors.exit_with, 1)
     os.kill(server.started("frontend")[0], signal.SIGKILL)
     server.wait_started("frontend", 4)
     delays = [line.split("next start in ")[1] for line in server.stderr().splitlines() if "next start" in line]
@@ -563,7 +464,7 @@ def test_a_frontend_that_has_served_is_tried_again_whatever_happens(server: Serv
 
 
 def test_configuration_error_of_a_child_ends_the_server(server: Server) -> None:
-    server.behave("frontend", f"time.sleep(1); sys.exit({EXIT_CONFIG})")
+    server.behave("frontend", child_behaviors.exit_with, EXIT_CONFIG, 1)
     server.start()
     assert server.wait() == EXIT_CONFIG
     assert "frontend cannot work with this configuration" in server.stderr()
@@ -614,9 +515,14 @@ def test_version_names_both() -> None:
 
 
 def test_launcher_and_supervisor_stay_light() -> None:
-    code = "import sys, sglang_kevlar.launcher.main, sglang_kevlar.worker.supervisor; print(*sys.modules)"
-    result = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
-    assert not {"torch", "sglang", "transformers"} & set(result.stdout.split())
+    command = [
+        sys.executable,
+        PROGRAMS / "print_imported_modules.py",
+        "sglang_kevlar.launcher.main",
+        "sglang_kevlar.worker.supervisor",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang", "transformers"} & set(done.stdout.split())
 
 
 def test_default_settings_are_valid_for_the_backoff() -> None:
@@ -638,17 +544,10 @@ def test_backoff_without_delay_stays_without() -> None:
 
 
 def test_the_copy_of_the_log_goes_on_when_nobody_reads_the_log(tmp_path: Path) -> None:
-    program = """
-import os, sys, time
-from sglang_kevlar.launcher.output import copied
-with copied(sys.argv[1]):
-    for _ in range(3):
-        os.write(1, b"line\\n")
-        time.sleep(0.1)
-"""
+    program = PROGRAMS / "copy_log_lines.py"
     reader, writer = os.pipe()
     os.close(reader)
-    subprocess.run([sys.executable, "-c", program, tmp_path / "logs"], stdout=writer, check=True, timeout=60)
+    subprocess.run([sys.executable, program, tmp_path / "logs"], stdout=writer, check=True, timeout=60)
     os.close(writer)
     (file,) = (tmp_path / "logs").iterdir()
     assert file.read_text() == "line\n" * 3

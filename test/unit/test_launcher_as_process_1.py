@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-import test_launcher
+from programs import child_behaviors
 from test_launcher import Server
 
 from waiting import eventually
@@ -93,24 +93,12 @@ def test_chaos_that_is_told_twice(start: Start, tmp_path: Path) -> None:
             assert chaos.wait(60) == 1
 
 
-#: a launcher that is told to end as soon as there is something to clean up
-TOLD_EARLY = """
-import os, signal
-from sglang_kevlar.launcher import main
-class Janitor(main.Janitor):
-    def __init__(self, run_dir):
-        os.kill(os.getpid(), signal.SIGTERM)
-        super().__init__(run_dir)
-main.Janitor = Janitor
-"""
-
-
 def test_a_launcher_that_has_a_run_directory_and_nothing_else(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(test_launcher, "LAUNCHER", TOLD_EARLY + test_launcher.LAUNCHER)
+    monkeypatch.setenv("SIGTERM_BEFORE_JANITOR", "1")
     server = Server(tmp_path_factory.mktemp("scripts"), tmp_path_factory.mktemp("t"))
-    server.behave("prepare", "time.sleep(1000)")
+    server.behave("prepare", child_behaviors.hang)
     server.start(ALONE)
     try:
         assert server.wait() == 0

@@ -8,22 +8,18 @@ import signal
 import subprocess
 import sys
 import termios
+from pathlib import Path
 
 import pytest
 
-WAITS = """
-import time
-from sglang_kevlar.launcher import signals
-signals.end_at_once()
-print("up", flush=True)
-time.sleep(60)
-"""
+PROGRAMS = Path(__file__).with_name("programs")
+WAITS = PROGRAMS / "idle_launcher.py"
 
 
 def test_a_launcher_ends_with_its_terminal_and_not_before() -> None:
     ours, theirs = os.openpty()
     launcher = subprocess.Popen(
-        [sys.executable, "-c", WAITS],
+        [sys.executable, WAITS],
         stdin=theirs,
         stdout=subprocess.PIPE,
         start_new_session=True,

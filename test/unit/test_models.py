@@ -27,17 +27,8 @@ TEXTS = [
 ]
 
 
-#: a script, as an interpreter runs it
-MAKE = """
-import os, runpy, sys
-del sys.argv[0]
-sys.path.insert(0, os.path.dirname(sys.argv[0]))
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
-
-
 def make(out: Path, *flags: str) -> None:
-    done = warm.python(MAKE, str(ROOT / "scripts/make_models.py"), str(out), *flags)
+    done = warm.python(ROOT / "scripts/make_models.py", str(out), *flags)
     assert done.returncode == 0, done.stderr
 
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -26,8 +27,10 @@ from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage, P
 from sglang_kevlar.protocol.heartbeat import PAGE_SIZE, Heartbeat, Phase, pack
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths
 
+PROGRAMS = Path(__file__).with_name("programs")
 #: starts far faster than an interpreter
 SLEEP = ["sleep", "600"]
+SPIN = [sys.executable, "-c", "while True: pass"]
 #: for whatever a loaded machine may do; no test relies on its being reached
 PATIENCE = 20.0
 
@@ -51,9 +54,9 @@ class FakeGroup:
         self.socket.setsockopt(zmq.RECONNECT_IVL, 20)
         self.socket.connect(paths.control)
 
-    def spawn(self, name: str, code: str | list[str], *args: str) -> ProcessRef:
-        """``code`` is Python, or a command."""
-        process = subprocess.Popen([sys.executable, "-c", code, *args] if isinstance(code, str) else code)
+    def spawn(self, name: str, program: Path | list[str], *args: str) -> ProcessRef:
+        """``program`` is a Python file, or a command."""
+        process = subprocess.Popen([sys.executable, program, *args] if isinstance(program, Path) else program)
         self.processes[name] = process
         self.spawned.append(process)
         return ProcessRef(name, process.pid, start_ticks(process.pid))
@@ -245,18 +248,14 @@ def test_hang_and_long_prefill():
     in_world(scenario, hang_timeout=1.0)
 
 
-#: a rank that waits for its compiler, which ends when the rank does
-COMPILING_RANK = r"""
-import subprocess, sys
-subprocess.run([sys.executable, "-c", "import os; parent = os.getppid()\nwhile os.getppid() == parent: pass"])
-"""
+COMPILING_RANK = PROGRAMS / "compiling_rank.py"
 
 
-@pytest.mark.parametrize("code", ["while True: pass", COMPILING_RANK])
-def test_a_busy_process_past_its_deadline_gets_longer(code):
+@pytest.mark.parametrize("program", [SPIN, COMPILING_RANK], ids=["spinning", "compiling"])
+def test_a_busy_process_past_its_deadline_gets_longer(program):
     async def scenario(world: World) -> None:
         group = world.group()
-        group.members = [group.spawn("rank0", code)]
+        group.members = [group.spawn("rank0", program)]
         group.beat("rank0", Phase.FORWARD)
         group.report()
         await world.until(GroupSuspect)
@@ -266,23 +265,11 @@ def test_a_busy_process_past_its_deadline_gets_longer(code):
     in_world(scenario, hang_timeout=1.0)
 
 
-#: a rank whose every step takes half a second of CPU, and a beat before and after
-BUSY_RANK = """
-import sys, time
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-page = HeartbeatWriter(sys.argv[1])
-while True:
-    page.forward(1)
-    start = time.process_time()
-    while time.process_time() < start + 0.5: pass
-    page.idle()
-    time.sleep(0.05)
-"""
+BUSY_RANK = PROGRAMS / "busy_rank.py"
 
 
 def test_cpu_time_of_children_stays_when_they_end():
-    code = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'sum(range(20_000_000))']); input()"
-    process = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE)
+    process = subprocess.Popen([sys.executable, PROGRAMS / "outlive_busy_child.py"], stdin=subprocess.PIPE)
     watch = ProcessWatch(ProcessRef("rank0", process.pid, start_ticks(process.pid)))
     times = [watch.cpu_time().run]
     deadline = time.monotonic() + PATIENCE
@@ -300,7 +287,7 @@ def test_a_starved_machine_is_no_failure():
         group = world.group()
         group.members = [group.spawn(n, BUSY_RANK, world.paths.heartbeat(0, 1, n)) for n in ("rank0", "rank1")]
         for i in range(6 * (os.cpu_count() or 1)):
-            group.spawn(f"hog{i}", "while True: pass")
+            group.spawn(f"hog{i}", SPIN)
         group.report()
         await world.until(GroupReady)
         for _ in range(12):

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from test_observability_metrics import START
 from test_observability_metrics import values as samples
 
 import monitoring
@@ -140,10 +139,9 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
 
 def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
     """With what a frontend exposes before and after them, ten minutes each."""
-    happens = 'm.refused("no_group")\nfor _ in range(5): m.failover(1, "exit", 0.01)\n'
     (tmp_path / "before").mkdir()
-    before = samples(START, tmp_path / "before")
-    after = samples(START + happens, tmp_path)
+    before = samples(["start"], tmp_path / "before")
+    after = samples(["start", "record_alarming_events"], tmp_path)
     series = []
     for name, value in after.items():
         labelled = name.replace("{", '{instance="a",') if "{" in name else f'{name}{{instance="a"}}'

@@ -4,36 +4,28 @@ from __future__ import annotations
 
 import os
 import signal
-import textwrap
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from programs import member_behaviors, supervisor_behaviors
 from supervised_group import Group, alive, pid_of
 
-from sglang_kevlar.control import life_cycle, next_epoch
+from sglang_kevlar.control import life_cycle
 from sglang_kevlar.pool_memory.memory import disown
 from sglang_kevlar.protocol.group import GroupReportMessage
 from sglang_kevlar.protocol.launch import EXIT_CONFIG
 from waiting import eventually
-
-#: what the supervisor waits before it makes the next epoch
-SOON = f"""
-from sglang_kevlar.control import next_epoch
-assert next_epoch._AFTER_START == {next_epoch._AFTER_START}
-next_epoch._AFTER_START = next_epoch._AFTER_LOSS = 0.0
-next_epoch._REPLACE = (0.1, 0.2)
-"""
 
 
 @pytest.fixture
 def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
     group = Group(tmp_path_factory.mktemp("g"), warm=True)
     group.configure(makes_next=True)
-    group.behave("supervisor", SOON)
+    group.behave("supervisor", supervisor_behaviors.start_standby_at_once)
     for member in ("rank0", "rank1", "detokenizer"):
-        group.behave(f"{member}.load", 'open(f"{run_dir}/pids", "a").write(f"{os.getpid()} {name}\\n")')
+        group.behave(f"{member}.load", member_behaviors.record_pid, "pids")
     yield group
     group.end()
     eventually(lambda: not any(alive(pid) for pid in group.pids))
@@ -78,48 +70,21 @@ def test_the_end_of_one_that_waits_harms_nobody(group: Group) -> None:
 @pytest.mark.parametrize("status", [1, EXIT_CONFIG])
 def test_a_next_epoch_that_cannot_start_does_not_end_this_one(group: Group, status: int) -> None:
     """SGLang's scheduler asks its parent for the end of all processes when it cannot start."""
-    group.behave(
-        "rank0.load",
-        f"""
-        with open(f"{{run_dir}}/pids", "a") as pids:
-            first = pids.tell() == 0
-            pids.write(f"{{os.getpid()}} {{name}}\\n")
-        if not first and not os.path.exists(f"{{run_dir}}/mended"):
-            os.kill(os.getppid(), signal.SIGQUIT)
-            sys.exit({status})
-        """,
-    )
+    group.behave("rank0.load", member_behaviors.fail_as_standby_until_fixed, status)
     for member in ("rank1", "detokenizer"):
-        group.behave(f"{member}.load", "")
+        group.behave(f"{member}.load", None)
     group.start()
     first = group.ready()
     eventually(lambda: len(pids(group)) > 4)
     time.sleep(life_cycle._QUIT_GRACE)
     assert group.ready().members == first.members
-    (group.run_dir / "mended").touch()
+    (group.run_dir / "fixed").touch()
     os.kill(pid_of(first, "rank1"), signal.SIGKILL)
     group.ready(after=1)
 
 
-#: A rank of the first epoch has lost another one, and asks for the end of all. That is heard when the next one goes on.
-LATE = """
-import signal
-from sglang_kevlar.processes.process import Child
-from sglang_kevlar.worker.supervisor import Supervisor
-
-def start(self, start=Supervisor._start):
-    start(self)
-    if self._epoch == 2:
-        os.kill(os.getpid(), signal.SIGQUIT)
-
-Supervisor._start = start
-Child.can_run = lambda _: False
-life_cycle._QUIT_GRACE = 0.5
-"""
-
-
 def test_the_end_that_a_rank_of_the_last_epoch_asks_for_is_not_that_of_the_next(group: Group) -> None:
-    group.behave("supervisor", SOON + LATE)
+    group.behave("supervisor", supervisor_behaviors.receive_sigquit_after_promotion)
     group.start()
     os.kill(pid_of(complete(group, 1), "rank1"), signal.SIGKILL)
     assert group.ready(after=1).epoch == 2
@@ -136,12 +101,8 @@ def test_all_end_with_the_supervisor(group: Group) -> None:
 
 
 def test_a_host_without_room_says_so_once_and_makes_it_later(group: Group) -> None:
-    short = """
-    from sglang_cpu import cgroups
-    cgroups.available_memory = lambda: 1 << 30 if os.path.exists(f"{run_dir}/full") else 1 << 40
-    """
     (group.run_dir / "full").touch()
-    group.behave("supervisor", SOON + textwrap.dedent(short))
+    group.behave("supervisor", supervisor_behaviors.lack_memory_while_file_exists, str(group.run_dir / "full"))
     group.start()
     group.ready()
     time.sleep(1)
@@ -154,7 +115,7 @@ def test_a_host_without_room_says_so_once_and_makes_it_later(group: Group) -> No
 
 def test_who_asks_for_the_end_is_heard_while_there_is_no_room(group: Group) -> None:
     """Only the end of a process that waits explains a SIGQUIT."""
-    group.behave("supervisor", SOON + "from sglang_cpu import cgroups\ncgroups.available_memory = lambda: 0")
+    group.behave("supervisor", supervisor_behaviors.have_no_free_memory)
     group.start()
     group.ready()
     time.sleep(0.5)
@@ -164,18 +125,10 @@ def test_who_asks_for_the_end_is_heard_while_there_is_no_room(group: Group) -> N
 
 def test_a_gpu_without_room_is_told_once_and_asked_again(group: Group) -> None:
     """Only a rank can see how much is free there."""
-    full = """
-        with open(f"{run_dir}/pids", "a") as pids:
-            first = pids.tell() == 0
-            pids.write(f"{os.getpid()} {name}\\n")
-        if not first and os.path.exists(f"{run_dir}/full"):
-            say(status="not now", error="it may take 9.0 GiB")
-            time.sleep(100)
-    """
     (group.run_dir / "full").touch()
-    group.behave("rank0.load", full)
+    group.behave("rank0.load", member_behaviors.decline_standby_while_gpu_is_full)
     for member in ("rank1", "detokenizer"):
-        group.behave(f"{member}.load", "")
+        group.behave(f"{member}.load", None)
     group.start()
     first = group.ready()
     eventually(lambda: len(pids(group)) > 3)

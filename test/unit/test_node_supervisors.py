@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,8 @@ import msgspec
 import pytest
 import warm
 import zmq
-from supervised_group import LAUNCH_ID, MEMBER, alive, pid_of
+from programs import behaviors, member_behaviors
+from supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
 
 from debugger import stopped_by_a_debugger
 from sglang_kevlar.control.detection import HELD_UP
@@ -32,54 +32,23 @@ from sglang_kevlar.protocol.launch import (
 )
 from waiting import eventually
 
+PROGRAMS = Path(__file__).with_name("programs")
 LEASE = 0.6
 HANG_TIMEOUT = 1.0
 
-#: a rank that begins a step when it is told to, and never ends it
-STEP = """
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-from sglang_kevlar.protocol.launch import Paths
-page = HeartbeatWriter(Paths(run_dir).heartbeat(0, int(epoch), name))
-while not os.path.exists(f"{run_dir}/step"):
-    page.idle()
-    time.sleep(0.01)
-page.forward(0)
-time.sleep(1000)
-"""
 
-SUPERVISOR = """
-import os, sys, msgspec
-from sglang_kevlar.processes.process import die_with_parent
-die_with_parent()
-from sglang_kevlar.processes.status import StatusWriter
-from sglang_kevlar.protocol.launch import LaunchPlan, Paths
-from sglang_kevlar.worker import follower, head, node_supervisor, nodes
-run_dir = sys.argv[1]
-status = StatusWriter(os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND))
-plan = msgspec.json.decode(open(Paths(run_dir).plan, "rb").read(), type=LaunchPlan)
-
-def members(paths, plan, group):
-    names = [f"rank{rank}" for rank in plan.ranks] + ["detokenizer"] * (0 in plan.ranks)
-    return {name: [sys.executable, "-m", "fake_member", run_dir, "0", name] for name in names}
-
-def noted(meet):
-    def meeting(self):
-        where = meet(self)
-        with open(f"{run_dir}/meetings", "a") as file:
-            file.write(f"--dist-host {where.host} --dist-port {where.port}\\n")
-        return where
-    return meeting
-
-for each in (head.Head, follower.Follower):
-    each._meeting = noted(each._meeting)
-node_supervisor.engine_commands = members
-sys.exit(nodes.run(Paths(run_dir), plan, 0, status, {"exit_on_failed_start": sys.argv[2] == "1"}))
-"""
+SUPERVISOR = PROGRAMS / "multi_node_supervisor.py"
 
 
 class Node:
     def __init__(
-        self, run_dir: Path, rank: int, head: str, flags: dict[str, str], code: str = "", fail_fast: bool = False
+        self,
+        run_dir: Path,
+        rank: int,
+        head: str,
+        flags: dict[str, str],
+        behavior: Sequence[Any] = (),
+        fail_fast: bool = False,
     ) -> None:
         run_dir.mkdir()
         self.run_dir = run_dir
@@ -99,21 +68,18 @@ class Node:
         )  # fmt: skip
         Path(self.paths.plan).write_bytes(msgspec.json.encode(plan))
         os.mkdir(self.paths.processes)
-        (run_dir / "fake_member.py").write_text(MEMBER.replace(LAUNCH_ID, plan.launch_id))
-        for name in ("rank0", "rank1", "detokenizer"):
-            (run_dir / f"{name}.py").write_text(textwrap.dedent(code) if name == f"rank{rank}" else "")
-            for step in ("load", "serve"):
-                (run_dir / f"{name}.{step}.py").write_text("")
+        self.launch_id = plan.launch_id
+        if behavior:
+            behaviors.assign(run_dir, f"rank{rank}", *behavior)
         self.process: Any = None
         self.start(fail_fast)
 
     def start(self, fail_fast: bool = False) -> None:
-        search = os.pathsep.join([str(self.run_dir), os.environ.get("PYTHONPATH", "")])
         with open(self.run_dir / "log", "a") as log:
             self.process = warm.start_python(
                 SUPERVISOR,
                 *(str(self.run_dir), str(int(fail_fast))),
-                env={**os.environ, "PYTHONPATH": search},
+                env=supervisor_environment(self.launch_id),
                 stdout=log.fileno(),
                 stderr=log.fileno(),
                 imported=warm.Imported.SUPERVISION,
@@ -160,9 +126,9 @@ class Group:
         self.router = self._context.socket(zmq.ROUTER)
         self.nodes: list[Node] = []
 
-    def start(self, rank: int, code: str = "", fail_fast: bool = False) -> Node:
-        """``code``: what its rank does before it is ready."""
-        node = Node(self._directory / f"n{rank}", rank, self.at, self._flags[rank], code, fail_fast)
+    def start(self, rank: int, behavior: Sequence[Any] = (), fail_fast: bool = False) -> Node:
+        """``behavior``: the function that its rank calls before it is ready, and the arguments."""
+        node = Node(self._directory / f"n{rank}", rank, self.at, self._flags[rank], behavior, fail_fast)
         self.nodes.append(node)
         if rank == 0:
             self.router.bind(node.paths.control)
@@ -223,10 +189,7 @@ def test_ranks_start_together_and_the_group_is_ready_when_all_are(group: Group) 
 
 def test_a_group_is_not_ready_before_all_of_its_ranks_are(group: Group) -> None:
     group.start(0)
-    second = group.start(1, """
-        while not os.path.exists(f"{run_dir}/go"):
-            time.sleep(0.01)
-        """)  # fmt: skip
+    second = group.start(1, [member_behaviors.wait_for_file, "go"])
     for _ in range(4):
         assert group.report("starting", after=0).epoch == 1
     (second.run_dir / "go").write_text("")
@@ -267,11 +230,8 @@ def test_a_stopped_rank_of_the_second_node_is_found_there(both: Group) -> None:
 @pytest.mark.parametrize("traced", [0, 1])
 def test_ranks_of_the_second_node_wait_for_one_with_a_debugger(group: Group, traced: int) -> None:
     group.start(0)
-    second = group.start(1, """
-        while not os.path.exists(f"{run_dir}/go"):
-            time.sleep(0.01)
-        """)  # fmt: skip
-    (second.run_dir / "rank1.serve.py").write_text(STEP)
+    second = group.start(1, [member_behaviors.wait_for_file, "go"])
+    behaviors.assign(second.run_dir, "rank1.serve", member_behaviors.hang_in_forward_pass)
     (second.run_dir / "go").touch()
     ready = group.report("ready")
 
@@ -360,21 +320,21 @@ def test_a_first_node_that_is_stopped_ends_the_ranks_of_the_second_which_waits_f
 
 def test_a_rank_that_does_not_start_on_the_second_node_is_said_and_tried_again(group: Group) -> None:
     group.start(0)
-    second = group.start(1, 'say(status="error", error="no room"); sys.exit(1)')
+    second = group.start(1, [member_behaviors.report_error_and_exit, "no room"])
     down = group.report("down", cause="rank1 failed to start: no room")
     assert "node 1 (h1)" in down.cause
-    (second.run_dir / "rank1.py").write_text("")
+    behaviors.assign(second.run_dir, "rank1", None)
     group.report("ready", after=down.epoch)
 
 
 def test_a_first_start_that_fails_by_itself_ends_the_first_node_and_one_that_lost_a_node_does_not(group: Group) -> None:
     first = group.start(0, fail_fast=True)
-    second = group.start(1, "time.sleep(1000)")
+    second = group.start(1, [member_behaviors.hang])
     group.report("starting", after=0)
     second.signal(signal.SIGKILL)
     second.wait()
     group.report("down", after=0, cause="node 1 (h1)")
-    (second.run_dir / "rank1.py").write_text('say(status="error", error="no room"); sys.exit(1)')
+    behaviors.assign(second.run_dir, "rank1", member_behaviors.report_error_and_exit, "no room")
     second.start(fail_fast=True)
     assert first.wait() == EXIT_FAILED_START
     assert "rank1 failed to start: no room" in first.said().decode()

@@ -13,52 +13,28 @@ from small_disk import with_small_disk
 
 from sglang_kevlar.observability.metrics import forget_dead_processes
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 pytest.importorskip("prometheus_client")
 
-SCRAPE = """
-from prometheus_client import CollectorRegistry, generate_latest, multiprocess
-registry = CollectorRegistry()
-multiprocess.MultiProcessCollector(registry)
-print(generate_latest(registry).decode())
-"""
-START = "from sglang_kevlar.observability.metrics import PrometheusMetrics\nm = PrometheusMetrics(range(2))\n"
 
-
-def run(code: str, directory: Path | None, front: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
+def run(steps: list[str], directory: Path | None, front: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
     env = {key: value for key, value in os.environ.items() if key != "PROMETHEUS_MULTIPROC_DIR"}
     if directory is not None:
         env["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
-    return subprocess.run([*front, sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=60)
+    command = [*front, sys.executable, PROGRAMS / "metrics_steps.py", *steps]
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
 
 
-def values(code: str, directory: Path) -> dict[str, float]:
-    done = run(code + SCRAPE, directory)
+def values(steps: list[str], directory: Path) -> dict[str, float]:
+    done = run([*steps, "scrape"], directory)
     assert done.returncode == 0, done.stderr
     samples = (line.rsplit(" ", 1) for line in done.stdout.splitlines() if line.startswith("sglang_kevlar"))
     return {name: float(value) for name, value in samples}
 
 
 def test_every_metric_is_exported(tmp_path: Path) -> None:
-    got = values(
-        START
-        + """
-m.failover(0, "signal", 0.02); m.redirect(0); m.redirect(0); m.resumed(0.03, 500, 70); m.refused("no_group")
-m.hold(1.5); m.held(3); m.formed(1, "reformed", 0.75); m.formed(1, "reformed", 0.5)
-m.weight_transfer("changed", 0, 9.0); m.weight_transfer("done", 5000, 2.0)
-m.group(0, ready=False, epoch=4); m.group(1, ready=True, epoch=2); m.requests({0: 7, 1: 5}); m.requests({1: 5})
-from sglang_kevlar.group_watch.shadow_status import ShadowReader
-from sglang_kevlar.observability.metrics import shadow_gauges
-from sglang_kevlar.protocol.shadow import ShadowCounters
-from types import SimpleNamespace
-import msgspec, os
-file_name = os.environ["PROMETHEUS_MULTIPROC_DIR"] + "/counters"
-paths = SimpleNamespace(shadow_counters=lambda *at: file_name, copier_counters=lambda *at: "")
-with open(file_name, "wb") as file:
-    file.write(msgspec.json.encode(ShadowCounters(lag_tokens=9, lag_ms=250.0, token_bytes=4, lookups=3, hits=2)))
-m.kv(1, shadow_gauges(ShadowReader(SimpleNamespace(tp_size=1, pp_size=1), paths).status(1, 2)))
-""",
-        tmp_path,
-    )
+    got = values(["start", "record_every_metric"], tmp_path)
     expected = {
         'failovers_total{cause="signal",group="0"}': 1,
         'redirects_total{group="0"}': 2,
@@ -90,35 +66,21 @@ m.kv(1, shadow_gauges(ShadowReader(SimpleNamespace(tp_size=1, pp_size=1), paths)
 
 def test_what_can_happen_is_zero_before_it_happens(tmp_path: Path) -> None:
     """With `increase()` Prometheus sees no event of a counter that appears with it. Group 7 joins, 8 stands by."""
-    joined = START + "m.group(7, ready=True, epoch=3); m.kv(8, {})\n"
-    happens = """
-m.failover(7, "network", 0.02); m.failover(8, "left", 0.02); m.redirect(7); m.refused("poison"); m.hold(1.5)
-m.formed(1, "warm", 2.0); m.weight_transfer("failed", 0, 9.0); m.resumed(0.03, 500, 70)
-"""
     (tmp_path / "before").mkdir()
-    before = values(joined, tmp_path / "before")
-    after = values(joined + happens, tmp_path)
+    before = values(["start", "join_groups"], tmp_path / "before")
+    after = values(["start", "join_groups", "record_events"], tmp_path)
     changed = {name for name, value in after.items() if before.get(name) != value}
     assert len(changed) > 10 and {before.get(name) for name in changed} == {0}
 
 
 def test_groups_that_are_known_no_more_have_no_metrics(tmp_path: Path) -> None:
     """Also after a restart, which finds the counters of the process before."""
-    happens = """
-from types import SimpleNamespace
-load = SimpleNamespace(num_running_reqs=3, num_waiting_reqs=4, token_usage=0.5, gen_throughput=60.0)
-for group in (0, 7, 8):
-    m.group(group, ready=True, epoch=1)
-m.load(7, "pod-7", "llama", load); m.load(8, "pod-8", "llama", load)
-"""
-    code = START + happens
-    before = run(code + SCRAPE, tmp_path).stdout
+    before = run(["start", "report_load", "scrape"], tmp_path).stdout
     assert 'sglang:num_queue_reqs{group_name="pod-8",model_name="llama",worker_group="8"} 4.0' in before
     assert "sglang_kevlar_wanted_groups 3.0" in before
-    left = "m.group(8, ready=False, epoch=1); m.left(8); m.keep([0, 1, 7])\n"
-    after = run(code + left + SCRAPE, tmp_path).stdout
+    after = run(["start", "report_load", "remove_group_8", "scrape"], tmp_path).stdout
     assert "pod-7" in after and "sglang_kevlar_wanted_groups 2.0" in after
-    restarted = run(START + "m.keep([0, 1])\n" + SCRAPE, tmp_path).stdout
+    restarted = run(["start", "keep_own_groups", "scrape"], tmp_path).stdout
     assert "wanted_groups" not in restarted, "an autoscaler would read that no group is wanted"
     for shown in (after, restarted):
         assert 'group_ready{group="0"}' in shown and 'group="8"' not in shown and "pod-8" not in shown
@@ -126,14 +88,9 @@ m.load(7, "pod-7", "llama", load); m.load(8, "pod-8", "llama", load)
 
 def test_restarted_frontend_keeps_counters_and_forgets_gauges(tmp_path: Path) -> None:
     # The first process dies as by SIGKILL, with a wall clock an hour ahead: its values carry later timestamps.
-    first = run(
-        "import time; real = time.time; time.time = lambda: real() + 3600\n"
-        + START
-        + 'm.held(7); m.group(1, ready=True, epoch=9); m.failover(1, "hang", 1.0); import os; os._exit(1)',
-        tmp_path,
-    )
+    first = run(["advance_wall_clock", "start", "set_gauges", "record_failover", "crash"], tmp_path)
     assert first.returncode == 1, first.stderr
-    got = values(START + 'm.failover(1, "hang", 1.0)\n', tmp_path)
+    got = values(["start", "record_failover"], tmp_path)
     assert got['sglang_kevlar_failovers_total{cause="hang",group="1"}'] == 2
     assert got["sglang_kevlar_held_requests"] == 0
     assert got['sglang_kevlar_group_ready{group="1"}'] == 0
@@ -154,52 +111,24 @@ def test_only_gauges_of_dead_processes_are_removed(tmp_path: Path) -> None:
 
 
 def test_without_directory_it_does_not_start() -> None:
-    done = run(START, None)
+    done = run(["start"], None)
     assert "RuntimeError: PROMETHEUS_MULTIPROC_DIR is not set" in done.stderr
 
 
-def test_import_before_the_directory_was_set_does_not_start(tmp_path: Path) -> None:
-    done = run(
-        f"import prometheus_client, os; os.environ['PROMETHEUS_MULTIPROC_DIR'] = {str(tmp_path)!r}\n{START}", None
-    )
+def test_import_before_the_directory_was_set_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LATE_DIRECTORY", str(tmp_path))
+    done = run(["set_directory_after_import", "start"], None)
     assert "imported before PROMETHEUS_MULTIPROC_DIR" in done.stderr
-
-
-#: 3,000 kinds of answers need more room than their file begins with
-FULL_DISK = """
-import os, time
-from sglang_kevlar.processes import metrics_files
-metrics_files.install()
-from prometheus_client import Counter, Histogram
-answers = Counter("answers", "Answers.", ("kind",))
-answers.labels("first").inc()
-fill = open(os.environ["PROMETHEUS_MULTIPROC_DIR"] + "/fill", "wb", buffering=0)
-try:
-    while True: fill.write(bytes(4096))
-except OSError: pass
-def count():
-    for number in range(3000): answers.labels(number).inc()
-    answers.labels("first").inc()
-    waits.observe(1)
-waits = Histogram("waits", "Waits.")
-count()
-"""
-ROOM_AGAIN = """
-fill.truncate(0)
-real = time.monotonic
-time.monotonic = lambda: real() + metrics_files.RETRY
-count()
-"""
 
 
 def test_a_full_disk_costs_metrics_and_not_the_process(tmp_path: Path) -> None:
     """Without room for a new entry in a file, or for a new file. With room, everything has its whole value."""
     front = with_small_disk(tmp_path, 1024)
-    full = run(FULL_DISK + SCRAPE, tmp_path, front)
+    full = run(["fill_disk", "count", "scrape"], tmp_path, front)
     assert full.returncode == 0, full.stderr
     assert 'answers_total{kind="first"} 2.0' in full.stdout and 'kind="2999"' not in full.stdout
     assert full.stderr.count(f"The disk with {tmp_path} has no room (No space left on device)") == 1
-    again = run(FULL_DISK + ROOM_AGAIN + SCRAPE, tmp_path, front)
+    again = run(["fill_disk", "count", "free_disk", "count", "scrape"], tmp_path, front)
     assert again.returncode == 0, again.stderr
     for sample in ('answers_total{kind="first"} 3.0', 'answers_total{kind="2999"} 2.0', "waits_count 2.0"):
         assert sample in again.stdout

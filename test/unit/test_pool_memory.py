@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from sglang_kevlar.pool_memory.namespaces import NAMESPACES_BYTES, Namespace, Na
 from sglang_kevlar.pool_memory.page_hashes import HASH_BYTES, PageHashTable, Written
 from sglang_kevlar.processes import lasting_memory
 
+PROGRAMS = Path(__file__).with_name("programs")
 WORDS = 1000
 KEPT = np.arange(WORDS, dtype=np.uint64)
 
@@ -34,19 +36,8 @@ def open_pieces(path, words=WORDS):
 
 
 def test_another_process_finds_what_a_killed_one_has_left(path):
-    program = """
-import os, signal, sys
-import numpy as np
-from sglang_kevlar.pool_memory.memory import PoolMemory
-memory = PoolMemory(sys.argv[1])
-kept = np.frombuffer(memory.take(8000, "kv"), np.uint64)
-assert not memory.recognise("model")
-memory.sign("model")
-kept[:] = np.arange(1000)
-memory.budget = 77
-os.kill(os.getpid(), signal.SIGKILL)
-"""
-    assert subprocess.run([sys.executable, "-c", program, path]).returncode == -9
+    program = PROGRAMS / "fill_pool_and_crash.py"
+    assert subprocess.run([sys.executable, program, path]).returncode == -9
     memory, found = open_pieces(path)
     assert memory.recognise("model") and memory.budget == 77
     assert (found == KEPT).all()

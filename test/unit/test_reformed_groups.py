@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from programs import member_behaviors
 from supervised_group import Group, alive, first_free_file, pid_of
 
 from sglang_kevlar.control.reforming_group import _SPARE_PAUSE
@@ -61,7 +62,7 @@ def test_both_ranks_outlive_the_detokenizer(group: Group) -> None:
 
 
 def test_a_rank_that_does_not_leave_is_killed(group: Group) -> None:
-    group.behave("rank0.serve", "if epoch == '1': signal.signal(signal.SIGUSR2, signal.SIG_IGN)")
+    group.behave("rank0.serve", member_behaviors.refuse_to_leave_first_epoch)
     group.start()
     first = group.ready()
     os.kill(pid_of(first, "rank1"), signal.SIGKILL)
@@ -70,7 +71,7 @@ def test_a_rank_that_does_not_leave_is_killed(group: Group) -> None:
 
 
 def test_a_loop_that_failed_because_the_other_died_is_no_fault(group: Group) -> None:
-    group.behave("rank0.serve", "while os.path.exists(f'{run_dir}/fine'): time.sleep(0.01)\nraise OSError('peer')")
+    group.behave("rank0.serve", member_behaviors.lose_peer_when_file_is_removed, "fine")
     (group.run_dir / "fine").touch()
     group.start()
     first = group.ready()
@@ -83,7 +84,7 @@ def test_a_loop_that_failed_because_the_other_died_is_no_fault(group: Group) -> 
 
 
 def test_a_loop_that_failed_by_itself_costs_its_rank_the_process(group: Group) -> None:
-    group.behave("rank0.serve", "if epoch == '1':\n    time.sleep(0.3)\n    raise OSError('device lost')")
+    group.behave("rank0.serve", member_behaviors.lose_device_in_first_epoch)
     group.start()
     first = group.ready()
     down = group.report(lambda r: r.phase == "down")
@@ -102,7 +103,7 @@ def test_a_signal_that_ends_a_loop_is_named(group: Group) -> None:
 
 
 def test_after_two_failed_reforms_a_group_starts_whole_and_says_for_how_long(group: Group) -> None:
-    group.behave("rank1.load", "if os.path.exists(f'{run_dir}/bad'): os.unlink(f'{run_dir}/bad'); os._exit(7)")
+    group.behave("rank1.load", member_behaviors.exit_once_if_marked_bad)
     group.start()
     report = group.ready()
     for _ in range(2):
@@ -124,7 +125,7 @@ def test_after_two_failed_reforms_a_group_starts_whole_and_says_for_how_long(gro
 @pytest.mark.parametrize("fail_fast", [False, True])
 def test_ranks_that_cannot_load_first_load_in_place(group: Group, fail_fast: bool) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=1)
-    group.behave("rank1", "if '--in-place' not in sys.argv: raise RuntimeError('asserted')")
+    group.behave("rank1", member_behaviors.fail_unless_loaded_in_place)
     group.start(fail_fast)
     first = group.ready()
     assert first.epoch > 1
@@ -154,7 +155,7 @@ def test_given_up_because_a_rank_is_stopped_the_other_stays(group: Group) -> Non
 def test_a_spare_takes_the_place(group: Group) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=2)
     for name in RANKS:
-        group.behave(f"{name}.load", f"open(f'{{run_dir}}/loaded', 'a').write(f'{{os.getpid()}} {name}\\n')")
+        group.behave(f"{name}.load", member_behaviors.record_pid, "loaded")
     group.start()
     report = group.ready()
     loaded = group.run_dir / "loaded"
@@ -188,7 +189,7 @@ def test_a_spare_is_enough_for_an_epoch_to_begin_at_once(group: Group) -> None:
     """Nobody lives, as when the only rank of a group dies; the wait before new processes would be too long to see."""
     group.configure(reform="on", on_device=True, spare_ranks=2, restart_backoff=1000.0, restart_backoff_max=1000.0)
     for name in RANKS:
-        group.behave(f"{name}.load", f"open(f'{{run_dir}}/loaded', 'a').write(f'{{os.getpid()}} {name}\\n')")
+        group.behave(f"{name}.load", member_behaviors.record_pid, "loaded")
     group.start()
     first = group.ready()
     assert first.formed in ("warm", "cold") and first.formed_s > 0

@@ -20,6 +20,8 @@ from sglang_kevlar.plain_servers.asking import FirstAnswers, NoServer, NotYet, S
 from sglang_kevlar.plain_servers.http import PlainServerHttp
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unread
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 INFO: ServerInfo = {
     "model_path": "org/model",
     "tokenizer_path": "org/model",
@@ -210,11 +212,7 @@ def test_servers_that_differ() -> None:
 
 # ---- the plan
 
-PREPARE = """
-import sys
-from sglang_kevlar.launcher import prepare
-sys.exit(prepare.main(sys.argv[1:]))
-"""
+PREPARE = PROGRAMS / "run_prepare.py"
 
 
 def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str, LaunchPlan | None]:

@@ -19,6 +19,8 @@ from sglang_kevlar.processes.process import ProcessId, identify, kill_recorded, 
 from sglang_kevlar.processes.run_dir import RunDirError
 from sglang_kevlar.protocol.launch import Paths
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 
 @pytest.fixture(autouse=True)
 def base(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -210,11 +212,8 @@ def test_kill_recorded_takes_what_a_dead_leader_left(tmp_path: Path) -> None:
 
 def test_child_whose_parent_died_before_it_looked_ends_itself(tmp_path: Path) -> None:
     """Between fork and prctl the parent-death signal is not set yet."""
-    late = "import time; time.sleep(1); from sglang_kevlar.processes.process import die_with_parent; die_with_parent()"
-    late += f"; open({str(tmp_path / 'survived')!r}, 'w'); time.sleep(1000)"
-    code = "import sys; from sglang_kevlar.processes.process import spawn; "
-    code += f"print(spawn('x', [sys.executable, '-c', {late!r}]).pid)"
-    result = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, check=True)
+    command = [sys.executable, PROGRAMS / "orphan_a_child.py", "parent", tmp_path / "survived"]
+    result = subprocess.run(command, stdout=subprocess.PIPE, check=True)
     pid = int(result.stdout)
     deadline = time.monotonic() + 20
     while identify(pid) is not None and time.monotonic() < deadline:
@@ -235,21 +234,12 @@ def test_child_kill_and_reap() -> None:
     child.kill()
 
 
-SEMAPHORE = """
-import multiprocessing, os, signal, sys
-from multiprocessing import resource_tracker
-from sglang_kevlar.worker.bootstrap import name_semaphores
-name_semaphores(sys.argv[1])
-multiprocessing.set_start_method("spawn")
-lock = multiprocessing.Lock()
-os.kill(resource_tracker._resource_tracker._pid, signal.SIGKILL)
-os.kill(os.getpid(), signal.SIGKILL)
-"""
+SEMAPHORE = PROGRAMS / "leak_semaphore.py"
 
 
 def test_semaphores_of_a_process_that_was_killed_with_its_resource_tracker_are_removed() -> None:
     before = set(os.listdir("/dev/shm"))
-    command = [sys.executable, "-c", SEMAPHORE, "kevlar-0a1b2c3d-g0e1"]
+    command = [sys.executable, SEMAPHORE, "kevlar-0a1b2c3d-g0e1"]
     assert subprocess.run(command, timeout=60).returncode == -signal.SIGKILL
     (left,) = {name for name in set(os.listdir("/dev/shm")) - before if "0a1b2c3d" in name}
     assert left.startswith("sem.kevlar-0a1b2c3d-g0e1-")

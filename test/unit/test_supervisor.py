@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from programs import member_behaviors, supervisor_behaviors
 from supervised_group import LAUNCH_ID, Group, alive, pid_of
 
 from sglang_kevlar.processes.process import identify
@@ -44,7 +45,7 @@ def test_reports_ready_with_identities_and_init_info(group: Group) -> None:
 @pytest.mark.parametrize("who", [["rank0", "rank1"], ["rank1"]])
 def test_reports_where_others_reach_the_shadow_stores_of_all_ranks(group: Group, who: list[str]) -> None:
     for rank in who:
-        group.behave(rank, f"more['shadow_endpoint'] = 'tcp://h:{rank}'")
+        group.behave(rank, member_behaviors.report_shadow_endpoint)
     group.start()
     endpoints = [f"tcp://h:{rank}" if rank in who else "" for rank in ("rank0", "rank1")]
     assert group.ready().shadow_endpoints == endpoints
@@ -69,16 +70,7 @@ def test_any_member_dead_ends_the_epoch_and_starts_the_next(group: Group, victim
 
 @each_start
 def test_cause_quotes_the_last_error_line(group: Group) -> None:
-    group.behave(
-        "rank1",
-        """
-        if epoch == "1":
-            say(status="ready")
-            time.sleep(0.3)
-            print("step 1", "step 2", sep="\\n", file=sys.stderr)
-            raise RuntimeError("device lost")
-        """,
-    )
+    group.behave("rank1", member_behaviors.crash_after_first_ready)
     group.start()
     down = group.report(lambda r: r.phase == "down")
     assert "rank1" in down.cause and "exited with status 1" in down.cause
@@ -91,7 +83,7 @@ def test_cause_quotes_the_last_error_line(group: Group) -> None:
 def test_failed_starts_back_off(group: Group) -> None:
     # Of reports that come too fast, only the newest one is sent.
     group.configure(restart_backoff=0.1, restart_backoff_max=0.8)
-    group.behave("rank0", """if int(epoch) <= 3: say(status="error", error="no such model"); time.sleep(1000)""")
+    group.behave("rank0", member_behaviors.report_error_until_epoch, 3, "no such model")
     group.start()
     downs = [group.report(lambda r, n=n: r.phase == "down" and r.epoch == n) for n in (1, 2, 3)]
     assert downs[0].retry_in <= 0.1 < downs[2].retry_in <= 0.4
@@ -101,7 +93,7 @@ def test_failed_starts_back_off(group: Group) -> None:
 
 def test_member_that_never_becomes_ready_is_started_again(group: Group) -> None:
     group.configure(start_timeout=1.0)
-    group.behave("detokenizer", """if epoch == "1": time.sleep(1000)""")
+    group.behave("detokenizer", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     down = group.report(lambda r: r.phase == "down")
     assert down.cause == "detokenizer not ready after 1 s"
@@ -110,7 +102,7 @@ def test_member_that_never_becomes_ready_is_started_again(group: Group) -> None:
 
 def test_member_that_is_stopped_while_it_starts_is_noticed(group: Group) -> None:
     group.configure(stop_grace=0.15)
-    group.behave("rank1", """time.sleep(1000 if epoch == "1" else 0)""")
+    group.behave("rank1", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
     for _ in range(25):  # a CPU limiter does this, and the process is slow and not dead
@@ -126,7 +118,7 @@ def test_member_that_is_stopped_while_it_starts_is_noticed(group: Group) -> None
 
 @each_start
 def test_first_failure_ends_a_supervisor_that_was_asked_to(group: Group) -> None:
-    group.behave("rank0", """raise ValueError("bad weights")""")
+    group.behave("rank0", member_behaviors.raise_error, "bad weights")
     group.start(fail_fast=True)
     assert group.wait() == 79
     (message,) = group.messages()
@@ -142,22 +134,21 @@ def test_failure_after_ready_does_not_end_it(group: Group) -> None:
 
 @each_start
 def test_configuration_error_of_a_member_ends_it(group: Group) -> None:
-    group.behave("rank1", f"sys.exit({EXIT_CONFIG})")
+    group.behave("rank1", member_behaviors.exit_with, EXIT_CONFIG)
     group.start()
     assert group.wait() == EXIT_CONFIG
 
 
 def test_a_rank_that_finds_no_room_says_so(group: Group) -> None:
     """As it does where SGLang writes into shared memory that is full."""
-    group.behave("rank1", "print('error: modules', file=sys.stderr, flush=True); os.kill(os.getpid(), signal.SIGBUS)")
+    group.behave("rank1", member_behaviors.crash_with_sigbus)
     group.start()
     assert group.report(lambda r: r.phase == "down").cause.endswith("SIGBUS, as when /dev/shm or a disk is full")
 
 
 @each_start
 def test_a_rank_whose_weights_are_gone_says_why(group: Group) -> None:
-    dies = f"print('something else', file=sys.stderr, flush=True); os._exit({EXIT_WEIGHTS_GONE})"
-    group.behave("rank1", f"if epoch == '1': {dies}")
+    group.behave("rank1", member_behaviors.log_and_exit_in_first_epoch, "something else", EXIT_WEIGHTS_GONE)
     group.start()
     down = group.report(lambda r: r.phase == "down")
     assert "ended because the weight cache daemon died" in down.cause and "something else" not in down.cause
@@ -203,8 +194,8 @@ def test_sigterm_ends_everything(group: Group) -> None:
 
 
 def test_sigterm_is_enforced(group: Group) -> None:
-    group.behave("supervisor", "life_cycle._STOP_TIMEOUT = 1.0")
-    group.behave("rank0", "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)")
+    group.behave("supervisor", supervisor_behaviors.set_stop_timeout, 1.0)
+    group.behave("rank0", member_behaviors.ignore_sigterm)
     group.start()
     report = group.ready()
     group.process.terminate()
@@ -213,18 +204,8 @@ def test_sigterm_is_enforced(group: Group) -> None:
 
 
 def test_a_member_whose_watchdog_sends_sigquit_ends_its_epoch(group: Group) -> None:
-    stuck = """
-        if epoch == "1":
-            import signal
-            say(status="ready")
-            while not os.path.exists(f"{run_dir}/stuck"):
-                time.sleep(0.01)
-            print("ERROR Scheduler watchdog timeout (self.watchdog_timeout=300, self.soft=False)", file=sys.stderr)
-            os.kill(os.getppid(), signal.SIGQUIT)
-            time.sleep(1000)
-    """
-    group.behave("supervisor", "life_cycle._QUIT_GRACE = 0.2")
-    group.behave("rank1", stuck)
+    group.behave("supervisor", supervisor_behaviors.set_quit_grace, 0.2)
+    group.behave("rank1", member_behaviors.trip_watchdog_in_first_epoch)
     group.start()
     assert group.ready().epoch == 1
     (group.run_dir / "stuck").touch()
@@ -234,17 +215,7 @@ def test_a_member_whose_watchdog_sends_sigquit_ends_its_epoch(group: Group) -> N
 
 
 def test_a_member_that_sends_sigquit_and_ends_says_why_itself(group: Group) -> None:
-    group.behave(
-        "rank0",
-        """
-        if epoch == "1":
-            import signal
-            print("ValueError: the reason", file=sys.stderr)
-            os.kill(os.getppid(), signal.SIGQUIT)
-            time.sleep(0.5)
-            sys.exit(1)
-        """,
-    )
+    group.behave("rank0", member_behaviors.send_sigquit_and_exit_in_first_epoch)
     group.start()
     cause = group.report(lambda r: r.phase == "down").cause
     assert "exited with status 1: ValueError: the reason" in cause
@@ -268,7 +239,7 @@ def test_killed_supervisor_takes_its_members_along_and_epochs_go_on(group: Group
 def test_stopped_supervisor_catches_up(group: Group) -> None:
     """Stopped over the start deadline and the death of a member: what was in time counts, what died is replaced."""
     group.configure(start_timeout=3.0)
-    group.behave("rank0", """time.sleep(1) if epoch == "1" else None""")
+    group.behave("rank0", member_behaviors.sleep_in_first_epoch, 1)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
     group.process.send_signal(signal.SIGSTOP)
@@ -285,13 +256,7 @@ def test_stopped_supervisor_catches_up(group: Group) -> None:
 
 @each_start
 def test_children_of_members_die_with_them(group: Group) -> None:
-    group.behave(
-        "rank0",
-        """
-        helper = subprocess.Popen(["sleep", "1000"])
-        open(f"{run_dir}/child{epoch}", "w").write(str(helper.pid))
-        """,
-    )
+    group.behave("rank0", member_behaviors.start_child)
     group.start()
     os.kill(pid_of(group.ready(), "rank0"), signal.SIGKILL)
     group.ready(after=1)
@@ -306,7 +271,7 @@ def test_children_of_members_die_with_them(group: Group) -> None:
 
 def test_member_that_writes_more_than_anyone_reads_goes_on(group: Group) -> None:
     """Nobody reads our standard error here: 8 MB are more than all buffers together."""
-    group.behave("rank0", """for _ in range(80): os.write(2, b"x" * 99_999 + b"\\n")""")
+    group.behave("rank0", member_behaviors.flood_stderr)
     group.start()
     group.ready()
 

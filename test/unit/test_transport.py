@@ -24,31 +24,17 @@ from sglang_kevlar.launcher import prepare
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths, window_name
 from sglang_kevlar.transport import Transport, TransportError, mooncake
 
+PROGRAMS = Path(__file__).with_name("programs")
 SIZE = 1 << 20
 NUMBERS = itertools.count()
 
-#: the target: takes what is offered, line by line, and says what it has in the window
-TARGET = """
-import sys, zlib
-from sglang_kevlar import transport
-taken = transport.choose(*sys.argv[1:])
-for line in sys.stdin:
-    word, *rest = line.split()
-    if word == "take":
-        window = taken.take(rest[0], int(rest[1]))
-        print(window.descriptor, flush=True)
-    elif word == "close":
-        window.close()
-    else:
-        offset, size = map(int, rest)
-        print(zlib.crc32(window.bytes[offset : offset + size].data), flush=True)
-"""
+TARGET = PROGRAMS / "transfer_target.py"
 
 
 class Target:
     def __init__(self, name: str, host: str = "127.0.0.1") -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-c", TARGET, name, host], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, TARGET, name, host], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         self.pid = self._process.pid
 
@@ -197,15 +183,7 @@ def test_a_target_that_nobody_knows_is_not_reached(engine: mooncake.Mooncake, ho
     window.close()
 
 
-#: a source that has loaded nothing yet, and the target's end of a window
-SOURCE = """
-import sys
-from sglang_kevlar import transport
-window = transport.choose("mooncake", sys.argv[1]).offer("", int(sys.argv[2]))
-window.accepted(" ".join(sys.argv[3:]))
-window.bytes[:] = 7
-window.push(0, len(window.bytes))
-"""
+SOURCE = PROGRAMS / "transfer_source.py"
 
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
@@ -214,7 +192,7 @@ def test_hosts_of_either_family_reach_each_other(name: str, host: str) -> None:
     if ":" in host and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     target = Target(name, host)
-    command = [sys.executable, "-c", SOURCE, host, str(SIZE), *target.ask("take", name, SIZE).split()]
+    command = [sys.executable, SOURCE, host, str(SIZE), *target.ask("take", name, SIZE).split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     assert target.checksum(0, SIZE) == zlib.crc32(bytes([7]) * SIZE)

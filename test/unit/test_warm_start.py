@@ -14,12 +14,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from programs import member_behaviors, supervisor_behaviors, template_behaviors
+from programs.behaviors import Behavior
 from supervised_group import Group, alive, first_free_file, pid_of
 
 from sglang_kevlar.processes.process import children
 from sglang_kevlar.protocol.group import GroupReportMessage
 from sglang_kevlar.worker.template import why_not_forkable
 from waiting import eventually
+
+PROGRAMS = Path(__file__).with_name("programs")
 
 
 @pytest.fixture
@@ -67,8 +71,8 @@ def test_every_epoch_is_forked_of_one_template_and_belongs_to_the_supervisor(gro
 
 
 def test_members_collect_garbage_though_their_template_did_not(group: Group) -> None:
-    group.behave("template", "import gc; gc.disable()")
-    group.behave("rank0.load", "import gc; assert gc.isenabled() and gc.get_freeze_count()")
+    group.behave("template", template_behaviors.disable_gc)
+    group.behave("rank0.load", member_behaviors.assert_gc_enabled_and_frozen)
     group.start()
     assert is_warm(group.ready())
 
@@ -82,7 +86,7 @@ def test_a_template_is_told_to_have_no_thread_of_arrow(
     if told is not None:
         monkeypatch.setenv("JE_ARROW_MALLOC_CONF", told)
     said = told or "background_thread:false"
-    group.behave("template", f"import os; assert os.environ['JE_ARROW_MALLOC_CONF'] == {said!r}")
+    group.behave("template", template_behaviors.assert_variable, "JE_ARROW_MALLOC_CONF", said)
     group.start()
     assert is_warm(group.ready())
 
@@ -131,7 +135,7 @@ def test_killed_template_means_a_cold_start_until_there_is_another(group: Group)
 
 
 def test_stopped_template_is_not_waited_for_long_and_forks_nothing_late(group: Group) -> None:
-    group.behave("supervisor", "from sglang_kevlar.worker import warm_start; warm_start._ANSWER = 2.0")
+    group.behave("supervisor", supervisor_behaviors.set_fork_timeout, 2.0)
     group.start()
     first = group.ready()
     (template,) = templates(group)
@@ -145,7 +149,7 @@ def test_stopped_template_is_not_waited_for_long_and_forks_nothing_late(group: G
 
 
 def test_template_that_cannot_import_means_cold_starts(group: Group) -> None:
-    group.behave("template", "raise ImportError('no module named torch')")
+    group.behave("template", template_behaviors.fail_to_import)
     group.start()
     assert not is_warm(group.ready())
     assert "ImportError: no module named torch" in log(group)
@@ -153,7 +157,7 @@ def test_template_that_cannot_import_means_cold_starts(group: Group) -> None:
 
 def test_template_that_imports_for_too_long_means_cold_starts(group: Group) -> None:
     group.configure(start_timeout=2.0)
-    group.behave("template", "time.sleep(1000)")
+    group.behave("template", template_behaviors.hang)
     group.start()
     assert not is_warm(group.ready())
     assert "its imports take longer than 2 s" in log(group)
@@ -162,11 +166,11 @@ def test_template_that_imports_for_too_long_means_cold_starts(group: Group) -> N
 @pytest.mark.parametrize(
     ("leaves", "reason"),
     [
-        ("threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()", "have started 1 threads"),
-        ("child = subprocess.Popen(['sleep', '1000'])", "have started 1 processes"),
+        (template_behaviors.start_thread, "have started 1 threads"),
+        (template_behaviors.start_child, "have started 1 processes"),
     ],
 )
-def test_template_that_would_not_be_whole_in_a_fork_says_so_once(group: Group, leaves: str, reason: str) -> None:
+def test_template_that_would_not_be_whole_in_a_fork_says_so_once(group: Group, leaves: Behavior, reason: str) -> None:
     group.behave("template", leaves)
     group.start()
     first = group.ready()
@@ -176,15 +180,8 @@ def test_template_that_would_not_be_whole_in_a_fork_says_so_once(group: Group, l
     assert reason in log(group) and len(templates(group)) == 1
 
 
-#: fails in a fork, as something that does not survive one does
-FORK_ONLY = """
-if "fake_template" in open("/proc/self/cmdline").read() and %s:
-    raise RuntimeError("lost in the fork")
-"""
-
-
 def test_first_start_that_fails_warm_is_repeated_cold_before_the_server_gives_up(group: Group) -> None:
-    group.behave("rank0", FORK_ONLY % "True")
+    group.behave("rank0", member_behaviors.fail_if_forked)
     group.start(fail_fast=True)
     down = group.report(lambda r: r.phase == "down")
     assert "lost in the fork" in down.cause
@@ -192,7 +189,7 @@ def test_first_start_that_fails_warm_is_repeated_cold_before_the_server_gives_up
 
 
 def test_what_fails_twice_as_a_fork_and_not_cold_is_not_forked_again(group: Group) -> None:
-    group.behave("rank1", FORK_ONLY % "True")
+    group.behave("rank1", member_behaviors.fail_if_forked)
     group.start()
     epochs = []
     for after in (0, 2):
@@ -208,7 +205,7 @@ def test_what_fails_twice_as_a_fork_and_not_cold_is_not_forked_again(group: Grou
 
 
 def test_an_operators_restart_has_forks_tried_again(group: Group) -> None:
-    group.behave("rank1", FORK_ONLY % "os.path.exists(f'{run_dir}/bad')")
+    group.behave("rank1", member_behaviors.fail_if_forked_and_marked_bad)
     (group.run_dir / "bad").touch()
     group.start()
     for after in (0, 2):
@@ -223,7 +220,7 @@ def test_an_operators_restart_has_forks_tried_again(group: Group) -> None:
 
 
 def test_a_fork_that_failed_is_forgiven_when_one_works(group: Group) -> None:
-    group.behave("rank1", FORK_ONLY % "int(epoch) in (1, 4)")
+    group.behave("rank1", member_behaviors.fail_if_forked_in_epochs, 1, 4)
     group.start()
     after = 0
     for epoch, warm in ((2, False), (3, True), (5, False), (6, True)):
@@ -234,13 +231,13 @@ def test_a_fork_that_failed_is_forgiven_when_one_works(group: Group) -> None:
 
 
 def test_a_start_that_fails_cold_too_is_not_held_against_the_template(group: Group) -> None:
-    group.behave("rank0", """if int(epoch) <= 2: raise ValueError("no memory")""")
+    group.behave("rank0", member_behaviors.raise_error_until_epoch, 2, "no memory")
     group.start()
     assert is_warm(group.ready(after=2))
 
 
 def test_a_member_killed_while_it_starts_is_not_held_against_the_template(group: Group) -> None:
-    group.behave("rank0", """time.sleep(1000 if epoch == "1" else 0)""")
+    group.behave("rank0", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
     os.kill(pid_of(starting, "rank0"), signal.SIGKILL)
@@ -259,14 +256,8 @@ def zombies_of(group: Group) -> list[str]:
     return found
 
 
-LEAVES_A_CHILD = """
-child = subprocess.Popen(["sleep", "1000"], start_new_session=False)
-open(f"{run_dir}/children", "a").write(f"{child.pid}\\n")
-"""
-
-
 def test_what_members_leave_behind_is_reaped(group: Group) -> None:
-    group.behave("rank0", LEAVES_A_CHILD)
+    group.behave("rank0", member_behaviors.start_child)
     group.start()
     first = group.ready()
     os.kill(pid_of(first, "rank0"), signal.SIGKILL)
@@ -275,10 +266,10 @@ def test_what_members_leave_behind_is_reaped(group: Group) -> None:
 
 
 def test_what_ends_together_with_members_is_reaped(group: Group) -> None:
-    group.behave("rank0", LEAVES_A_CHILD)
+    group.behave("rank0", member_behaviors.start_child)
     group.start()
     first = group.ready()
-    left = int((group.run_dir / "children").read_text())
+    left = int((group.run_dir / "child1").read_text())
     # It sees all these ends at once, and gets one signal for them.
     group.process.send_signal(signal.SIGSTOP)
     for name in ("rank0", "rank1", "detokenizer"):
@@ -303,51 +294,20 @@ def test_a_thread_of_this_process_is_seen() -> None:
         thread.join()
 
 
-#: as on a kernel without lists of children in /proc
-CHILDREN = """
-import builtins, os, subprocess
-from sglang_kevlar.worker import template
-def open_there(path, *rest, open=open):
-    if str(path).endswith("/children"):
-        raise FileNotFoundError(path)
-    return open(path, *rest)
-builtins.open = open_there
-assert template.why_not_forkable() is None
-child = subprocess.Popen(["sleep", "1000"])
-assert template.why_not_forkable() == "the imports have started 1 processes"
-child.kill()
-os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-assert template.why_not_forkable() == "the imports have started 1 processes", "nobody has reaped it"
-child.wait()
-assert template.why_not_forkable() is None
-"""
+CHILDREN = PROGRAMS / "check_children_without_proc_lists.py"
 
 
 def test_a_child_of_a_template_is_seen_on_every_kernel() -> None:
-    done = subprocess.run([sys.executable, "-c", CHILDREN], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, CHILDREN], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
 
-#: Of a process that computes with one thread: with how many its forks do, each of which was told a number or "".
-THREADS = """
-import os, sys, torch
-from sglang_kevlar.worker import template
-assert template.why_not_forkable() is None and torch.get_num_threads() == 1
-for told in sys.argv[1:]:
-    os.environ["SGLANG_KEVLAR_OMP_NUM_THREADS"] = told
-    if os.fork():
-        assert os.wait()[1] == 0
-        continue
-    template._restore_threads()
-    torch.rand(2048, 2048) @ torch.rand(2048, 2048)
-    print(torch.get_num_threads(), os.environ.get("OMP_NUM_THREADS"), flush=True)
-    os._exit(0)
-"""
+THREADS = PROGRAMS / "print_threads_of_forks.py"
 
 
 @pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="torch is not installed")
 def test_a_fork_computes_with_as_many_threads_as_it_was_told() -> None:
-    command = [sys.executable, "-c", THREADS, "2", ""]
+    command = [sys.executable, THREADS, "2", ""]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
     assert done.stdout.splitlines() == ["2 2", f"{len(os.sched_getaffinity(0))} None"], done.stderr

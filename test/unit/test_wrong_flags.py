@@ -14,6 +14,8 @@ import warm
 from sglang_kevlar import demo, serve_command
 from sglang_kevlar.launcher import engine_environment, given_flags, wrong_flags
 
+PROGRAMS = Path(__file__).with_name("programs")
+
 
 @pytest.mark.parametrize(
     ("argv", "said"),
@@ -115,12 +117,7 @@ def test_options_get_the_names_by_which_they_are_looked_for() -> None:
 
 
 def test_the_options_of_sglang_and_their_values_are_known() -> None:
-    done = warm.program(
-        "import argparse, json; from sglang.srt.server_args import ServerArgs\n"
-        "parser = argparse.ArgumentParser(); ServerArgs.add_cli_args(parser)\n"
-        "print(json.dumps({option: [getattr(action.type, '__name__', ''), action.choices and [*action.choices]]"
-        " for option, action in parser._option_string_actions.items()}))"
-    )
+    done = warm.program(PROGRAMS / "print_sglang_options.py")
     options = json.loads(done.stdout.splitlines()[-1])
     assert len(options) > 300, done.stderr
     assert wrong_flags._unknown([*options, "--no-such"]) == ["--no-such"]
@@ -150,12 +147,8 @@ def test_the_options_of_sglang_and_their_values_are_known() -> None:
 )
 def test_the_answer_does_not_wait_for_sglang_or_a_server(command: str, said: str) -> None:
     module, *argv = command.split()
-    program = (
-        f"import sys; from sglang_kevlar import {module}\n"
-        f"try: {module}.run({argv})\n"
-        "finally: print(sorted({'sglang', 'torch'} & sys.modules.keys()))"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    program = PROGRAMS / "run_command.py"
+    done = subprocess.run([sys.executable, program, module, *argv], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (2, "[]\n")
     assert done.stderr == f"sglang-kevlar: error: {said}\n"
 

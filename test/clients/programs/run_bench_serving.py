@@ -1,0 +1,16 @@
+"""`python -m sglang.bench_serving` in an installation without CUDA."""
+
+import importlib.util
+import runpy
+import sys
+import types
+
+from sglang_cpu import torchvision_shim
+
+# torch and torchvision do not fit each other there.
+torchvision_shim.install()
+# The benchmark imports `datasets`, but needs it only for data sets that the tests do not ask for.
+if importlib.util.find_spec("datasets") is None:
+    sys.modules["datasets"] = types.ModuleType("datasets")
+    sys.modules["datasets"].load_dataset = None
+runpy.run_module("sglang.bench_serving", run_name="__main__", alter_sys=True)

@@ -1,0 +1,59 @@
+"""Imports SGLang once, and forks an unmodified SGLang server for each request on a Unix socket."""
+
+import json
+import multiprocessing
+import os
+import runpy
+import signal
+import socket
+import sys
+
+import sglang_kevlar.stock  # noqa: F401
+
+# isort: split
+import sglang.launch_server
+import sglang.srt.entrypoints.http_server
+import sglang.srt.managers.scheduler
+
+# isort: split
+import sglang.srt.managers.detokenizer_manager  # noqa: F401
+from sglang.srt.managers import load_snapshot
+
+
+def main() -> None:
+    address, path_of = sys.argv[1], load_snapshot.shm_path_for
+    # Servers that are killed leave these files.
+    load_snapshot.shm_path_for = lambda name: address + os.path.basename(path_of(name))
+    start_method = multiprocessing.set_start_method
+    multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(address + ".new")
+    listener.listen()
+    os.rename(address + ".new", address)
+    while True:
+        connection, _ = listener.accept()
+        asked = json.loads(connection.makefile().readline())
+        pid = os.fork()
+        if pid == 0:
+            listener.close()
+            connection.close()
+            os.setsid()
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            log = os.open(asked["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+            os.dup2(log, 1)
+            os.dup2(log, 2)
+            os.environ.update(asked["environment"])
+            sys.argv = ["sglang.launch_server", *asked["arguments"]]
+            for name in ("sglang_kevlar.stock", "sglang.launch_server"):
+                sys.modules.pop(name)
+            try:
+                runpy.run_module("sglang_kevlar.stock", run_name="__main__")
+            finally:
+                os._exit(1)
+        connection.sendall(str(pid).encode())
+        connection.close()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Stands in for torchaudio, which SGLang imports but only calls to resample."""

@@ -1,0 +1,3 @@
+"""Imports Engine, which needs SGLang."""
+
+from sglang_kevlar import Engine  # noqa: F401

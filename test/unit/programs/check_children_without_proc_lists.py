@@ -1,0 +1,24 @@
+"""Checks that a template sees its children on a kernel that does not list them in /proc."""
+
+import builtins
+import os
+import subprocess
+
+from sglang_kevlar.worker import template
+
+
+def open_there(path, *rest, open=open):
+    if str(path).endswith("/children"):
+        raise FileNotFoundError(path)
+    return open(path, *rest)
+
+
+builtins.open = open_there
+assert template.why_not_forkable() is None
+child = subprocess.Popen(["sleep", "1000"])
+assert template.why_not_forkable() == "the imports have started 1 processes"
+child.kill()
+os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+assert template.why_not_forkable() == "the imports have started 1 processes", "nobody has reaped it"
+child.wait()
+assert template.why_not_forkable() is None

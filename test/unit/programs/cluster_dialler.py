@@ -1,0 +1,13 @@
+"""A worker group's end of a cluster connection. Arguments: address, name, secret key, public key."""
+
+import sys
+
+from cluster_world import dialling
+
+from sglang_kevlar.cluster.keys import ClusterKey
+
+address, name, secret, public = sys.argv[1:]
+key = ClusterKey(secret.encode(), public.encode()) if secret else None
+with dialling(address, key, name) as (dialler, heard):
+    while True:
+        dialler.poll(0.02)

@@ -1,0 +1,20 @@
+"""A template that forks fake members, after running the behavior that the test assigned."""
+
+import importlib
+import os
+import socket
+import sys
+
+import behaviors
+
+from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.worker import template
+
+die_with_parent()
+run_dir = sys.argv[1]
+with open(f"{run_dir}/templates", "a") as file:
+    file.write(f"{os.getpid()}\n")
+behaviors.run(run_dir, "template")
+template.MEMBERS = ("fake_member",)
+importlib.import_module("fake_member")
+template.serve(socket.socket(fileno=int(sys.argv[3])))

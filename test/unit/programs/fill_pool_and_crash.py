@@ -1,0 +1,17 @@
+"""Fills and signs the pool memory at the given path, then kills itself."""
+
+import os
+import signal
+import sys
+
+import numpy as np
+
+from sglang_kevlar.pool_memory.memory import PoolMemory
+
+memory = PoolMemory(sys.argv[1])
+kept = np.frombuffer(memory.take(8000, "kv"), np.uint64)
+assert not memory.recognise("model")
+memory.sign("model")
+kept[:] = np.arange(1000)
+memory.budget = 77
+os.kill(os.getpid(), signal.SIGKILL)

@@ -1,0 +1,38 @@
+"""A real group supervisor with fake members. Arguments: run directory, warm start (0/1), fail fast (0/1)."""
+
+import os
+import sys
+from pathlib import Path
+
+import behaviors
+import msgspec
+
+from sglang_kevlar.control import reforming_group
+from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.processes.status import StatusWriter
+from sglang_kevlar.protocol.launch import LaunchPlan, Paths
+from sglang_kevlar.protocol.nodes import MeetingMessage
+from sglang_kevlar.worker.supervisor import supervisor_class
+
+die_with_parent()
+reforming_group.LEAVE_WITHIN = 2.0
+run_dir, warm, fail_fast = sys.argv[1], sys.argv[2] == "1", sys.argv[3] == "1"
+behaviors.run(run_dir, "supervisor")
+status = os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+paths = Paths(run_dir)
+plan = msgspec.json.decode(Path(paths.plan).read_bytes(), type=LaunchPlan)
+commands = {
+    name: [sys.executable, "-m", "fake_member", run_dir, "0", name] for name in ("rank0", "rank1", "detokenizer")
+}
+sys.exit(
+    supervisor_class(plan)(
+        paths,
+        plan,
+        0,
+        commands,
+        lambda: MeetingMessage(port=1),
+        template=[sys.executable, "-m", "fake_template", run_dir] if warm else None,
+        status=StatusWriter(status),
+        exit_on_failed_start=fail_fast,
+    ).run()
+)

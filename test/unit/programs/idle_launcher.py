@@ -1,0 +1,9 @@
+"""Installs the launcher's early signal handlers, and waits."""
+
+import time
+
+from sglang_kevlar.launcher import signals
+
+signals.end_at_once()
+print("up", flush=True)
+time.sleep(60)

@@ -1,0 +1,46 @@
+"""A real launcher with fake children. Arguments: the test's directory, then KevlarArgs and Internal as JSON."""
+
+import os
+import signal
+import sys
+import tempfile
+
+import msgspec
+
+from sglang_kevlar.launcher import hangs, main, next_frontend, start_notes
+from sglang_kevlar.protocol.launch import KevlarArgs
+
+
+class InterruptedJanitor(main.Janitor):
+    """Sends SIGTERM to the launcher as soon as there is something to clean up."""
+
+    def __init__(self, run_dir):
+        os.kill(os.getpid(), signal.SIGTERM)
+        super().__init__(run_dir)
+
+
+def make(run_dir):
+    def commands(role, group):
+        return [
+            sys.executable,
+            "-m",
+            "fake_launcher_child",
+            directory,
+            role,
+            run_dir.path,
+            str(group),
+            run_dir.launch_id,
+        ]
+
+    return commands
+
+
+tempfile.tempdir = None  # the process that this one is forked from may have cached it
+hangs.LEAST, hangs.SUPERVISOR_HANGS, start_notes.EVERY = 0, 2, 0.3
+next_frontend.AFTER = float(os.environ["NEXT_AFTER"])
+if os.environ.get("SIGTERM_BEFORE_JANITOR"):
+    main.Janitor = InterruptedJanitor
+directory, settings, internal = sys.argv[1:4]
+sys.exit(
+    main.launch(msgspec.json.decode(settings, type=KevlarArgs), msgspec.json.decode(internal, type=main.Internal), make)
+)

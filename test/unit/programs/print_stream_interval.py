@@ -1,0 +1,15 @@
+"""Does a rank's imports, without those that its arguments need, and prints SGLang's forced stream interval."""
+
+# The order of imports and calls matters here.
+# ruff: noqa: E402
+
+from types import SimpleNamespace
+
+from sglang_kevlar.upstream import saved_args
+from sglang_kevlar.worker import bootstrap
+
+saved_args.load = lambda path: None
+bootstrap.import_upstream(SimpleNamespace(server_args_file=""))
+from sglang.srt.managers.scheduler_components import output_streamer
+
+print(output_streamer.DEFAULT_FORCE_STREAM_INTERVAL)

@@ -1,0 +1,7 @@
+"""Runs launcher.prepare with the given flags."""
+
+import sys
+
+from sglang_kevlar.launcher import prepare
+
+sys.exit(prepare.main(sys.argv[1:]))

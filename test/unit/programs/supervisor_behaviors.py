@@ -1,0 +1,53 @@
+"""Changes to a group supervisor, applied in its process before it starts. See group_supervisor.py."""
+
+import os
+import signal
+
+from sglang_cpu import cgroups
+from sglang_kevlar.control import life_cycle, next_epoch
+from sglang_kevlar.processes.process import Child
+from sglang_kevlar.worker import warm_start
+from sglang_kevlar.worker.supervisor import Supervisor
+
+
+def set_stop_timeout(seconds: float) -> None:
+    life_cycle._STOP_TIMEOUT = seconds
+
+
+def set_quit_grace(seconds: float) -> None:
+    life_cycle._QUIT_GRACE = seconds
+
+
+def set_fork_timeout(seconds: float) -> None:
+    warm_start._ANSWER = seconds
+
+
+def start_standby_at_once() -> None:
+    assert hasattr(next_epoch, "_AFTER_START")
+    next_epoch._AFTER_START = next_epoch._AFTER_LOSS = 0.0
+    next_epoch._REPLACE = (0.1, 0.2)
+
+
+def receive_sigquit_after_promotion() -> None:
+    """A rank of the first epoch lost its peer and sent SIGQUIT, which arrives when the standby is promoted."""
+    start_standby_at_once()
+    real_start = Supervisor._start
+
+    def start(self: Supervisor) -> None:
+        real_start(self)
+        if self._epoch == 2:
+            os.kill(os.getpid(), signal.SIGQUIT)
+
+    Supervisor._start = start
+    Child.can_run = lambda _: False
+    set_quit_grace(0.5)
+
+
+def lack_memory_while_file_exists(path: str) -> None:
+    start_standby_at_once()
+    cgroups.available_memory = lambda: 1 << 30 if os.path.exists(path) else 1 << 40
+
+
+def have_no_free_memory() -> None:
+    start_standby_at_once()
+    cgroups.available_memory = lambda: 0

@@ -1,0 +1,163 @@
+"""Runs the named steps in order. Each step does its own imports, because their order is what the tests check."""
+
+import asyncio
+import json
+import os
+import sys
+from types import SimpleNamespace
+
+
+def install_shim() -> None:
+    from sglang_cpu import torchvision_shim
+
+    torchvision_shim.install()
+
+
+def install_patches() -> None:
+    from sglang_kevlar.upstream import patches
+
+    patches.install()
+
+
+def disable_patches() -> None:
+    from sglang_kevlar.upstream import patches
+
+    patches.install = lambda: None
+
+
+def load_plugins() -> None:
+    from sglang.srt import plugins
+
+    plugins.load_plugins()
+
+
+def import_plugin() -> None:
+    import sglang.srt.plugins  # noqa: F401
+
+    import sglang_kevlar.upstream.plugin  # noqa: F401
+
+
+def import_ollama() -> None:
+    import sglang.srt.entrypoints.ollama.serving  # noqa: F401
+
+
+def set_metrics_directory() -> None:
+    os.environ["PROMETHEUS_MULTIPROC_DIR"] = "/tmp"
+
+
+def remove_hook_target() -> None:
+    from sglang.srt.sampling.sampling_batch_info import SamplingBatchInfo
+
+    del SamplingBatchInfo.adjusted_from_schedule_batch
+
+
+def verify() -> None:
+    from sglang_kevlar.upstream import plugin
+
+    plugin.verify_applied()
+
+
+def print_mismatch() -> None:
+    from sglang_kevlar.upstream import plugin
+
+    try:
+        plugin.verify_applied()
+    except plugin.UpstreamMismatch as error:
+        print("refused:", error)
+
+
+def print_applied_hooks() -> None:
+    from sglang_kevlar.upstream import plugin
+
+    print([plugin.is_applied(hook) for hook in plugin.hooks()])
+
+
+def print_metrics_file_replaced() -> None:
+    from prometheus_client import values
+
+    from sglang_kevlar.processes.metrics_files import RoomyMetricsFile
+
+    print(values.MmapedDict is RoomyMetricsFile)
+
+
+def print_ollama_events() -> None:
+    """The events of Ollama streams, from outputs that SGLang's tokenizer manager could produce."""
+    from sglang.srt.entrypoints.ollama.serving import OllamaServing
+
+    async def generate_request(*_):
+        for text, reason in (("one", None), ("one two", {"type": "stop"})):
+            yield {"text": text, "meta_info": {"finish_reason": reason}}
+
+    async def events(endpoint, content):
+        serving = OllamaServing(SimpleNamespace(generate_request=generate_request))
+        response = await getattr(serving, endpoint)(None, None, "model")
+        return [content(json.loads(event)) async for event in response.body_iterator]
+
+    async def main():
+        chat = await events("_stream_chat_response", lambda event: event["message"]["content"])
+        generate = await events("_stream_generate_response", lambda event: event["response"])
+        print(json.dumps([chat, generate]))
+
+    asyncio.run(main())
+
+
+def print_tool_calls() -> None:
+    """What each parser streams of one tool call, in its model's format, that arrives in a single piece."""
+    from sglang.srt.entrypoints.openai.protocol import Function, Tool
+    from sglang.srt.function_call.function_call_parser import FunctionCallParser
+    from sglang.srt.function_call.json_array_parser import JsonArrayParser
+
+    parameters = {"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}}
+    tools = [Tool(type="function", function=Function(name=name, parameters=parameters)) for name in ("one", "two")]
+    arguments = json.dumps({"city": "Paris, France", "days": 3})
+
+    def joined(items):
+        calls = {}
+        for item in items:
+            call = calls.setdefault(item.tool_index, ["", ""])
+            call[0] += item.name or ""
+            call[1] += item.parameters or ""
+        return [[name, json.loads(text) if text else None] for name, text in calls.values()]
+
+    def streamed(pieces):
+        parser = FunctionCallParser(tools=tools, tool_call_parser=name)
+        calls = [call for piece in pieces for call in parser.parse_stream_chunk(piece)[1]]
+        return joined(calls + parser.parse_stream_end()[1])
+
+    found = {}
+    for name in FunctionCallParser.ToolCallParserEnum:
+        try:
+            parser = FunctionCallParser(tools=tools, tool_call_parser=name)
+            form = parser.detector.structure_info()("one")
+            text = form.begin + arguments + form.end
+            whole = joined(parser.parse_non_stream(text)[1])
+        except Exception:
+            continue  # it needs a server, or its form is not made of a beginning, JSON and an end
+        if whole == [["one", json.loads(arguments)]]:
+            found[name] = streamed([text])
+    text = "[" + ", ".join(f'{{"name": "{name}", "parameters": {arguments}}}' for name in ("one", "two")) + "]"
+    for pieces in ([text], list(text)):
+        array = JsonArrayParser()
+        calls = [call for piece in pieces for call in array.parse_streaming_increment(piece, tools).calls]
+        calls += array.finish(tools).calls
+        found[f"array in {len(pieces)}"] = joined(calls)
+    print(json.dumps(found))
+
+
+def print_endless_parser_error() -> None:
+    from sglang.srt.entrypoints.openai.protocol import Function, Tool
+    from sglang.srt.function_call.core_types import StreamingParseResult, ToolCallItem
+    from sglang.srt.function_call.function_call_parser import FunctionCallParser
+
+    tools = [Tool(type="function", function=Function(name="one"))]
+    parser = FunctionCallParser(tools=tools, tool_call_parser="qwen25")
+    again = StreamingParseResult(calls=[ToolCallItem(tool_index=0, name="one", parameters="")])
+    parser.detector.parse_streaming_increment = lambda *_: again
+    try:
+        parser.parse_stream_end()
+    except ValueError as error:
+        print(error)
+
+
+for step in sys.argv[1:]:
+    globals()[step]()
