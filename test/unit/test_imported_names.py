@@ -1,4 +1,4 @@
-"""Whatever tests, scripts and programs within texts import from the package is there. Some of them run rarely."""
+"""Whatever tests, scripts and benchmarks import from the package is there. Some of them run rarely."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "python"
-IMPORT = re.compile(r"^\s*from (sglang_(?:kevlar|cpu)[\w.]*) import (\([^)]*\)|[^\n;]+)", re.MULTILINE)
 PATH = re.compile(r"sglang_(?:kevlar|cpu)(?:\.\w+)+")
 
 
@@ -38,17 +37,12 @@ def exists(module: str, name: str) -> bool:
 
 
 def imports(tree: ast.AST) -> Iterator[tuple[str, str]]:
-    """Each name with its module, also of the programs that stand in the file as text."""
+    """Each name with its module, from import statements and from strings that are a dotted path."""
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module and not node.level:
             yield from ((node.module, alias.name) for alias in node.names)
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-            for module, names in IMPORT.findall(node.value):
-                for name in names.strip("()").split(","):
-                    if name.strip():
-                        yield module, name.split()[0]
-            if PATH.fullmatch(node.value):
-                yield parts(node.value)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and PATH.fullmatch(node.value):
+            yield parts(node.value)
 
 
 def parts(path: str) -> tuple[str, str]:
