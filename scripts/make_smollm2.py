@@ -7,8 +7,8 @@ compared exactly need `--dtype float32`.
 
 from __future__ import annotations
 
-from sglang_kevlar.demo import MODEL, PATIENCE
+from sglang_kevlar.demo import MODEL, PATIENCE, SILENCE
 from sglang_kevlar.demo.fetch import fetch
 
 if __name__ == "__main__":
-    print(fetch(MODEL, PATIENCE))
+    print(fetch(MODEL, PATIENCE, SILENCE))
