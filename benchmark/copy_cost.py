@@ -25,6 +25,7 @@ import numpy as np
 import report
 from load import Load, client_session, random_prompt, request_body
 from network_failover import new_key
+from options import parse_with_quick
 from servers import Server, WorkerGroup, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 
 LOADS = ("prefill", "decode")
@@ -118,11 +119,8 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=12, help="for each load and way")
     parser.add_argument("--port", type=int, default=30540, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one pair: whether it works, no figures")
     parser.add_argument("flags", nargs="*", help="more flags of both groups, behind --")
-    args = parser.parse_args()
-    if args.quick:
-        args.pairs = 1
+    args = parse_with_quick(parser, ways=["copier"], pairs=1, streams=2, prompt_tokens=200, new_tokens=20)
     exit_on_sigterm()
     args.model = args.model or make_model()
     runs: dict[str, list[dict[str, float]]] = {}

@@ -23,6 +23,7 @@ import numpy as np
 
 import report
 from load import Stream, client_session, request_body
+from options import parse_with_quick
 from servers import ROOT, Server, cpu_seconds, exit_on_sigterm
 
 TEXT = "The capital of France is"
@@ -34,7 +35,7 @@ WARM_UP = 1
 class Generate:
     """transformers' `generate`, which notes when each token comes."""
 
-    def __init__(self, model: Path) -> None:
+    def __init__(self, model: Path, new_tokens: int) -> None:
         from sglang_cpu import torchvision_shim
 
         torchvision_shim.install()
@@ -43,6 +44,7 @@ class Generate:
 
         torch.set_num_threads(1)
         self._torch = torch
+        self.new_tokens = new_tokens
         self._model = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
         self._model.generation_config.eos_token_id = None  # as `ignore_eos`
         self.prompt: list[int] = AutoTokenizer.from_pretrained(model)(TEXT)["input_ids"]
@@ -52,9 +54,9 @@ class Generate:
         """Seconds for each token after the first, and the tokens."""
         self._times = []
         ids = self._torch.tensor([self.prompt])
-        tokens = self._model.generate(ids, max_new_tokens=NEW_TOKENS, do_sample=False, streamer=self)
+        tokens = self._model.generate(ids, max_new_tokens=self.new_tokens, do_sample=False, streamer=self)
         # The first call of `put` has the prompt.
-        return (self._times[-1] - self._times[1]) / (NEW_TOKENS - 1), tokens[0, len(self.prompt) :].tolist()
+        return (self._times[-1] - self._times[1]) / (self.new_tokens - 1), tokens[0, len(self.prompt) :].tolist()
 
     def put(self, _: Any) -> None:
         self._times.append(time.monotonic())
@@ -76,13 +78,13 @@ async def measure(server: Server, generate: Generate, pairs: int) -> list[dict[s
             if ours:
                 # `generate` stops the event loop for so long that the server has closed an older connection unnoticed.
                 async with client_session() as session:
-                    stream = await Stream(request_body(generate.prompt, NEW_TOKENS)).run(session, server.url)
+                    stream = await Stream(request_body(generate.prompt, generate.new_tokens)).run(session, server.url)
                 if stream.error:
                     raise RuntimeError(f"a request failed: {stream.error}")
                 pair["ours"], tokens = stream.seconds_per_token(), stream.event(-1)["output_ids"]
             else:
                 pair["generate"], expected = generate.run()
-            pair["ours_cpu" if ours else "generate_cpu"] = (cpu_seconds(process) - before) / NEW_TOKENS
+            pair["ours_cpu" if ours else "generate_cpu"] = (cpu_seconds(process) - before) / generate.new_tokens
         pair["same"] = tokens == expected
         if index >= WARM_UP:
             measured.append(pair)
@@ -106,12 +108,9 @@ def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, help="model directory (default: the one of scripts/make_smollm2.py)")
     parser.add_argument("--pairs", type=int, default=12)
+    parser.add_argument("--new-tokens", type=int, default=NEW_TOKENS)
     parser.add_argument("--port", type=int, default=30500)
-    parser.add_argument("--quick", action="store_true", help="2 pairs: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.pairs = 2
-    return args
+    return parse_with_quick(parser, pairs=1, new_tokens=4)
 
 
 def main() -> None:
@@ -122,7 +121,7 @@ def main() -> None:
         args.model = Path(subprocess.run(script, check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     pairs: list[dict[str, Any]] = []
     with report.keeping("decode-speed", args, pairs) as machine:
-        generate = Generate(args.model)
+        generate = Generate(args.model, args.new_tokens)
         with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
             flags = ["--max-total-tokens", "16384"]
             with Server(args.model, args.port, Path(directory) / "log", *flags, groups=1) as server:

@@ -26,7 +26,8 @@ import aiohttp
 
 import report
 from load import Load, Stream, client_session, random_prompt, request_body
-from servers import Server, exit_on_sigterm, make_model, vocabulary
+from options import parse_with_quick
+from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model, vocabulary
 
 #: what is hit, with what
 FAULTS = {
@@ -52,8 +53,8 @@ REPLAYS = 3
 
 
 class Bench:
-    #: seconds from the fault until the streams are ended
-    observed = OBSERVED
+    #: Seconds from the fault until the streams are ended. None: until they have resumed, however busy the machine is.
+    observed: float | None = OBSERVED
 
     def __init__(self, server: Server, session: aiohttp.ClientSession, tokens: int, seed: int) -> None:
         """``tokens``: size of the model's vocabulary."""
@@ -83,7 +84,11 @@ class Bench:
             await load.wait_for_tokens(10)
             await asyncio.sleep(WINDOW + self._chance.uniform(0.2, 0.7))
             self._hit(result)
-            await asyncio.sleep(self.observed)
+            if self.observed is None:
+                await self._wait_for_failover(result)
+                await load.wait_for_progress()
+            else:
+                await asyncio.sleep(self.observed)
         result["streams"] = [_stall(stream, result["killed"]) for stream in load.streams]
         await self._end(result)
         return result
@@ -138,6 +143,11 @@ class Bench:
     def _hit(self, result: dict[str, Any]) -> None:
         result["killed_wall"], result["killed"] = time.time(), time.monotonic()
         self._strike(result)
+
+    async def _wait_for_failover(self, result: dict[str, Any]) -> None:
+        async with asyncio.timeout(START_TIMEOUT):
+            while len((await self._status())["failovers"]) == result["failovers"]:
+                await asyncio.sleep(0.1)
 
     async def _end(self, result: dict[str, Any]) -> None:
         """Wait for the group to be back, and add what the server says of its failover."""
@@ -279,6 +289,8 @@ async def measure(server: Server, args: argparse.Namespace, rounds: list[dict[st
     """Appends to ``rounds``, so that what an interrupted run has measured is there."""
     async with client_session() as session:
         bench = Bench(server, session, vocabulary(args.model), args.seed)
+        if args.quick:
+            bench.observed = None
         for fault in args.faults:
             for i in range(args.kills):
                 rounds.append(await bench.stall_round(fault, args.streams))
@@ -313,12 +325,8 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--streams", type=int, default=16, help="at once, over all groups")
     parser.add_argument("--port", type=int, default=30500, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="two kills each, 8 streams: whether it works, no figures")
     parser.add_argument("flags", nargs="*", help="for the server; behind --")
-    args = parser.parse_args()
-    if args.quick:
-        args.kills, args.probe_kills, args.streams = 2, 2, 8
-    return args
+    return parse_with_quick(parser, faults=["rank SIGKILL"], kills=1, probe_kills=1, streams=4)
 
 
 def main() -> None:

@@ -25,6 +25,7 @@ import numpy as np
 import report
 import token_cost
 from load import Stream, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 
 CONCURRENCIES = (1, 8)
@@ -59,20 +60,21 @@ async def measure(servers: list[Server], vocabulary_size: int, args: argparse.Na
     chance = random.Random(args.seed)
     pids = [server.pids() for server in servers]
     pairs: dict[int, list[list[Any]]] = {}
+    warm_up = 0 if args.quick else WARM_UP
     async with client_session() as session:
         for concurrency in CONCURRENCIES:
             pairs[concurrency] = []
             count = args.pairs if concurrency == 1 else args.pairs // 2
-            for i in range(WARM_UP + count):
+            for i in range(warm_up + count):
                 prompts = [random_prompt(chance, PROMPT_TOKENS, vocabulary_size) for _ in range(concurrency)]
                 pair: list[Any] = [None, None]
                 # Who is first alternates, so that neither always runs behind the other.
                 for which in ((0, 1), (1, 0))[i % 2]:
                     pair[which] = await burst(servers[which], pids[which], session, prompts)
-                if i >= WARM_UP:
+                if i >= warm_up:
                     pairs[concurrency].append(pair)
                 if (i + 1) % 20 == 0:
-                    print(f"concurrency {concurrency}: {i + 1} of {WARM_UP + count}", file=sys.stderr, flush=True)
+                    print(f"concurrency {concurrency}: {i + 1} of {warm_up + count}", file=sys.stderr, flush=True)
     return pairs
 
 
@@ -111,11 +113,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5, help="of each server with --stand-ins")
     parser.add_argument("--frontends", type=int, default=1, help="of each server with --stand-ins")
     parser.add_argument("--router", metavar="PYTHON", help="an interpreter with sglang-router, for --stand-ins")
-    parser.add_argument("--quick", action="store_true", help="10 pairs: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.pairs = 10
-    return args
+    return parse_with_quick(parser, pairs=2, streams=[2], rounds=1)
 
 
 def main() -> None:

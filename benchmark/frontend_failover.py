@@ -30,6 +30,7 @@ import httpx
 import report
 from load import random_prompt, request_body
 from network_failover import new_key
+from options import parse_with_quick
 from servers import ROOT, START_TIMEOUT, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
 
 sys.path.insert(0, str(ROOT / "test"))
@@ -161,7 +162,10 @@ class Bench:
             struck = time.monotonic()
             self._strike(fault, victim, pid)
             seen = await self._watch(urls[other], struck, len(streams))
-            await asyncio.sleep(max(0.0, struck + args.lease + args.client_timeout + AFTER - time.monotonic()))
+            if args.quick:
+                await wait_for_progress([stream for _, stream in streams], tasks)
+            else:
+                await asyncio.sleep(max(0.0, struck + args.lease + args.client_timeout + AFTER - time.monotonic()))
         finally:
             for task in tasks:
                 task.cancel()
@@ -202,6 +206,15 @@ class Bench:
                         seen["taken_up"] = now
                 await asyncio.sleep(LOOK)
         return seen
+
+
+async def wait_for_progress(streams: list[Stream], tasks: list[asyncio.Task[None]]) -> None:
+    """Until every stream has received further tokens, or has ended, however busy the machine is."""
+    wanted = [len(stream.times) + 2 for stream in streams]
+    async with asyncio.timeout(START_TIMEOUT):
+        for stream, task, tokens in zip(streams, tasks, wanted, strict=True):
+            while len(stream.times) < tokens and not task.done():
+                await asyncio.sleep(LOOK)
 
 
 def stall(stream: Stream, struck: float, known: float) -> dict[str, Any]:
@@ -270,11 +283,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--client-timeout", type=float, default=4.0, help="of silence; longer than the lease")
     parser.add_argument("--port", type=int, default=30500, help="the next one is listened on too")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="once each, 4 streams: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.repeats, args.streams = 1, 4
-    return args
+    return parse_with_quick(parser, faults=["frontend SIGKILL"], repeats=1, streams=2)
 
 
 def main() -> None:

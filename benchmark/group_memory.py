@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how much memory worker groups take on a CPU, with the next epoch of each: see README.md beside this file.
 
-    python benchmark/group_memory.py [--model DIR] [--groups 1 2] [-- FLAGS of the server]
+    python benchmark/group_memory.py [--quick] [--model DIR] [--groups 1 2] [-- FLAGS of the server]
 
 Memory that several processes share counts once.
 """
@@ -18,6 +18,7 @@ from typing import Any
 import psutil
 
 import report
+from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
 
 
@@ -44,7 +45,7 @@ def main() -> None:
     parser.add_argument("--groups", type=int, nargs="+", default=[1, 2], metavar="N")
     parser.add_argument("--port", type=int, default=31955)
     parser.add_argument("flags", nargs="*", help="for the server; behind --")
-    args = parser.parse_args()
+    args = parse_with_quick(parser, groups=[1])
     exit_on_sigterm()
     results: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as directory, report.keeping("group_memory", args, results) as machine:

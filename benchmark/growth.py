@@ -34,6 +34,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     from growth_world import Frontend, Point, StandIns, Watcher
 
+from options import parse_with_quick
 from servers import exit_on_sigterm
 from sglang_kevlar.protocol.launch import Paths
 
@@ -255,11 +256,8 @@ def main() -> None:
     parser.add_argument("--groups", type=int, nargs="+", default=list(GROUPS))
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="few sizes, once each: whether it works, no figures")
-    args = parser.parse_args()
+    args = parse_with_quick(parser, requests=[1, 16], contexts=[256, 2048], groups=[2, 4], repeats=1)
     exit_on_sigterm()
-    if args.quick:
-        args.requests, args.contexts, args.groups, args.repeats = [1, 16, 64], [256, 2048], [2, 4], 1
     values: Results = {}
     # What is imported is not looked at again by the collector, nor copied into the forks by that.
     gc.collect()

@@ -118,6 +118,14 @@ class Load:
                     raise RuntimeError(f"a stream ended early: {ended[0]}")
                 await asyncio.sleep(0.01)
 
+    async def wait_for_progress(self, timeout: float = 120.0) -> None:
+        """Until every stream has received further tokens, or has ended. Raises TimeoutError."""
+        wanted = [len(stream.times) + 2 for stream in self.streams]
+        async with asyncio.timeout(timeout):
+            for stream, task, tokens in zip(self.streams, self._tasks, wanted, strict=True):
+                while len(stream.times) < tokens and not task.done():
+                    await asyncio.sleep(0.01)
+
     async def finished(self, timeout: float = 120.0) -> None:
         """Until every stream has ended."""
         async with asyncio.timeout(timeout):

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how long streams stand still when the only group dies: see README.md beside this file.
 
-    python benchmark/lone_group.py [--kills N] [--streams N] [--model DIR] [-- FLAGS of the server]
+    python benchmark/lone_group.py [--quick] [--kills N] [--streams N] [--model DIR] [-- FLAGS of the server]
 
 The rank that serves gets SIGKILL whenever the next epoch waits. Each answer has to be the undisturbed one.
 """
@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 
 import report
+from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
 
 CONTEXT, TOKENS = 64, 160
@@ -119,7 +120,7 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=8)
     parser.add_argument("--port", type=int, default=31950)
     parser.add_argument("flags", nargs="*", help="for the server; behind --")
-    args = parser.parse_args()
+    args = parse_with_quick(parser, kills=2, streams=2)
     exit_on_sigterm()
     results: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as directory, report.keeping("lone_group", args, results) as machine:
@@ -147,9 +148,12 @@ def main() -> None:
     pauses = [pause for result in results for pause in result["pauses_ms"]]
     print(report.describe(machine))
     print(f"{len(results)} kills, {sum(len(stream.answers) for stream in streams)} answers, all exact")
-    p50, p99 = np.percentile(pauses, (50, 99))
-    print(f"{len(pauses)} streams stood still for {p50:.0f} ms (p50), {p99:.0f} ms (p99), {max(pauses):.0f} ms at most")
-    print(f"tokens computed again for each, in the last {len(again)} deaths: {max(again):.1f} at most")
+    if pauses:
+        p50, p99 = np.percentile(pauses, (50, 99))
+        print(f"{len(pauses)} streams stalled for {p50:.0f} ms (p50), {p99:.0f} ms (p99), {max(pauses):.0f} ms at most")
+    else:
+        print(f"no stream stalled for more than {1e3 * SHORT:.0f} ms")
+    print(f"tokens computed again for each, in the last {len(again)} deaths: {max(again, default=0):.1f} at most")
 
 
 if __name__ == "__main__":

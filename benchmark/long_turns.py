@@ -20,6 +20,7 @@ from typing import Any
 import aiohttp
 
 import report
+from options import parse_with_quick
 from servers import Launch, exit_on_sigterm, make_model
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -47,7 +48,8 @@ class Scenarios:
             await self._measure(f"{args.groups} groups join", self._all_ready())
             streams = [asyncio.create_task(self._stream()) for _ in range(args.streams)]
             await self._measure(f"{args.streams:,} streams begin", self._running(streams))
-            await self._measure(f"{args.streams:,} streams run for 20 s", asyncio.sleep(20))
+            seconds = 1 if args.quick else 20
+            await self._measure(f"{args.streams:,} streams run for {seconds} s", asyncio.sleep(seconds))
             for path in ("/kevlar/status", "/kevlar/history", "/metrics", "/v1/models"):
                 await self._measure(f"GET {path} beside them", self._get(path))
             await self._measure("a group is drained, and its streams move", self._drain(0))
@@ -67,7 +69,7 @@ class Scenarios:
         async with asyncio.timeout(TIMEOUT):
             await work
         took = time.monotonic() - began
-        await asyncio.sleep(1)
+        await asyncio.sleep(0 if self._args.quick else 1)
         turns = [json.loads(line) for line in self._turns.read_text().splitlines()]
         new, self._read = turns[self._read :], len(turns)
         longest = max(new, key=lambda turn: turn["cpu"], default={"cpu": 0.0, "doing": ""})
@@ -137,10 +139,7 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=10_000)
     parser.add_argument("--answers", type=int, default=100_000, help="of one request")
     parser.add_argument("--port", type=int, default=30700)
-    parser.add_argument("--quick", action="store_true", help="few of everything: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.groups, args.streams, args.answers = 4, 100, 1000
+    args = parse_with_quick(parser, groups=2, streams=20, answers=100)
     exit_on_sigterm()
     machine = report.machine()
     with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:

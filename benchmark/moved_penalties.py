@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """How near a drawn answer comes to its penalty when it goes on in another plain SGLang server.
 
-    python benchmark/moved_penalties.py
+    python benchmark/moved_penalties.py [--quick]
 
 A small real model writes an answer with the penalty. For each of its later tokens, this compares the chances that all
 tokens have with the right penalty with those that they have behind a move: half the sum of the differences, so 0 is the
@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from options import parse_with_quick
 from sglang_kevlar.plain_servers import penalties
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -25,6 +26,7 @@ PROMPTS = ("Write a long story about a sailor who finds an island.", "Explain ho
 TEMPERATURE = 0.7
 #: tokens of an answer, and behind how many of them it moves
 LENGTH, MOVES = 300, (50, 150)
+QUICK_LENGTH, QUICK_MOVES = 6, (3,)
 
 
 def chances(logits: torch.Tensor, given: Mapping[str, Any], own: Sequence[int]) -> torch.Tensor:
@@ -40,12 +42,14 @@ def chances(logits: torch.Tensor, given: Mapping[str, Any], own: Sequence[int]) 
     return torch.softmax(logits / TEMPERATURE, -1)
 
 
-def write(model: Any, prompt: torch.Tensor, given: Mapping[str, Any]) -> tuple[list[int], list[torch.Tensor]]:
+def write(
+    model: Any, prompt: torch.Tensor, given: Mapping[str, Any], length: int
+) -> tuple[list[int], list[torch.Tensor]]:
     tokens: list[int] = []
     logits: list[torch.Tensor] = []
     past, new = None, prompt
     with torch.no_grad():
-        for _ in range(LENGTH):
+        for _ in range(length):
             output = model(new, past_key_values=past, use_cache=True)
             past = output.past_key_values
             logits.append(output.logits[0, -1].float())
@@ -58,24 +62,25 @@ def distance(
     tokens: list[int], logits: list[torch.Tensor], given: Mapping[str, Any], moved_at: int, helped: bool, caches: bool
 ) -> float:
     params = SimpleNamespace(**{"presence_penalty": 0.0, "repetition_penalty": 1.0, **given})
-    total, begin = 0.0, moved_at
-    while begin < LENGTH:
+    total, begin, length = 0.0, moved_at, len(tokens)
+    while begin < length:
         sent, renewed = dict(given), None
         if helped:
             counts = penalties.counted([], tokens[:begin], late=False)
             renewed = penalties.near(sent, params, counts, caches)
-        end = min(LENGTH, begin + (renewed or LENGTH))
+        end = min(length, begin + (renewed or length))
         for at in range(begin, end):
             right = chances(logits[at], given, tokens[:at])
             total += float((right - chances(logits[at], sent, tokens[begin:at])).abs().sum()) / 2
         begin = end
-    return total / (LENGTH - moved_at)
+    return total / (length - moved_at)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default=MODEL)
-    args = parser.parse_args()
+    args = parse_with_quick(parser)
+    length, moves = (QUICK_LENGTH, QUICK_MOVES) if args.quick else (LENGTH, MOVES)
     torch.manual_seed(0)
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).eval()
@@ -86,8 +91,8 @@ def main() -> None:
             message = [{"role": "user", "content": prompt}]
             ids = tokenizer.apply_chat_template(message, add_generation_prompt=True, return_tensors="pt")
             ids = ids if isinstance(ids, torch.Tensor) else ids["input_ids"]
-            answer = write(model, ids, given)
-            for moved_at in MOVES:
+            answer = write(model, ids, given, length)
+            for moved_at in moves:
                 for each, (helped, caches) in zip(found, ((False, True), (True, True), (True, False)), strict=True):
                     each.append(distance(*answer, given, moved_at, helped, caches))
         name, value = next(iter(given.items()))

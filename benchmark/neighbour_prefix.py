@@ -20,6 +20,7 @@ import aiohttp
 
 import report
 from load import Stream, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 LENGTHS = (256, 1024, 4096)
@@ -68,10 +69,7 @@ def main() -> None:
     parser.add_argument("--prompts", type=int, default=10, help="of each length")
     parser.add_argument("--port", type=int, default=30560, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one prompt of each length: whether it works")
-    args = parser.parse_args()
-    if args.quick:
-        args.prompts = 1
+    args = parse_with_quick(parser, prompts=1, lengths=[256])
     exit_on_sigterm()
     args.model = args.model or make_model()
     values: list[dict[str, Any]] = []

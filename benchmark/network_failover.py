@@ -26,6 +26,7 @@ import aiohttp
 import failover
 import report
 from load import client_session
+from options import parse_with_quick
 from servers import ROOT, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
 
 sys.path.insert(0, str(ROOT / "test"))
@@ -177,6 +178,8 @@ async def measure(cluster: Cluster, args: argparse.Namespace, rounds: list[dict[
     """Appends to ``rounds``, so that what an interrupted run has measured is there."""
     async with client_session() as session:
         bench = NetworkBench(cluster, session, vocabulary(args.model), args.seed)
+        if args.quick:
+            bench.observed = None
         for fault in args.faults:
             for i in range(args.repeats):
                 rounds.append(await bench.stall_round(fault, args.streams))
@@ -202,11 +205,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--lease", type=float, default=3.0, help="of the server")
     parser.add_argument("--port", type=int, default=30500, help="the next one is listened on too")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="once each, 4 streams: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.repeats, args.streams = 1, 4
-    return args
+    return parse_with_quick(parser, faults=["rank SIGKILL", "link down"], repeats=1, streams=2)
 
 
 def main() -> None:

@@ -29,6 +29,7 @@ import aiohttp
 
 import report
 from load import Load, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 STREAMS = 4
@@ -195,11 +196,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--port", type=int, default=30520)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="once each: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.repeats = 1
-    return args
+    return parse_with_quick(parser, repeats=1, only=["prompt of 1 MB", "/tokenize 1 MB"])
 
 
 def main() -> None:

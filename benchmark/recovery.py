@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how long a group of two ranks is gone when one of them dies: see README.md beside this file.
 
-    python benchmark/recovery.py [--rounds N] [--kills N] [--model DIR] [-- FLAGS of the servers]
+    python benchmark/recovery.py [--quick] [--rounds N] [--kills N] [--model DIR] [-- FLAGS of the servers]
 
 Three ways back, in turn: SGLang itself, started again at once; and a server of ours with that one group, whose next
 epoch was made ahead, or which is started again whole.
@@ -25,6 +25,7 @@ import numpy as np
 import psutil
 
 import report
+from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
 
 #: name -> flags; the first one is upstream's server, which knows none of ours
@@ -105,7 +106,7 @@ class Bench:
         with self._start(way, number) as server:
             for _ in range(self._args.kills):
                 server.wait_ready()
-                time.sleep(SETTLE)
+                time.sleep(0 if self._args.quick else SETTLE)
                 rank = self._chance.randrange(2)
                 at = time.monotonic()
                 os.kill(ranks_of(server)[rank], signal.SIGKILL)
@@ -150,7 +151,7 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=31900)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("flags", nargs="*", help="for all servers, upstream's too; behind --")
-    args = parser.parse_args()
+    args = parse_with_quick(parser, rounds=1, kills=1, cold_kills=1)
     exit_on_sigterm()
     args.model = args.model or make_model()
     with tempfile.TemporaryDirectory() as directory:

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-RESULTS = Path(__file__).resolve().parent / "results"
+RESULTS = Path(os.environ.get("KEVLAR_BENCHMARK_RESULTS", Path(__file__).resolve().parent / "results"))
 
 
 def milliseconds(seconds: Sequence[float]) -> str:
@@ -87,8 +87,8 @@ def keeping(name: str, options: argparse.Namespace, values: Any) -> Iterator[dic
 
 
 def save(name: str, content: dict[str, Any]) -> Path:
-    """Write ``content`` to ``benchmark/results/NAME-TIME.json``."""
-    RESULTS.mkdir(exist_ok=True)
+    """Write ``content`` to ``NAME-TIME.json`` in `RESULTS`."""
+    RESULTS.mkdir(parents=True, exist_ok=True)
     path = RESULTS / f"{name}-{datetime.datetime.now():%Y%m%d-%H%M%S}.json"
     path.write_text(json.dumps(content, indent=1))
     return path

@@ -29,6 +29,7 @@ import numpy as np
 import report
 from load import Stream, client_session, random_prompt
 from network_failover import new_key
+from options import parse_with_quick
 from persistent_client import Answered, Ask, answer
 from servers import START_TIMEOUT, Launch, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar import transport
@@ -191,7 +192,9 @@ async def measure(name: str, way: Groups | StockPair, args: argparse.Namespace, 
         if isinstance(way, Groups) and name != "no-roles":
             found["decode_prefills"] = way.decode_prefills()
         # Without roles, a death is what failover.py shows.
-        for victim in ROLES * args.kills if name != "no-roles" else ():
+        # A quick run does not wait for SGLang's servers to restart.
+        skips_kills = name == "no-roles" or (args.quick and isinstance(way, StockPair))
+        for victim in () if skips_kills else ROLES * args.kills:
             if time.monotonic() < end:
                 one = cost(expected, await bench.load(victim), args.patience)
                 found["costs"].setdefault(victim, []).append(one)
@@ -242,10 +245,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10, help="after which nobody dies any more")
     parser.add_argument("--port", type=int, default=30530, help="and the two next ones; below ip_local_port_range")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--quick", action="store_true", help="fewer requests: only whether it works")
-    args = parser.parse_args()
-    if args.quick:
-        args.seconds, args.alone = 6, 2
+    args = parse_with_quick(parser, ways=["roles-memory", "sglang-pair"], seconds=1, interval=1, long=300, alone=1)
     if any("transfer" in way or WAYS[way] is None for way in args.ways):
         try:
             transport.require("mooncake")

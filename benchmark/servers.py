@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -31,6 +32,8 @@ _ROLES = {
 SHARED_MEMORY = Path("/dev/shm")
 #: how the files begin that SGLang's processes leave there when they are killed
 _LEFT = ("sglang_loads_", "sgl_shm_mq_", "sem.mp-")
+#: Starts each launcher. The tests of the quick runs replace it, to fork launchers that have SGLang imported already.
+start_process: Callable[..., Any] = subprocess.Popen
 
 
 class Launch:
@@ -45,7 +48,8 @@ class Launch:
         self._output = log.open("wb")
         # Engines with tiny models: more threads than one each only get in each other's way.
         environment = {"OMP_NUM_THREADS": "1", **os.environ, **(variables or {})}
-        self.process = (subprocess.Popen if host is None else host.popen)(
+        start = start_process if host is None else functools.partial(host.popen, start=start_process)
+        self.process = start(
             command, stdout=self._output, stderr=subprocess.STDOUT, env=environment, start_new_session=True
         )
 

@@ -23,6 +23,7 @@ import numpy as np
 
 import report
 from load import Load, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 LOADS = (1, 8, 16)
@@ -128,10 +129,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lone", action="store_true", help="one group")
     parser.add_argument("--copies", action="store_true", help="groups shadow to each other, as on GPUs")
-    parser.add_argument("--quick", action="store_true", help="two pairs of one load: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.pairs, args.loads = 2, [8]
+    args = parse_with_quick(parser, pairs=1, loads=[2], new_tokens=20)
     exit_on_sigterm()
     args.model = args.model or make_model()
     runs: dict[int, list[dict[str, Any]]] = {}

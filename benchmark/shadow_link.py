@@ -34,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "test"))
 
 from net.hosts import Host, Hosts, unavailable
 from net.link_faults import Faults
+from options import parse_with_quick
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.cluster import keys
 from sglang_kevlar.control.shadow_link import SentSequence
@@ -259,16 +260,15 @@ def plain(line: Line, megabytes: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--role", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
-    parser.add_argument("--quick", action="store_true")
     parser.add_argument("--transports", nargs="+", default=["shm", "tcp"], choices=["shm", "tcp", "mooncake"])
     parser.add_argument("--rates", nargs="+", type=int, default=[0], help="of the line, Mbit/s; 0: no limit")
     parser.add_argument("--delays", nargs="+", type=int, default=[None], help="of the line, ms one way")
     parser.add_argument("--repeats", type=int, default=3)
-    args = parser.parse_args()
+    args = parse_with_quick(parser, repeats=1, transports=["tcp"])
     if args.role:
         play(*args.role)
         return
-    repeats = 1 if args.quick else args.repeats
+    repeats = args.repeats
     lines = [Line(rate, delay) for rate in args.rates for delay in args.delays]
     if not all(line.loopback for line in lines) and (reason := unavailable(wire=args.delays != [None])):
         sys.exit(reason)
@@ -285,7 +285,8 @@ def main() -> None:
         cells = [[plain(line, megabytes) for _ in range(repeats)]]
         full = [measure(transport, line, megabytes) for _ in range(repeats)]
         speed = sorted(one["MB/s"] for one in full)[repeats // 2]
-        half = [measure(transport, line, megabytes, LOAD * speed * 1e6) for _ in range(repeats)]
+        # Each measurement imports SGLang at both ends, which is most of a quick run's time.
+        half = full if args.quick else [measure(transport, line, megabytes, LOAD * speed * 1e6) for _ in range(repeats)]
         cells += [[one[name] for one in full] for name in ("MB/s", "source", "store")]
         cells += [[one[name] for one in half] for name in ("median", "p99")]
         print(f"| {transport} | {line.words} | {' | '.join(map(spread, cells))} |", flush=True)

@@ -25,6 +25,7 @@ import numpy as np
 
 import report
 from load import Load, Stream, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 CONTEXTS = (512, 2048, 8192, 16384)
@@ -104,10 +105,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=3, help="in each turn, for each context")
     parser.add_argument("--port", type=int, default=30520, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one kill each, short contexts: whether it works")
-    args = parser.parse_args()
-    if args.quick:
-        args.turns, args.kills, args.contexts = 1, 1, [512, 2048]
+    args = parse_with_quick(parser, ways=["pool"], turns=1, kills=1, contexts=[512])
     if ("before" in args.ways) is not (args.before is not None):
         parser.error("the way `before` and --before need each other")
     exit_on_sigterm()

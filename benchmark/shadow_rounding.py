@@ -26,11 +26,14 @@ import aiohttp
 
 import report
 from load import Load, Stream, client_session
+from options import parse_with_quick
 from servers import ROOT, Server, exit_on_sigterm
 
 NEW_TOKENS = 200
 #: the kill comes when a stream has so many tokens
 CUT_AT = (10, 150)
+#: in a quick run: early, so that no stream ends before the kill on a busy machine
+QUICK_CUT_AT = (10, 10)
 DEMO_MODEL = ROOT / "python/sglang_kevlar/demo/model"
 
 
@@ -60,7 +63,8 @@ def prompts(count: int, chance: random.Random) -> list[str]:
 
 
 class Bench:
-    def __init__(self, server: Server, session: aiohttp.ClientSession, seed: int) -> None:
+    def __init__(self, server: Server, session: aiohttp.ClientSession, seed: int, cut_at: tuple[int, int]) -> None:
+        self._cut_at = cut_at
         self._server = server
         self._session = session
         self._chance = random.Random(seed)
@@ -92,7 +96,7 @@ class Bench:
             for body in bodies:
                 load.start(body)
             if kill:
-                await load.wait_for_tokens(self._chance.randint(*CUT_AT))
+                await load.wait_for_tokens(self._chance.randint(*self._cut_at))
                 os.kill(self._server.status()["groups"][0]["pids"]["ranks"][0], signal.SIGKILL)
             await load.finished()
         if failed := [stream.error for stream in load.streams if stream.error]:
@@ -121,7 +125,7 @@ def measure(args: argparse.Namespace, name: str, flags: list[str]) -> dict[str, 
 
     async def rounds(server: Server) -> None:
         async with client_session() as session:
-            bench = Bench(server, session, args.seed)
+            bench = Bench(server, session, args.seed, QUICK_CUT_AT if args.quick else CUT_AT)
             for number in range(args.rounds):
                 again, cut = await bench.round(args.streams)
                 counts["again"].add(again)
@@ -142,12 +146,11 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=16, help="at once")
     parser.add_argument("--port", type=int, default=30510, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one round each: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.rounds = 1
+    args = parse_with_quick(parser, rounds=1, streams=2)
     exit_on_sigterm()
     ways = {"shadow": [], "token replay (--shadow-memory 0)": ["--shadow-memory", "0"]}
+    if args.quick:
+        ways = {"shadow": ways["shadow"]}
     results: dict[str, dict[str, Count]] = {}
     kept: dict[str, Any] = {}
     with report.keeping("shadow_rounding", args, kept) as machine:

@@ -26,6 +26,7 @@ import numpy as np
 import report
 from copy_cost import Pair
 from load import Stream, client_session, random_prompt, request_body
+from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 
 #: Prompts come last: what they leave is copied after them.
@@ -165,10 +166,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=10, help="of a round, and half as many with py-spy")
     parser.add_argument("--port", type=int, default=30550, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one short round: whether it works, no figures")
-    args = parser.parse_args()
-    if args.quick:
-        args.streams, args.rounds, args.seconds = [8], 1, 3
+    args = parse_with_quick(parser, streams=[4], rounds=1, seconds=2, prompt_tokens=300)
     exit_on_sigterm()
     args.model = args.model or make_model()
     runs: dict[str, Any] = {}

@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 """Measure our router and sglang-router side by side, on the same four SGLang servers, which die and come back.
 
-    python benchmark/two_routers.py --router PYTHON [--minutes 10]
+    python benchmark/two_routers.py [--quick] [--router PYTHON] [--minutes 10]
 
-PYTHON is an interpreter that has sglang-router. Each router gets the same conversations at the same time: about long
-documents, of which each conversation has one, with several questions. The documents of one router are not those of the
-other, so neither finds what the other has had computed.
+PYTHON is an interpreter that has sglang-router; the default is that of $KEVLAR_ROUTERS, or of .venv/routers.
+
+Each router gets the same conversations at the same time: about long documents, of which each conversation has one,
+with several questions. The documents of one router are not those of the other, so neither finds what the other has had
+computed.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
+import shutil
 import statistics
 import subprocess
 import sys
@@ -25,6 +28,7 @@ import aiohttp
 
 import report
 from load import Stream, client_session
+from options import ROUTER_PYTHON, parse_with_quick
 from servers import ROOT, Restarted, Server, exit_on_sigterm, make_model
 
 SERVERS = 4
@@ -45,7 +49,7 @@ class RouterResults:
     def cached(self) -> float:
         """The share of prompt tokens that a server had already."""
         metas = [stream.meta_info for stream in self.streams if stream.done and not stream.error]
-        return sum(meta["cached_tokens"] for meta in metas) / sum(meta["prompt_tokens"] for meta in metas)
+        return sum(meta["cached_tokens"] for meta in metas) / max(sum(meta["prompt_tokens"] for meta in metas), 1)
 
 
 class Bench:
@@ -54,7 +58,7 @@ class Bench:
         self._died_at = -1e9
         self.deaths = 0
         self.results: dict[str, RouterResults] = {}
-        self._servers = [self._restarted(args.port + 10 * (number + 1), directory) for number in range(SERVERS)]
+        self._servers = [self._restarted(args.port + 10 * (number + 1), directory) for number in range(args.servers)]
 
     def _restarted(self, port: int, directory: Path) -> Restarted:
         def start(number: int) -> Server:
@@ -75,8 +79,8 @@ class Bench:
     async def _end_servers(self, until: float) -> None:
         """One after the other, and each only while all others serve."""
         chance = random.Random(self._args.seed)
-        while time.monotonic() + BETWEEN_DEATHS < until:
-            await asyncio.sleep(BETWEEN_DEATHS)
+        while time.monotonic() + self._args.kill_interval < until:
+            await asyncio.sleep(self._args.kill_interval)
             while not await asyncio.to_thread(self.ready):
                 await asyncio.sleep(1)
             self._died_at, self.deaths = time.monotonic(), self.deaths + 1
@@ -124,20 +128,24 @@ def table(results: dict[str, RouterResults]) -> str:
     rows = []
     for name, of_router in results.items():
         first = [stream.first_token_seconds() for stream in of_router.streams if stream.done and not stream.error]
-        times = f"{1e3 * statistics.median(first):.0f}"
+        times = f"{1e3 * statistics.median(first):.0f}" if first else "-"
         rows.append([name, len(of_router.streams), len(of_router.errors), f"{of_router.cached():.1%}", times])
     return report.markdown(["router", "requests", "not whole", "prompt tokens cached", "first token, ms, p50"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--router", required=True, metavar="PYTHON")
+    parser.add_argument("--router", default=str(ROUTER_PYTHON), metavar="PYTHON")
     parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
     parser.add_argument("--minutes", type=float, default=10.0)
+    parser.add_argument("--servers", type=int, default=SERVERS)
+    parser.add_argument("--kill-interval", type=float, default=BETWEEN_DEATHS, help="seconds between two kills")
     parser.add_argument("--tokens", type=int, default=4000, help="of each document (default: %(default)s)")
     parser.add_argument("--port", type=int, default=27000, help="and some above it")
     parser.add_argument("--seed", type=int, default=0)
-    args = parser.parse_args()
+    args = parse_with_quick(parser, servers=2, minutes=0.1, kill_interval=3, tokens=200)
+    if shutil.which(args.router) is None:
+        parser.error(f"{args.router} does not exist; name an interpreter that has sglang-router with --router")
     exit_on_sigterm()
     args.model = args.model or make_model()
     before = report.machine()
@@ -162,7 +170,10 @@ def main() -> None:
 
 def start(args: argparse.Namespace, logs: Path) -> dict[str, subprocess.Popen[bytes]]:
     """Both routers, by their URLs: ours comes first."""
-    servers = ["--worker-urls", *(f"http://127.0.0.1:{args.port + 10 * (number + 1)}" for number in range(SERVERS))]
+    servers = [
+        "--worker-urls",
+        *(f"http://127.0.0.1:{args.port + 10 * (number + 1)}" for number in range(args.servers)),
+    ]
     ours = [sys.executable, "-m", "sglang_kevlar.launch_router"]
     theirs = [args.router, "-m", "sglang_router.launch_router", "--prometheus-port", str(args.port + 3)]
     started = {}

@@ -24,7 +24,9 @@ def draw(runs: Sequence[Run], path: Path) -> None:
     for axes in (above, below):
         axes.axvline(0, color="black", linewidth=0.8, linestyle="--")
         axes.grid(alpha=0.3)
-    above.set_yscale("log")
+    # A run that is shorter than the window has no points, which matplotlib cannot put on a logarithmic axis.
+    if any(len(line.get_ydata()) for line in above.lines[: len(runs)]):
+        above.set_yscale("log")
     above.set_ylabel(f"time to first token, s\n(mean of {WINDOW:g} s of arrivals)")
     above.legend(loc="upper right")
     below.set_ylabel("tokens/s received")

@@ -29,12 +29,15 @@ from workload import Ask, conversation, poisson, read_trace
 
 import report
 from load import Load, client_session, request_body
+from options import parse_with_quick
 from persistent_client import Answered, answer
 from servers import exit_on_sigterm, make_model, vocabulary
 
 RATES = (0.5, 1.0, 1.5)
 #: seconds: of arrivals, until the kill, and for answers that are late
 LENGTH, KILL_AT, PATIENCE = 60.0, 20.0, 120.0
+#: A quick run has so many requests, with so many output tokens at most, and the kill comes after so many seconds.
+QUICK_REQUESTS, QUICK_TOKENS, QUICK_KILL_AT_S = 6, 50, 1.0
 
 
 def systems(args: argparse.Namespace) -> dict[str, Callable[[Path], System]]:
@@ -46,7 +49,8 @@ def systems(args: argparse.Namespace) -> dict[str, Callable[[Path], System]]:
         chosen["SGLang behind sglang-router"] = lambda directory: Router(
             args.model, args.port, directory, args.router_python
         )
-    chosen["ours, no shadow"] = lambda directory: Ours(args.model, args.port, directory, "--shadow-memory", "0")
+    if not args.quick:
+        chosen["ours, no shadow"] = lambda directory: Ours(args.model, args.port, directory, "--shadow-memory", "0")
     chosen["ours"] = lambda directory: Ours(args.model, args.port, directory)
     return chosen
 
@@ -74,8 +78,9 @@ async def measure(
     asks: list[Ask],
     times: list[float],
     reference: list[list[int]],
-    killing: bool,
+    kill_at: float | None,
 ) -> Run:
+    """``kill_at``: seconds until a worker is killed; None for a failure-free run."""
     begin = time.monotonic()
     deadline = begin + times[-1] + PATIENCE
     answers: list[Answered] = []
@@ -85,8 +90,8 @@ async def measure(
             asyncio.create_task(_client(session, system.url, number, ask, begin + at, deadline, answers))
             for number, (ask, at) in enumerate(zip(asks, times, strict=True))
         ]
-        if killing:
-            await asyncio.sleep(KILL_AT)
+        if kill_at is not None:
+            await asyncio.sleep(kill_at)
             kill = await _kill(system, deadline)
         await asyncio.gather(*clients)
     answers.sort(key=lambda one: one.number)
@@ -176,8 +181,7 @@ def main() -> None:
     parser.add_argument("--router-python", help="interpreter that has sglang-router; without it the router is left out")
     parser.add_argument("--port", type=int, default=30540, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--quick", action="store_true", help="one rate, 20 requests: whether it works, no figures")
-    args = parser.parse_args()
+    args = parse_with_quick(parser, rates=[2.0])
     exit_on_sigterm()
     args.model = args.model or make_model()
     chance = random.Random(args.seed)
@@ -185,10 +189,11 @@ def main() -> None:
         asks, times = read_trace(args.trace, chance, vocabulary(args.model))
         plans = {len(times) / times[-1]: times}
     else:
-        rates = args.rates[:1] if args.quick else args.rates
-        counts = {rate: 20 if args.quick else round(rate * LENGTH) for rate in rates}
+        counts = {rate: QUICK_REQUESTS if args.quick else round(rate * LENGTH) for rate in args.rates}
         asks = conversation(max(counts.values()), chance, vocabulary(args.model))
-        plans = {rate: poisson(counts[rate], rate, random.Random(args.seed)) for rate in rates}
+        plans = {rate: poisson(counts[rate], rate, random.Random(args.seed)) for rate in args.rates}
+    if args.quick:
+        asks = [Ask(ask.prompt, min(ask.new_tokens, QUICK_TOKENS)) for ask in asks]
     values: dict[str, Any] = {}
     runs: list[Run] = []
     with report.keeping("experiment", args, values) as machine:
@@ -202,7 +207,8 @@ def main() -> None:
                     if not reference:
                         reference.extend(asyncio.run(undisturbed(system.url, asks)))
                     times = plans[rate]
-                    run = asyncio.run(measure(system, name, rate, asks[: len(times)], times, reference, killing))
+                    kill_at = (QUICK_KILL_AT_S if args.quick else KILL_AT) if killing else None
+                    run = asyncio.run(measure(system, name, rate, asks[: len(times)], times, reference, kill_at))
                 finally:
                     system.close()
             values[f"{name}, {rate:g}/s{'' if killing else ', nothing killed'}"] = run.to_json()
@@ -212,7 +218,7 @@ def main() -> None:
         made = systems(args)
         runs = [run_once(name, make, rate, True) for name, make in made.items() for rate in plans]
         middle = sorted(plans)[len(plans) // 2]
-        calm = [run_once(name, make, middle, False) for name, make in made.items()]
+        calm = [run_once(name, make, middle, False) for name, make in made.items() if name == "ours" or not args.quick]
     runs.sort(key=lambda run: run.rate)
     print(f"{report.describe(machine)}\n\nMean / p99; a worker is killed.\n\n{table(runs)}\n")
     print(f"From the kill on:\n\n{recovery(runs)}\n\nNothing is killed:\n\n{table(calm)}\n")

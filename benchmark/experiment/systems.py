@@ -36,6 +36,7 @@ class Ours:
 
     def detected(self) -> float | None:
         """When the loss was known to whom it concerns, by the wall clock; None where nobody says it."""
+        _wait(lambda: bool(self._server.status()["failovers"]), START_TIMEOUT)
         record = self._server.status()["failovers"][-1]
         return datetime.datetime.fromisoformat(record["at"]).timestamp()
 
