@@ -54,11 +54,19 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("kind", [Slime, Areal, Miles, Colocated, Publisher, Broadcaster, Verl])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Slime,
+        Broadcaster,
+        *(pytest.param(kind, marks=pytest.mark.slow) for kind in (Areal, Miles, Colocated, Publisher, Verl)),
+    ],
+)
 def test_samples_through_kills(kind: type[Trainer], models: Path, other_weights: Path, tmp_path: Path) -> None:
     run(kind, [models / "llama-f32", other_weights], tmp_path)
 
 
+@pytest.mark.slow
 def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weights: Path, tmp_path: Path) -> None:
     """The trainer makes it once. Updates go on while a group is dead, and reach it when it is back."""
     checkpoints = [models / "llama-f32", other_weights]
@@ -98,6 +106,7 @@ def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weight
         assert Judge(server.url, checkpoints).check(samples)
 
 
+@pytest.mark.slow
 def test_a_trainer_that_never_comes_does_not_hold_up_the_end(models: Path, tmp_path: Path) -> None:
     """Neither the processes that join over Gloo, nor the ranks that do so over NCCL."""
     flags = ("--drain-timeout", "10")

@@ -25,7 +25,6 @@ CONTEXT = int(os.environ.get("KEVLAR_CONTEXT", "8000"))
 LINE = os.environ.get("KEVLAR_LINE", "0")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_streams_leave_a_machine_that_is_taken_back(models: Path, tmp_path: Path) -> None:
     cloud, cluster = Cloud(), Cluster(tmp_path)

@@ -103,7 +103,13 @@ def play(server: Server, streams: Streams, calls: list[Call], at_once: int = 1, 
     streams.aborts = False
 
 
-@pytest.mark.parametrize("seconds", [SECONDS, pytest.param(1800, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "seconds",
+    [
+        pytest.param(SECONDS, marks=pytest.mark.slow),
+        pytest.param(1800, marks=[pytest.mark.soak, pytest.mark.timeout(3600)]),
+    ],
+)
 def test_no_order_of_control_calls_ends_a_group_or_blocks_anybody(
     server: Server, calls: list[Call], seconds: float
 ) -> None:
@@ -115,6 +121,7 @@ def test_no_order_of_control_calls_ends_a_group_or_blocks_anybody(
                 break
 
 
+@pytest.mark.slow
 def test_every_control_route_is_called(server: Server, calls: list[Call]) -> None:
     known = {call.path.partition("?")[0] for call in calls} | GOOD.keys() | LEFT_OUT.keys()
     routes = server.get("/openapi.json").json()["paths"]

@@ -28,10 +28,11 @@ def test_the_offline_engine_survives_the_loss_of_a_group(models: Path) -> None:
 ASYNC_PROGRAM = PROGRAMS / "engine_in_event_loop.py"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("made", "then"),
-    [("inside", "already running"), pytest.param("outside", "another", marks=pytest.mark.slow)],
+    [("inside", "already running"), ("outside", "another")],
 )
 def test_the_engine_in_an_event_loop(models: Path, made: str, then: str) -> None:
     """Made inside a running loop or before it, as upstream's; a call from a second loop is an error, not a hang."""

@@ -53,8 +53,7 @@ def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
 
 @pytest.mark.parametrize(
     "round_number",
-    # Rounds 4 and 6 repeat the fault of an earlier round.
-    [0, 1, 2, 3, 5, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 6))],
+    [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS)))],
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, undisturbed, round_number) -> None:

@@ -129,7 +129,7 @@ def test_a_grammar_that_cannot_be_used_is_refused(server: Server, stream: bool) 
         assert answer.status_code == 400 and "grammar" in answer.json()["error"]["message"], (path, answer.text)
 
 
-@pytest.mark.parametrize("share", [SHARE, pytest.param(1.0, marks=[pytest.mark.slow, pytest.mark.timeout(7200)])])
+@pytest.mark.parametrize("share", [SHARE, pytest.param(1.0, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
 def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(server: Server, share: float) -> None:
     everything = list(every_field(server.get("/openapi.json").json(), _sampling(), VOCABULARY, CONTEXT))
     before = epochs(server)
@@ -146,7 +146,7 @@ def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(s
     assert streams.answers >= len(cases)
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(None, marks=[pytest.mark.slow, pytest.mark.timeout(7200)])])
+@pytest.mark.parametrize("count", [60, pytest.param(None, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
 def test_fields_that_are_fine_alone_are_fine_together(server: Server, count: int | None) -> None:
     before = epochs(server)
     cases = [native("stream", sampling_params={"temperature": 0, "max_new_tokens": 60, "ignore_eos": True})]

@@ -158,6 +158,7 @@ def test_each_group_publishes_at_its_own_port(server: Server, ports: Ports) -> N
         context.destroy(linger=0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_token_ids_alone_go_on_exactly(models: Path, tmp_path: Path) -> None:
     flags = f"""--skip-tokenizer-init --disable-radix-cache --enable-metrics --extra-metric-labels {{"site":"here"}}

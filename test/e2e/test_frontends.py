@@ -21,6 +21,7 @@ from joined import Joined, cluster_key
 from server import Server, free_port
 
 from sglang_kevlar.client import ResumingTransport
+from tiers import short_and_soak
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "net"))
 from balancer import Balancer, unavailable
@@ -164,6 +165,7 @@ def test_a_stream_goes_on_at_the_other_frontend(whole: Cluster) -> None:
     assert last["meta_info"]["kevlar"]["redirects"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_every_feature_through_the_death_of_its_frontend(whole: Cluster, balancer: Balancer) -> None:
     balancer.wait({"a": "UP", "b": "UP"})
@@ -195,15 +197,15 @@ def run(case: Case, url: str) -> Answer:
         return case.run(url, client=client)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(500)
 def test_frontends_and_groups_that_die_together(whole: Cluster, balancer: Balancer) -> None:
     die(whole, balancer, streams=24, rounds=1, seed=7, groups_too=lambda number: True)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-def test_two_hundred_streams_and_twenty_dead_frontends(whole: Cluster, balancer: Balancer) -> None:
-    die(whole, balancer, streams=200, rounds=20, seed=8, groups_too=lambda number: number % 2 == 1)
+@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=2, soak=20, timeout_each_s=150))
+def test_two_hundred_streams_survive_repeated_frontend_kills(whole: Cluster, balancer: Balancer, kills: int) -> None:
+    die(whole, balancer, streams=200, rounds=kills, seed=8, groups_too=lambda number: number % 2 == 1)
 
 
 def die(

@@ -21,7 +21,7 @@ from net.hosts import Hosts, unavailable
 from net.link_faults import Faults
 from sglang_kevlar.client import ResumingTransport
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))]
 
 NAMES, WORKER, CLIENTS = ("a", "b"), "w", "clients"
 LEASE = 1.5
@@ -139,7 +139,7 @@ def part(hosts: Hosts, *, both_ways: bool = True) -> None:
     "both_ways",
     [
         pytest.param(True, id="both ways"),
-        pytest.param(False, marks=pytest.mark.slow, id="one way"),
+        pytest.param(False, id="one way"),
     ],
 )
 def test_frontends_that_lose_each_other_keep_their_clients(world: World, running: Running, both_ways: bool) -> None:
@@ -164,7 +164,6 @@ def test_clients_of_a_frontend_that_is_cut_off_go_on_at_the_other(world: World, 
     assert world.ask(0, "a") == running._expected[0]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_frontends_that_lose_each_other_again_and_again(world: World, running: Running) -> None:
     """Each goes on with what the other one has, again and again; the clients get what their own frontend makes."""

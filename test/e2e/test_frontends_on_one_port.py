@@ -133,6 +133,7 @@ def test_one_frontend_dies(server: TwoFrontends) -> None:
     server.wait_whole()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_one_frontend_hangs(server: TwoFrontends, models: Path) -> None:
     """It is replaced. Its kept requests go on in the other one, and new weights wait for its end."""

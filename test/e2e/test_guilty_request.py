@@ -16,8 +16,8 @@ from test_images import IMAGE, png, url_of
     ("model", "ranks"),
     [
         ("llama-f32", 1),
-        ("llama-f32", 2),
-        ("vision-f32", 1),
+        pytest.param("llama-f32", 2, marks=pytest.mark.slow),
+        pytest.param("vision-f32", 1, marks=pytest.mark.slow),
     ],
 )
 def test_an_unknown_fault_in_a_scheduler_ends_one_group_once(
@@ -46,6 +46,7 @@ def test_an_unknown_fault_in_a_scheduler_ends_one_group_once(
         assert max(answer.redirects for answer in answers) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_only_the_guilty_one_is_refused(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", env={"KEVLAR_TEST_BROKEN": "killed_by_token_777"}) as server:

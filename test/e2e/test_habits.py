@@ -27,6 +27,8 @@ from debugger import stopped_by_a_debugger
 from sglang_kevlar.protocol.launch import EXIT_CONFIG
 from waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 #: Only this server sees it, and it can be made full. So the run directory is there, too.
 SHARED_MEMORY = Path("/dev/shm")
 LOAD = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 120}) for i in range(4)]

@@ -15,8 +15,9 @@ PROMPT = 640
 LORA = ("--enable-lora", "--max-lora-rank", "16", "--lora-paths", "adapter={models}/lora")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", [LORA, ("--tp-size", "2"), ("--pp-size", "2")])
+@pytest.mark.parametrize(
+    "layout", [LORA, *(pytest.param((flag, "2"), marks=pytest.mark.slow) for flag in ("--tp-size", "--pp-size"))]
+)
 def test_stored_kv_serves_equal_weights_alone(
     models: Path, other_weights: Path, tmp_path: Path, layout: tuple[str, ...]
 ) -> None:

@@ -208,6 +208,7 @@ def test_a_host_that_is_cut_off_is_given_up_and_taken_back(world: World, expecte
     cut_off_and_take_back(world, expected, cut)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("fault", "seconds"),
@@ -232,6 +233,7 @@ def test_what_passes_within_the_lease_changes_nothing(
     assert world.status(victim)["epoch"] == known["epoch"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_group_comes_back_under_load_after_an_outage_longer_than_the_lease(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
@@ -280,6 +282,7 @@ def test_a_frontend_that_stood_still_finds_its_groups_gone_and_gets_them_back(wo
     assert world.failovers() == before + len(WORKERS)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
@@ -300,6 +303,7 @@ def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World,
     world.wait_nothing_runs(known["name"])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_groups_that_lose_each_other_lose_their_shadows_and_nothing_else(world: World, expected: Expected) -> None:
     def linked(status: dict[str, Any]) -> list[bool]:
@@ -333,6 +337,7 @@ def test_groups_of_several_ranks(models: Path, tmp_path: Path) -> None:
         cut_off_and_take_back(world, undisturbed(world.server), pull_cable)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_lost_host_costs_little_although_copiers_die(world: World) -> None:
     """KV goes to the other host by processes of its own. Each of them is killed again and again."""

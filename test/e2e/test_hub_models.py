@@ -18,6 +18,8 @@ from server import Server
 from streams import through_a_kill
 from transformers import AutoModel, AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
+pytestmark = pytest.mark.slow
+
 #: Each begins as the one before, so a server that kept KV of encoders would use it.
 SENTENCES = ["The ship left the harbour.", "The ship left the harbour at night.", "The ship left", "Soup is ready."]
 
@@ -48,7 +50,6 @@ def test_embeddings_of_an_encoder(tmp_path: Path) -> None:
         assert refused.status_code == 400 and "makes embeddings" in refused.text, refused.text
 
 
-@pytest.mark.slow
 def test_scores_of_a_reranker(tmp_path: Path) -> None:
     name, query = "cross-encoder/ms-marco-MiniLM-L6-v2", "When did the ship leave?"
     tokenizer = AutoTokenizer.from_pretrained(name)
@@ -63,7 +64,6 @@ def test_scores_of_a_reranker(tmp_path: Path) -> None:
             torch.testing.assert_close(torch.tensor([scores[n] for n in range(4)]), expected, atol=1e-4, rtol=0)
 
 
-@pytest.mark.slow
 def test_an_answer_outlives_a_kill(tmp_path: Path) -> None:
     name, prompt, length = "distilbert/distilgpt2", "The capital of France is", 120
     tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModelForCausalLM.from_pretrained(name)
@@ -75,7 +75,6 @@ def test_an_answer_outlives_a_kill(tmp_path: Path) -> None:
     assert answer.texts == [tokenizer.decode(expected[0, asked.input_ids.shape[1] :])]
 
 
-@pytest.mark.slow
 def test_speech_to_text(tmp_path: Path) -> None:
     recording = tmp_path / "bell.wav"
     with wave.open(str(recording), "wb") as file:

@@ -25,15 +25,15 @@ MOST = INTERVAL + 2
 
 CONFIGURATIONS: list[Any] = [
     pytest.param(("qwen3-next", {}), id="qwen3-next"),
-    pytest.param(("qwen3.5", {}), id="qwen3.5", marks=pytest.mark.slow),
-    pytest.param(("qwen3.5", {"chunked_prefill_size": 64, "page_size": 16}), id="pages", marks=pytest.mark.slow),
-    pytest.param(("qwen3-next", NO_BUFFER), id="no-buffer", marks=pytest.mark.slow),
-    pytest.param(("qwen3-next", {"tp_size": 2}), id="tp2", marks=pytest.mark.slow),
-    pytest.param(("qwen3.5", {"mamba_radix_cache_strategy": "extra_buffer_lazy"}), id="lazy", marks=pytest.mark.slow),
-    pytest.param(("qwen3.5", {"enable_int8_mamba_checkpoint": True}), id="int8", marks=pytest.mark.slow),
-    pytest.param(("falcon-h1", {}), id="falcon-h1", marks=pytest.mark.slow),
-    pytest.param(("granite-hybrid", {}), id="granite-hybrid", marks=pytest.mark.slow),
-    pytest.param(("nemotron-h", NO_BUFFER), id="nemotron-h", marks=pytest.mark.slow),
+    pytest.param(("qwen3.5", {}), id="qwen3.5"),
+    pytest.param(("qwen3.5", {"chunked_prefill_size": 64, "page_size": 16}), id="pages"),
+    pytest.param(("qwen3-next", NO_BUFFER), id="no-buffer"),
+    pytest.param(("qwen3-next", {"tp_size": 2}), id="tp2"),
+    pytest.param(("qwen3.5", {"mamba_radix_cache_strategy": "extra_buffer_lazy"}), id="lazy"),
+    pytest.param(("qwen3.5", {"enable_int8_mamba_checkpoint": True}), id="int8"),
+    pytest.param(("falcon-h1", {}), id="falcon-h1"),
+    pytest.param(("granite-hybrid", {}), id="granite-hybrid"),
+    pytest.param(("nemotron-h", NO_BUFFER), id="nemotron-h"),
 ]
 
 
@@ -46,6 +46,7 @@ def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[Resu
     engine.shutdown()
 
 
+@pytest.mark.slow
 def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path]) -> None:
     engine, model = started
     expected = reference(model)
@@ -53,6 +54,7 @@ def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path
         check_answers(engine, expected)
 
 
+@pytest.mark.slow
 def test_a_resumed_request_goes_on_exactly(started: tuple[ResumeEngine, Path]) -> None:
     check_goes_on(started[0])
 

@@ -16,6 +16,8 @@ from server import Server, free_port
 from streams import Streams
 from warm import BROKEN
 
+pytestmark = pytest.mark.slow
+
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "Sort a list."}], "temperature": 0, "max_tokens": 40}
 TOOLS = [{"type": "function", "function": {"name": "sort", "parameters": {"type": "object"}}}]
 UNPROTECTED = "x-kevlar-unprotected"

@@ -90,6 +90,7 @@ def pool_size(server: Server) -> int:
     return server.get("/server_info").json()["internal_states"][0]["memory_usage"]["token_capacity"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_without_kept_kv_the_next_epoch_has_a_pool_of_its_own(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--keep-kv", "off", groups=1, env=CHECKS) as server:

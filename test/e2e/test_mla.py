@@ -17,6 +17,8 @@ from resume_engine import Request, ResumeEngine
 
 from tiers import NOT_APPLICABLE
 
+pytestmark = pytest.mark.slow
+
 PORT = 33950
 NEW_TOKENS = 48
 #: around chunk and page boundaries, and past the original context of the model's yarn scaling
@@ -33,7 +35,7 @@ CONFIGURATIONS: list[Any] = [
         },
         id="no-overlap-deterministic-small-chunks-pages",
     ),
-    pytest.param({"tp_size": 2, "page_size": 64}, id="tp2-pages", marks=pytest.mark.slow),
+    pytest.param({"tp_size": 2, "page_size": 64}, id="tp2-pages"),
 ]
 
 

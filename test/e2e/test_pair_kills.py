@@ -56,7 +56,10 @@ def cases() -> list[Case]:
     return [*greedy, request(tokens(500, 4), 100, sampling=seeded), logprobs]
 
 
-@pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=2, soak=20, timeout_each_s=120))
+@pytest.mark.parametrize(
+    "kills",
+    [pytest.param(2, id="each role once"), *short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120)],
+)
 def test_halves_die_under_load(models: Path, tmp_path: Path, kills: int) -> None:
     halves = {kind: [half(kind, models, tmp_path / f"{kind}{i}") for i in range(2)] for kind in OF_HALF}
     servers = [*halves["prefill"], *halves["decode"]]

@@ -93,14 +93,13 @@ def test_other_kinds_of_kv(models: Path, tmp_path: Path, model: str, recomputed:
         check_killed(server, LONG, expected, PREFILL)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("model", "recomputed", "flags"),
     [
         ("llama-f32", 32, ()),
-        ("mla-f32", 64, ("--tp-size", "2", "--page-size", "16")),
-        ("llama-f32", 64, EAGLE),
+        pytest.param("mla-f32", 64, ("--tp-size", "2", "--page-size", "16"), marks=pytest.mark.slow),
+        pytest.param("llama-f32", 64, EAGLE, marks=pytest.mark.slow),
     ],
 )
 def test_sglangs_transfer(models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]) -> None:

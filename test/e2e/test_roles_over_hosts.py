@@ -55,7 +55,7 @@ def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "prompts",
-    ["first", "second"],
+    ["first", pytest.param("second", marks=pytest.mark.slow)],
 )
 def test_kv_goes_there_in_copies_that_run_ahead(models: Path, tmp_path: Path, prompts: str) -> None:
     check(models, tmp_path, prompts, recomputed=64)

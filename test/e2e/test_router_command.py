@@ -17,6 +17,8 @@ from server import START_TIMEOUT, Server, free_port
 
 from sglang_kevlar.router import RouterArgs, launch_router
 
+pytestmark = pytest.mark.slow
+
 #: seconds that a request may take, and may wait for others
 TIME, QUEUE = 20, 5
 

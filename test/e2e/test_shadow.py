@@ -282,7 +282,7 @@ LAYOUTS = [
     pytest.param("mla-f32", ("--page-size", "16"), id="MLA, page 16"),
     pytest.param("mla-f32", ("--tp-size", "2"), id="MLA, tp 2", marks=pytest.mark.slow),
     pytest.param("llama-f32", ("--tp-size", "2", "--page-size", "16"), id="tp 2, page 16", marks=pytest.mark.slow),
-    pytest.param("llama-f32", ("--pp-size", "2"), id="pp 2", marks=pytest.mark.slow),
+    pytest.param("llama-f32", ("--pp-size", "2"), id="pp 2"),
     pytest.param("moe-f32", ("--page-size", "64", "--disable-overlap-schedule"), id="page 64", marks=pytest.mark.slow),
 ]
 
@@ -311,8 +311,7 @@ def test_every_layout_shadows_its_shards(models: Path, tmp_path: Path, model: st
         assert server.log.read_text(errors="replace").count("KV is not shadowed") == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["tcp", "mooncake"])
+@pytest.mark.parametrize("name", [pytest.param("tcp", marks=pytest.mark.slow), "mooncake"])
 @pytest.mark.timeout(900)
 def test_it_travels_by_other_means(models: Path, tmp_path: Path, name: str) -> None:
     """Twice, so that a group which came back is written to, and writes. Over TCP with a cluster's key."""

@@ -38,8 +38,8 @@ ALGORITHMS = {
     "NEXTN": Algorithm(CHAIN, target="mtp-f32"),
     "NGRAM MLA": Algorithm({"speculative_num_draft_tokens": 8}, target="mtp-f32"),
 }
-#: One algorithm for each source of draft tokens.
-DEFAULT_TIER = ("EAGLE", "NGRAM", "NEXTN")
+#: One algorithm with a draft model, and one without.
+DEFAULT_TIER = ("EAGLE", "NGRAM")
 #: the server's test runs it without
 OVERLAPPED = ("EAGLE", "EAGLE3")
 
@@ -82,7 +82,7 @@ def _engine(models: Path, target: str, **flags: Any) -> ResumeEngine:
     )
 
 
-#: The cases of the default tier.
+#: The cases that differ most.
 NAMES = (
     "greedy, long prompt", "all penalties", "log-probs", "regex, penalties", "reasoning tokens", "sampled",
     "sampled, min_p, penalties",
@@ -109,12 +109,13 @@ def reference(models: Path) -> Callable[[str], Answers]:
     return answers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "tested"),
     [
         pytest.param("EAGLE", FEW, id="EAGLE"),
         pytest.param("NGRAM", FEW, id="NGRAM"),
-        *(pytest.param(name, TESTED, id=f"{name}, all", marks=pytest.mark.slow) for name in ALGORITHMS),
+        *(pytest.param(name, TESTED, id=f"{name}, all") for name in ALGORITHMS),
     ],
 )
 def test_answers_are_those_without_speculation_also_after_a_resume(

@@ -34,6 +34,7 @@ def test_a_group_comes_back_without_the_model_s_files(models: Path, tmp_path: Pa
         world.check_alone(1)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_joined_group_starts_with_the_weights_of_the_server(models: Path, tmp_path: Path) -> None:
     model = tmp_path / "model"

@@ -18,11 +18,11 @@ PORT = 33960
 
 CONFIGURATIONS: list[Any] = [
     pytest.param(("mellum", {"page_size": 16, "chunked_prefill_size": 64}), id="pages"),
-    pytest.param(("mellum", {}), id="tokens", marks=pytest.mark.slow),
-    pytest.param(("mellum", {"enable_deterministic_inference": True}), id="deterministic", marks=pytest.mark.slow),
-    pytest.param(("mellum", {"disable_hybrid_swa_memory": True}), id="one-pool", marks=pytest.mark.slow),
-    pytest.param(("mellum", {"disable_overlap_schedule": True, "tp_size": 2}), id="tp2", marks=pytest.mark.slow),
-    pytest.param(("gpt-oss", {}), id="gpt-oss", marks=pytest.mark.slow),
+    pytest.param(("mellum", {}), id="tokens"),
+    pytest.param(("mellum", {"enable_deterministic_inference": True}), id="deterministic"),
+    pytest.param(("mellum", {"disable_hybrid_swa_memory": True}), id="one-pool"),
+    pytest.param(("mellum", {"disable_overlap_schedule": True, "tp_size": 2}), id="tp2"),
+    pytest.param(("gpt-oss", {}), id="gpt-oss"),
 ]
 
 
@@ -36,6 +36,7 @@ def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[Resu
     engine.shutdown()
 
 
+@pytest.mark.slow
 def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path]) -> None:
     engine, model = started
     expected = reference(model)
@@ -43,6 +44,7 @@ def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path
         check_answers(engine, expected)
 
 
+@pytest.mark.slow
 def test_a_resumed_request_goes_on_exactly(started: tuple[ResumeEngine, Path]) -> None:
     check_goes_on(started[0])
 

@@ -92,6 +92,7 @@ def test_ranks_go_on_with_the_kv_of_those_that_were_killed_in_the_middle_of_pass
     assert len(result["recomputed"]) > 10 and max(result["recomputed"]) == 1, result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -107,6 +108,7 @@ def test_kv_that_was_written_over_is_not_found(models: Path, fault: str | None) 
     assert result["answers"] > 10 and min(result["recomputed"]) == 1, result
 
 
+@pytest.mark.slow
 def test_ranks_serve_without_kept_kv_when_nobody_can_keep_it(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "4", "nobody_keeps_descriptors")
@@ -127,6 +129,7 @@ def test_what_another_group_has_on_its_gpu_is_not_computed_again(models: Path) -
     assert all(held > 0 == later for held, later in result["maps"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -140,6 +143,7 @@ def test_kv_of_another_group_is_not_used_when_that_writes_over_it(models: Path, 
     assert result["unordered"] == "" and min(result["copied"]) > 50
 
 
+@pytest.mark.slow
 def test_a_group_that_cannot_read_another_one_computes(models: Path) -> None:
     result = read_by_others(models, 1000, [0], "others_cannot_be_mapped")
     assert result["wrong"] == 0 and result["copied"] == [0]
@@ -157,6 +161,7 @@ def test_ranks_that_were_made_ahead_go_on_in_the_middle_of_passes(models: Path) 
     assert result["weights"] == ["shared memory"] * 4 and result["unfit"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [

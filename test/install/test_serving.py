@@ -36,6 +36,7 @@ def test_the_command_serves_the_built_in_model_without_a_network(installed: Envi
     assert "asking" in first and "offline mode is enabled" in second and "built-in model is served" in third
 
 
+@pytest.mark.slow
 def test_a_program_serves(models: Path, tmp_path: Path) -> None:
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
     assert answer_of_process(
