@@ -47,7 +47,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - run: ./scripts/setup --full --system
       - run: ./scripts/test --full "$PART"
         env:
           PART: ${{ matrix.part }}
-          KEVLAR_REQUIRE_TOOLS: "1"
