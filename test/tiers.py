@@ -19,6 +19,8 @@ from hypothesis.internal.conjecture import providers
 
 #: The seed of everything random in this run. ``scripts/test --full`` draws a fresh one.
 SEED = int(os.environ.get("KEVLAR_SEED") or 1_000_000)
+#: Set in CI: a test that cannot run on this machine fails instead of skipping.
+REQUIRE_TOOLS = os.environ.get("KEVLAR_REQUIRE_TOOLS") == "1"
 #: Begins the reason of a skip that no installation could avoid, such as a test of another SGLang release.
 NOT_APPLICABLE = "not applicable: "
 #: ``nohup`` ignores SIGHUP, and a script ignores SIGINT and SIGQUIT in its background jobs.
@@ -72,8 +74,7 @@ def pytest_runtest_setup() -> None:
 
 
 def _fail_if_skipped(report: pytest.TestReport | pytest.CollectReport) -> None:
-    """With ``KEVLAR_REQUIRE_TOOLS=1``, as in CI, a test that cannot run here is a failure."""
-    if os.environ.get("KEVLAR_REQUIRE_TOOLS") != "1" or not report.skipped or not isinstance(report.longrepr, tuple):
+    if not (REQUIRE_TOOLS and report.skipped and isinstance(report.longrepr, tuple)):
         return
     reason = report.longrepr[2].removeprefix("Skipped: ")
     if not reason.startswith(NOT_APPLICABLE):
