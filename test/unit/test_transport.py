@@ -318,3 +318,12 @@ def test_without_the_package_or_its_libraries_a_launch_says_so(
     assert message.startswith("--shadow-transport mooncake: ") and cause in message
     assert "pip install 'sglang-kevlar[mooncake]'" in message and "apt-get install libibverbs1" in message
     monkeypatch.undo()
+
+
+@pytest.mark.usefixtures("engine")
+def test_system_zstd_still_works_after_mooncake_is_loaded() -> None:
+    """Weight deltas are decompressed with that library."""
+    command = [sys.executable, PROGRAMS / "zstd_after_mooncake.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert 0 < int(done.stdout) < 50

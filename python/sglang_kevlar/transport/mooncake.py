@@ -15,6 +15,8 @@ Over RDMA or NVLink where it finds them, otherwise over TCP. Facts about it (0.3
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import mmap
 import os
 import secrets
@@ -60,6 +62,10 @@ def load(host: str = "") -> Any:
     _check_ports()
     for name, value in {**_ENVIRONMENT, **(_IPV6 if _only_ipv6(host) else {})}.items():
         os.environ.setdefault(name, value)
+    # Mooncake's wheel bundles zstd, and also loads the system's zstd through libcurl. Loaded that way, the system's
+    # library binds to functions of the other release and corrupts memory. Loaded first, it binds to its own.
+    with contextlib.suppress(OSError):
+        ctypes.CDLL("libzstd.so.1")
     try:
         from mooncake import engine
     except ImportError as error:
