@@ -16,6 +16,13 @@ def quick(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
 
 
+def test_the_quick_tier_collects_without_sglang() -> None:
+    done = quick("--collect-only")
+    assert done.returncode == 0, done.stdout[-3000:]
+    files = {line.partition("::")[0] for line in done.stdout.splitlines() if "::" in line}
+    assert files == set((ROOT / "test/quick_tier.txt").read_text().split())
+
+
 def test_a_word_chooses_files() -> None:
     done = quick("kv_ways", "--collect-only")
     assert done.returncode == 0 and "test_kv_ways.py" in done.stdout, done.stderr
