@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
+import secrets
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -196,7 +196,8 @@ def _meeting(prompts: PlainServerChannel) -> dict[str, Any]:
     return {
         "bootstrap_host": f"[{host}]" if ":" in host else host,
         "bootstrap_port": prompts.server.bootstrap_port,
-        "bootstrap_room": random.getrandbits(63),
+        # Not `random`: a process that seeds it would repeat the rooms of an earlier process.
+        "bootstrap_room": secrets.randbits(63),
     }
 
 
