@@ -109,9 +109,13 @@ def test_sglangs_transfer(models: Path, tmp_path: Path, model: str, recomputed: 
         pytest.skip(str(error))
     if flags is EAGLE:
         flags += (str(models / "eagle-f32"),)
-    with Server(
-        models / model, tmp_path / "log", *FLAGS, *TRANSFER, *flags, env={"SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1"}
-    ) as server:
+    env = {
+        "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1",
+        # If the prefill group is killed during a transfer, the decode group reserves the destination for this many
+        # seconds, and a flush waits. The default is longer than the timeout of our flush.
+        "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT": "3",
+    }
+    with Server(models / model, tmp_path / "log", *FLAGS, *TRANSFER, *flags, env=env) as server:
         expected = undisturbed(server, LONG)
         check_handed_over(server, LONG, expected, recomputed)
         for victim in (DECODE, PREFILL, DECODE):
