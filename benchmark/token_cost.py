@@ -13,6 +13,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -20,7 +21,7 @@ import numpy as np
 
 import report
 from plain_stand_in import text_of
-from servers import ROOT, Launch, StandIn, cpu_seconds
+from servers import ROOT, START_TIMEOUT, Launch, StandIn, cpu_seconds
 
 #: tokens of an answer, and of one that costs little more than its request
 LENGTH, SHORT = 200, 2
@@ -50,7 +51,9 @@ class ChatStream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._came.append(data)
-        if data.endswith(b"0\r\n\r\n"):
+        if not self._came[0].startswith(b"HTTP/1.1 200"):
+            self._transport.close()  # an error is not chunked, and the server keeps the connection open
+        elif data.endswith(b"0\r\n\r\n"):
             self._transport.close()
             events = re.findall(rb"data: ({.*})", b"".join(self._came))
             deltas = [choice["delta"] for event in events for choice in json.loads(event)["choices"]]
@@ -91,13 +94,21 @@ async def burst(port: int, frontends: Callable[[], list[int]], streams: int, tok
     return 1e6 * (sum(map(cpu_seconds, pids)) - before) / streams
 
 
+async def wait_for_first_response(name: str, port: int) -> None:
+    """A router listens before it has found its workers."""
+    deadline = time.monotonic() + START_TIMEOUT
+    while True:
+        try:
+            return await asyncio.wait_for(ask(port), deadline - time.monotonic())
+        except OSError as error:
+            if time.monotonic() + 2 > deadline:
+                raise RuntimeError(f"{name} has served no request within {START_TIMEOUT:g} s: {error!r}") from None
+        await asyncio.sleep(1)
+
+
 async def measure(ways: dict[str, tuple[int, Callable[[], list[int]]]], args: argparse.Namespace) -> None:
-    for port, _ in ways.values():
-        while True:  # a router is there before it has found its servers
-            with contextlib.suppress(OSError):
-                await ask(port)
-                break
-            await asyncio.sleep(1)
+    for name, (port, _) in ways.items():
+        await wait_for_first_response(name, port)
     rows = []
     for streams in args.streams:
         for what, tokens, unit in (("a token", LENGTH, LENGTH), (f"a request for {SHORT} tokens", SHORT, 1)):
