@@ -14,6 +14,8 @@ ASKED = {"model": "tiny", "messages": MESSAGES, "max_tokens": 160, "system": "Yo
 ASKED["extra_body"] = {"temperature": 0}
 TOOL = {
     "name": "lookup",
+    # Otherwise SGLang allows any JSON as the input, and fails on the number that a model with random weights picks.
+    "strict": True,
     "input_schema": {
         "type": "object",
         "properties": {
