@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -52,11 +53,26 @@ def check_handed_over(server: Server, cases: list[Case], expected: list[Answer],
 def check_killed(server: Server, cases: list[Case], expected: list[Answer], victim: int) -> None:
     server.wait_ready()
     flush(server)
-    with ThreadPoolExecutor(len(cases)) as pool:
-        running = [pool.submit(case.run, server.url) for case in cases]
-        server.wait(lambda s: s["groups"][DECODE]["running"] > 1, "hand-overs", 60)
-        server.kill(victim)
-        assert_same(expected, [one.result() for one in running])
+    kill_after_hand_over(server, cases, expected, victim, DECODE)
+
+
+def kill_after_hand_over(server: Server, cases: list[Case], expected: list[Answer], victim: int, decode: int) -> None:
+    """Kill group ``victim`` while group ``decode`` runs requests that were handed over to it.
+
+    After an earlier kill, transfers to the old epoch block the prefill group's queue for some seconds. Requests finish
+    in the prefill group meanwhile, so the load repeats until requests are handed over again.
+    """
+    deadline = time.monotonic() + 60
+    killed = False
+    while not killed:
+        assert time.monotonic() < deadline, f"no hand-overs within 60 s:\n{server.log_end()}"
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(run_all, server, cases)
+            while not (killed or running.done()):
+                if killed := server.group(decode)["running"] > 1:
+                    server.kill(victim)
+                time.sleep(0.05)
+            assert_same(expected, running.result())
 
 
 @pytest.mark.timeout(600)

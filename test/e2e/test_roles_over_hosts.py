@@ -5,16 +5,13 @@ Each host is a network namespace (`net.hosts`) with shared memory of its own.
 
 from __future__ import annotations
 
-import os
-import signal
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from joined import Cluster
 from server import Server
-from test_prefill_groups import LONG, TRANSFER, check_handed_over
-from test_shadow import assert_same, flush, run_all
+from test_prefill_groups import LONG, TRANSFER, check_handed_over, kill_after_hand_over
+from test_shadow import flush, run_all
 
 from net.hosts import Hosts, unavailable
 from sglang_kevlar import transport
@@ -41,11 +38,7 @@ def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: 
             check_handed_over(server, LONG, expected, recomputed)
             for victim in (0, 1):
                 server.wait_ready(2)
-                with ThreadPoolExecutor(1) as pool:
-                    running = pool.submit(run_all, server, LONG)
-                    server.wait(lambda s: s["groups"][work.index("decode")]["running"] > 1, "hand-overs", 60)
-                    os.kill(server.status()["groups"][victim]["pids"]["ranks"][0], signal.SIGKILL)
-                    assert_same(expected, running.result())
+                kill_after_hand_over(server, LONG, expected, victim, work.index("decode"))
         finally:
             if other is not None:
                 other.stop()
