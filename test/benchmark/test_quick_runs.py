@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import importlib
 import importlib.util
@@ -82,6 +83,7 @@ def run_as_main(program: Path, arguments: Sequence[str], output: Path) -> None:
         os.dup2(stderr.fileno(), 2)
     sys.stdout, sys.stderr = os.fdopen(1, "w", buffering=1), os.fdopen(2, "w", buffering=1)
     os.environ["KEVLAR_BENCHMARK_RESULTS"] = str(output / "results")
+    asyncio.set_event_loop_policy(None)  # importing SGLang has installed uvloop, which a benchmark does not run on
     # Test helpers of the same names may be imported already.
     for file in BENCHMARKS.rglob("*.py"):
         sys.modules.pop(file.stem, None)
