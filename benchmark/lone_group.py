@@ -153,7 +153,7 @@ def main() -> None:
         print(f"{len(pauses)} streams stalled for {p50:.0f} ms (p50), {p99:.0f} ms (p99), {max(pauses):.0f} ms at most")
     else:
         print(f"no stream stalled for more than {1e3 * SHORT:.0f} ms")
-    print(f"tokens computed again for each, in the last {len(again)} deaths: {max(again, default=0):.1f} at most")
+    print(f"tokens recomputed per stream, in the last {len(again)} kills: {max(again, default=0):.1f} at most")
 
 
 if __name__ == "__main__":
