@@ -57,9 +57,9 @@ BEGIN, END = "<!-- generated: conformance -->", "<!-- end of generated -->"
 
 
 def free_port() -> int:
-    """Below the ephemeral ones, which a client that polls could connect to itself."""
+    """Below the ports that `server.free_port` gives, and below those at which the ranks of a server meet."""
     while True:
-        port = random.SystemRandom().randrange(20_000, 32_000)
+        port = random.SystemRandom().randrange(2_400, 3_000)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port

@@ -27,17 +27,21 @@ START_TIMEOUT = 300.0
 RESTART = ("--restart-backoff-max", "0.5")
 
 
-_given: set[int] = set()
+#: At first those that browsers and Node refuse to connect to.
+_given = {3659, 4045, 4190, 5060, 5061, 6000, 6566, *range(6665, 6670), 6679, 6697}
 #: Not seeded: two test runs on one machine must not try the same ports in the same order.
 _ports = random.SystemRandom()
 
 
 def free_port() -> int:
-    """A free port below the ephemeral ones: polling one of those while nobody listens can connect to itself. Each is
-    given once: who asks for two uses neither before it has both. Of two workers of pytest one has the odd ones."""
+    """A free port that stays free until the test's server binds it.
+
+    It is below the ports at which the ranks of other servers meet (`worker.free_port`), and below the ephemeral ones.
+    Each port is given once, and of two pytest workers one gets the odd ports.
+    """
     odd = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:
-        port = _ports.randrange(20_000 + odd, 32_000, 2)
+        port = _ports.randrange(3_000 + odd, 8_000, 2)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             if port not in _given:
@@ -49,7 +53,7 @@ def free_pair() -> int:
     """A port of which the next one is free, too. Neither is one that `free_port` gives."""
     second_worker = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:
-        port = _ports.randrange(18_000 + 2 * second_worker, 20_000, 4)
+        port = _ports.randrange(8_100 + 2 * second_worker, 10_000, 4)
         with socket.socket() as first, socket.socket() as second, contextlib.suppress(OSError):
             first.bind(("127.0.0.1", port))
             second.bind(("127.0.0.1", port + 1))
