@@ -247,3 +247,10 @@ def test_semaphores_of_a_process_that_was_killed_with_its_resource_tracker_are_r
     assert left in os.listdir("/dev/shm")
     rundir.remove_shared_memory("0a1b2c3d", "-g0e")
     assert left not in os.listdir("/dev/shm")
+
+
+def test_a_resource_tracker_that_outlives_its_rank_cleans_up_without_a_warning() -> None:
+    program = Path(SEMAPHORE).with_name("leave_shared_memory.py")
+    done = subprocess.run([sys.executable, program, "kevlar-0a1b2c3d-g0e2"], capture_output=True, text=True, timeout=60)
+    assert done.stdout.strip() and done.stdout.strip() not in os.listdir("/dev/shm")
+    assert done.stderr == ""

@@ -253,6 +253,8 @@ def name_semaphores(owner: str) -> None:
     """
     # Python has no public function for this. Children copy the value from their parent.
     multiprocessing.process.current_process()._config["semprefix"] = f"/{owner}"  # type: ignore[attr-defined]
+    # A tracker that notices the end of this process before it is killed too would warn of a leak, and then clean up.
+    sys.warnoptions.append("ignore::UserWarning:multiprocessing.resource_tracker")
 
 
 def argument_parser() -> argparse.ArgumentParser:
