@@ -159,7 +159,7 @@ def test_a_second_server_at_the_same_port(
         finally:
             second.kill()
         streams.more(len(LOAD))
-    assert f"--port {server.port}: [Errno 98] Address already in use" in (tmp_path / "log").read_text()
+    assert f"--port {server.port}: cannot listen on 127.0.0.1: Address already in use" in (tmp_path / "log").read_text()
 
 
 @pytest.mark.timeout(600)
