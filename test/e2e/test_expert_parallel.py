@@ -16,7 +16,6 @@ GREEDY = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_experts_on_two_ranks_answer_as_on_one(models: Path, tmp_path: Path) -> None:
     with Server(models / "moe-f32", tmp_path / "alone", groups=1) as alone:

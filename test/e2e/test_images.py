@@ -334,7 +334,6 @@ def video() -> bytes:
     return file.getvalue()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("model", "place", "data"),
