@@ -109,7 +109,8 @@ def test_a_kill_in_the_prefill_of_an_image(server: Server) -> None:
     expected = case.run(server.url)
     moved = through_kill(server, case, 0)
     (prompt, _) = expected.choices[0].usage
-    assert moved.redirects == 1 and moved.recomputed == prompt, "it had a token already"
+    # Chunks that were replicated before the kill are not recomputed. After the prefill, two tokens at most would be.
+    assert moved.redirects == 1 and 2 < moved.recomputed <= prompt, "the kill came after the prefill"
     assert expected.difference(moved) is None
     wait_for_nothing_kept(server)
 
