@@ -60,6 +60,7 @@ from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.protocol.group import GroupReportMessage, ProcessRef  # noqa: E402
 from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths  # noqa: E402
 from sglang_kevlar.protocol.shadow import ShadowCounters  # noqa: E402
+from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 
 #: text of every token, about as long as those of English
 TEXT = "word"
@@ -200,13 +201,12 @@ class StandIns:
         unused = dict.fromkeys(_UNUSED)
         batch = BatchStrOutput(
             rids=[row[0] for row in rows],
-            output_ids=[array("q", range(1000, 1000 + row[1])) for row in rows],
             output_strs=[row[2] for row in rows],
             finished_reasons=[reason] * count,
-            prompt_tokens=[1] * count,
             completion_tokens=[1] * count,
             reasoning_tokens=[0] * count,
-            cached_tokens=[0] * count,
+            **outputs_api.token_fields([array("q", range(1000, 1000 + row[1])) for row in rows]),
+            **outputs_api.usage_fields([(1, 0, 0)] * count),
             **unused,
         )
         io_struct.sock_send(self._sockets[group][0], batch)

@@ -15,7 +15,7 @@ import os
 import sys
 from typing import Any
 
-import orjson
+import msgspec
 import uvloop
 
 #: The default is no multiple of the kernel's tick, by which it counts CPU time.
@@ -55,12 +55,12 @@ class Connection(asyncio.Protocol):
         self._came = b""
         path = head.split(b" ", 2)[1]
         if path in (b"/generate", b"/v1/chat/completions"):
-            self._begin(path != b"/generate", orjson.loads(body))
+            self._begin(path != b"/generate", msgspec.json.decode(body))
             return
         answer: Any = self._about
         if path == b"/v1/models":
             answer = {"object": "list", "data": [{"id": "model", "object": "model", "owned_by": "sglang"}]}
-        made = orjson.dumps(answer)
+        made = msgspec.json.encode(answer)
         self._transport.write(HEAD % (JSON, b"content-length: %d" % len(made)) + made)
 
     def _begin(self, chat: bool, asked: dict[str, Any]) -> None:
@@ -98,7 +98,7 @@ class Connection(asyncio.Protocol):
         return {**whole, "choices": [{**choice, "matched_stop": None}]}
 
     def _send(self, event: dict[str, Any]) -> None:
-        made = orjson.dumps(event)
+        made = msgspec.json.encode(event)
         self._transport.write(b"%x\r\ndata: %b\n\n\r\n" % (len(made) + 8, made))
 
 

@@ -26,7 +26,8 @@ from typing import Any
 #: seconds between two tokens of a request
 PACE = float(os.environ.get("STAND_IN_PACE", "0.02"))
 #: what a scheduler says when it is ready
-READY = {"status": "ready", "max_total_num_tokens": 1 << 24, "max_req_input_len": 100_000, "startup_time": {}}
+READY = {"status": "ready", "max_total_num_tokens": 1 << 24, "startup_time": {}}
+READY |= {"max_req_input_len": 100_000, "max_req_len": 100_006}
 
 
 def text_of(position: int) -> str:
@@ -41,7 +42,9 @@ class Engine:
         from sglang.srt.managers import io_struct
         from sglang.srt.observability.req_time_stats import SchedulerReqTimeStats
 
-        self._io = io_struct
+        from sglang_kevlar.upstream.adapter import outputs_api
+
+        self._io, self._outputs = io_struct, outputs_api
         self._requests, self._send = requests, send
         #: by wire id: the request, how many tokens it has, and how many of them were sent by this group
         self._running: dict[str, list[Any]] = {}
@@ -104,18 +107,17 @@ class Engine:
         workers = [self._running[row[0]][0].http_worker_ipc for row in rows]
         batch = self._io.BatchStrOutput(
             rids=[row[0] for row in rows],
-            output_ids=[array("q", row[1]) for row in rows],
             output_strs=[row[2] for row in rows],
             finished_reasons=[row[3] for row in rows],
-            prompt_tokens=[len(self._running[row[0]][0].input_ids) for row in rows],
             completion_tokens=[row[4] for row in rows],
             reasoning_tokens=[0] * count,
-            cached_tokens=[0] * count,
-            retraction_counts=[0] * count,
-            time_stats=self._io.wrap_as_pickle([self._times] * count),
             http_worker_ipcs=workers if any(workers) else None,
+            **self._outputs.token_fields([array("q", row[1]) for row in rows]),
+            **self._outputs.usage_fields([(len(self._running[row[0]][0].input_ids), 0, 0) for row in rows]),
             **self._unused,
         )
+        if "time_stats" in batch.__struct_fields__:  # SGLang 0.5 sends timings with every output
+            batch.time_stats = self._io.wrap_as_pickle([self._times] * count)
         for row in rows:
             if row[3] is not None:
                 del self._running[row[0]]

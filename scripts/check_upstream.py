@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Which of the seams and patches we rely on still hold in another SGLang version, and which moved.
+"""Which of our seams and patches still hold in another SGLang release, and what is new there.
 
-    scripts/check_upstream.py 0.5.24              download that wheel (without its dependencies) and read it
+    scripts/check_upstream.py 1.0.2               download that wheel (without its dependencies) and read it
     scripts/check_upstream.py --wheel FILE        read this wheel
     scripts/check_upstream.py --installed         read what is installed
     ... --base 0.5.21                             against the declarations of another supported version
     ... --markdown FILE                           write the report too, as docs/upstream has it
 
-Reads source only, imports nothing of SGLang. Exit status 1 when something moved.
+Reads source only, imports nothing of SGLang. Exit status 1 when something moved, or is new and unlisted.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "python"))
 from sglang_kevlar.support_matrix import fields_of, option
 from sglang_kevlar.support_served import SERVED
 from sglang_kevlar.support_table import REFUSED
-from sglang_kevlar.upstream import patches
-from sglang_kevlar.upstream.contract import SUPPORTED, UpstreamMismatch, declarations, declared_patches, judge
+from sglang_kevlar.upstream import patches, state
+from sglang_kevlar.upstream.contract import Seam, declarations, judge
+from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED, UpstreamMismatch
 from source_tree import SourceTree
 
 #: An index that does not answer is an error, not a wait.
@@ -107,24 +108,38 @@ def compare(root: Path, version: str, base: str | None) -> Report:
     base = base or (version if version in SUPPORTED else SUPPORTED[-1])
     tree = SourceTree(root)
     seams = declarations(base)
-    moved = [problem for seam in seams for problem in judge(seam, tree)]
+    moved = [problem for seam in seams for problem in _problems(seam, tree)]
     broken = {problem.partition(": ")[0] for problem in moved}
     held = sum(seam.target not in broken for seam in seams)
 
-    files = patches.load(patches.default_directory(), base, declared_patches(base))
+    files = patches.load(patches.default_directory(), base, PATCHES[base])
     stale = [problem for file in files if (problem := _patch_problem(root, file))]
 
     added = sorted(map(option, tree.server_args_fields - fields_of(base)))
     removed = sorted(fields_of(base) - tree.server_args_fields)
     notable = {row.field for row in REFUSED} | {row.field for row in SERVED}
     gone = [option(name) + (": named in our support matrix" if name in notable else "") for name in removed]
+    new = [
+        f"{name}: new among the {kind}"
+        for kind, names in tree.state().items()
+        for name in state.unlisted(kind, names, base)
+    ]
     sections = [
         Section(f"Seams: {held} of {len(seams)} hold", moved),
         Section(f"Patched files: {len(files) - len(stale)} of {len(files)} apply", stale),
         Section(f"Flags added: {len(added)}", added),
         Section(f"Flags removed: {len(gone)}", gone),
+        Section(f"Request fields, attributes of Req, message types and routes without a listed fate: {len(new)}", new),
     ]
-    return Report(version, base, sections, holds=not (moved or stale or added or gone))
+    return Report(version, base, sections, holds=not (moved or stale or added or gone or new))
+
+
+def _problems(seam: Seam, tree: SourceTree) -> list[str]:
+    problems = list(judge(seam, tree))
+    name = seam.name.rpartition(".")[2]
+    if not problems and seam.signature is not None and len(name) > 3 and not tree.is_mentioned_twice(name):
+        problems.append(f"{seam.target}: SGLang no longer calls it, so an override would never run")
+    return [problem + (f" (optional: {seam.feature})" if seam.feature else "") for problem in problems]
 
 
 def _patch_problem(root: Path, file: patches.FilePatch) -> str | None:

@@ -4,7 +4,7 @@
     scripts/make_tokenizer.py [OUT_DIR]
 
 A byte-level BPE of 2,048 tokens over Python's standard library, ChatML special tokens and Qwen-style chat template
-(tools as `--tool-call-parser qwen25` reads them, `<think>` as `--reasoning-parser qwen3` reads it). The result is
+(tools as `--tool-call-parser qwen` reads them, `<think>` as `--reasoning-parser qwen3` reads it). The result is
 committed in `python/sglang_kevlar/demo/model`, so that every machine has the same token ids whatever its Python.
 """
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import ast
 import gc
+import re
+from collections import Counter
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
@@ -12,6 +15,7 @@ from sglang_kevlar.upstream.contract import Shape
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 #: How many imports to follow from module to module when looking for a name. This also ends the search in a cycle.
 _MAX_HOPS = 8
+_ROUTE = re.compile(r"""^@(?:app|router)\.(?!exception_handler|middleware)\w+\(\s*"(/[^"]*)\"""", re.MULTILINE)
 
 
 class SourceTree:
@@ -47,20 +51,69 @@ class SourceTree:
         SGLang makes that class at run time, from the classes in ``arg_groups/fields``.
         """
         names: set[str] = set()
-        for file in sorted((self._root / "sglang/srt/arg_groups/fields").glob("*.py")):
-            tree = self._tree(f"sglang.srt.arg_groups.fields.{file.stem}") or ast.Module([], [])
-            for cls in (node for node in tree.body if isinstance(node, ast.ClassDef)):
-                for node in cls.body:
-                    if (
-                        isinstance(node, ast.AnnAssign)
-                        and isinstance(node.target, ast.Name)
-                        and "ClassVar" not in (text := ast.unparse(node.annotation))
-                        # SGLang computes `Derived` values, which are no fields.
-                        and "Derived(" not in text
-                        and "Derived(" not in (ast.unparse(node.value) if node.value else "")
-                    ):
-                        names.add(node.target.id)
+        for cls in self._flag_groups():
+            for node in cls.body:
+                if (
+                    isinstance(node, ast.AnnAssign)
+                    and isinstance(node.target, ast.Name)
+                    and "ClassVar" not in (text := ast.unparse(node.annotation))
+                    # SGLang computes `Derived` values, which are no fields.
+                    and "Derived(" not in text
+                    and "Derived(" not in (ast.unparse(node.value) if node.value else "")
+                ):
+                    names.add(node.target.id)
         return frozenset(names)
+
+    def _flag_groups(self) -> Iterator[ast.ClassDef]:
+        for file in sorted((self._root / "sglang/srt/arg_groups/fields").glob("*.py")):
+            yield from self._classes(f"sglang.srt.arg_groups.fields.{file.stem}")
+        # A model may declare flags beside its configuration.
+        for node in (self._tree("sglang.srt.server_args") or ast.Module([], [])).body:
+            if isinstance(node, ast.ImportFrom) and (module := node.module or "").startswith("sglang.srt.configs."):
+                for cls in self._classes(module):
+                    if cls.name in (alias.name for alias in node.names) and ": A[" in ast.unparse(cls):
+                        yield cls
+
+    def _classes(self, module: str) -> list[ast.ClassDef]:
+        return [node for node in (self._tree(module) or ast.Module([], [])).body if isinstance(node, ast.ClassDef)]
+
+    def state(self) -> dict[str, set[str]]:
+        """The names of each kind that `upstream.state` lists."""
+        messages = "sglang.srt.managers.io_struct"
+        records = [(messages, "TokenizedGenerateReqInput"), ("sglang.srt.sampling.sampling_params", "SamplingParams")]
+        fields = {
+            node.target.id
+            for record in records
+            for _, cls in self._with_bases(*record)
+            for node in cls.body
+            if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
+        }
+        constructor = self._member("sglang.srt.managers.schedule_batch", "Req", "__init__")
+        types = [cls for cls in self._classes(messages) if not any("Enum" in ast.unparse(base) for base in cls.bases)]
+        return {
+            "fields": fields,
+            "attributes": set() if constructor is None else _assigned(constructor[1]),
+            "messages": {cls.name for cls in types if not cls.name.endswith("ReqOutput")},
+            "routes": set(self._routes()),
+        }
+
+    def _routes(self) -> Iterator[str]:
+        """The paths of the HTTP server's routes, but for those that an environment variable sets."""
+        for file in sorted((self._root / "sglang/srt/entrypoints").glob("*.py")):
+            if "FastAPI(" not in (text := file.read_text()) or file.name == "http_server.py":
+                yield from _ROUTE.findall(text)
+
+    def is_mentioned_twice(self, name: str) -> bool:
+        """Whether SGLang's source has a name more than once. Otherwise nothing calls the function that it defines."""
+        return self._words[name] > 1
+
+    @cached_property
+    def _words(self) -> Counter[str]:
+        words: Counter[str] = Counter()
+        for file in (self._root / "sglang").rglob("*.py"):
+            if "multimodal_gen" not in file.parts:
+                words.update(re.findall(r"\w{4,}", file.read_text()))
+        return words
 
     def _tree(self, module: str) -> ast.Module | None:
         if module not in self._modules:
@@ -124,7 +177,7 @@ class SourceTree:
         return chain
 
     def _attributes(self, module: str, name: str) -> frozenset[str]:
-        """The members of a class and its bases, and all attributes and functions that their methods use."""
+        """The members of a class and its bases, and the attributes that their methods assign."""
         key = (module, name)
         if key not in self._attributes_of:
             names: set[str] = set()
@@ -179,12 +232,15 @@ def _members(cls: ast.ClassDef) -> set[str]:
     for node in _statements(cls.body):
         if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
             names.add(node.name)
-            names |= {inner.attr for inner in ast.walk(node) if isinstance(inner, ast.Attribute)}
-            called = [inner.func for inner in ast.walk(node) if isinstance(inner, ast.Call)]
-            names |= {function.id for function in called if isinstance(function, ast.Name)}
+            names |= _assigned(node)
         elif isinstance(node, (ast.Assign, ast.AnnAssign)):
             names |= _targets(node)
     return names
+
+
+def _assigned(node: ast.AST) -> set[str]:
+    attributes = (inner for inner in ast.walk(node) if isinstance(inner, ast.Attribute))
+    return {attribute.attr for attribute in attributes if isinstance(attribute.ctx, ast.Store)}
 
 
 def _targets(node: ast.Assign | ast.AnnAssign) -> set[str]:

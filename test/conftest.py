@@ -20,6 +20,9 @@ sys.path.insert(0, str(REPOSITORY / "test" / "conformance"))
 sys.path.insert(0, str(REPOSITORY / "test" / "e2e"))
 sys.path.insert(0, str(REPOSITORY / "test"))
 
+# SGLang 1.0 then checks in every step that each request is in exactly one of the scheduler's lists.
+os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
+
 # `httpx.get` reads the certificates of all authorities anew, which takes 75 ms of a core. Tests do it several times a
 # second while they wait for a server, and speak to none by TLS.
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)

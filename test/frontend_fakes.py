@@ -26,6 +26,7 @@ from sglang_kevlar.control.shadow_partners import Place  # noqa: E402
 from sglang_kevlar.frontend import emptied_groups, failover, hand_overs, outputs, requests  # noqa: E402
 from sglang_kevlar.group_watch.interface import ChannelFull, QueuedChannel  # noqa: E402
 from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan  # noqa: E402
+from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 
 
 class _Skip(selectors.SelectSelector):
@@ -166,17 +167,21 @@ _UNUSED = {
 }
 
 
-def str_batch(*rows: tuple[str, list[int], str, dict[str, Any] | None]) -> BatchStrOutput:
+def str_batch(*rows: tuple[str, list[int], str, dict[str, Any] | None], retractions: int = 0) -> BatchStrOutput:
     """One output message: rows of (wire id, new tokens, new text, finish reason)."""
     count = len(rows)
     return BatchStrOutput(
         rids=[row[0] for row in rows],
-        output_ids=[array("q", row[1]) for row in rows],
         output_strs=[row[2] for row in rows],
         finished_reasons=[row[3] for row in rows],
-        prompt_tokens=[1] * count,
         completion_tokens=[1] * count,
         reasoning_tokens=[0] * count,
-        cached_tokens=[0] * count,
+        **outputs_api.token_fields([array("q", row[1]) for row in rows]),
+        **outputs_api.usage_fields([(1, 0, retractions)] * count),
         **_UNUSED,
     )
+
+
+def tokens_of(batch: Any) -> list[list[int]]:
+    """The new token ids of each row."""
+    return [list(outputs_api.tokens(batch, row)) for row in range(len(batch.rids))]

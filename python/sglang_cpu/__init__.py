@@ -9,6 +9,15 @@ This package imports nothing of ``sglang_kevlar``. README.md says how to use it 
 
 from __future__ import annotations
 
+import os
+
+#: With this environment variable set to 1, SGLang is only imported, as by a router, and nothing that computes changes.
+NO_MODEL = "SGLANG_CPU_NO_MODEL"
+
+
+def loads_no_model() -> bool:
+    return os.environ.get(NO_MODEL) == "1"
+
 
 def activate() -> str | None:
     """The dotted path of the CPU platform's class, or None if this machine has an accelerator.
@@ -16,8 +25,6 @@ def activate() -> str | None:
     SGLang calls this once in each process (entry point group ``sglang.srt.platforms``). It is also None with
     ``SGLANG_USE_CPU_ENGINE=1``, which asks for upstream's own CPU engine (``sgl_kernel``).
     """
-    import os
-
     import torch
 
     if os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":

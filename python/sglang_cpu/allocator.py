@@ -50,9 +50,17 @@ class TorchPagedAllocator(PagedTokenToKVPoolAllocator):  # type: ignore[misc]  #
         return self._extend(prefix_lens, seq_lens, last_loc, extend_num_tokens)
 
     def alloc_decode(
-        self, seq_lens: torch.Tensor, seq_lens_cpu: torch.Tensor, last_loc: torch.Tensor
+        self,
+        seq_lens: torch.Tensor,
+        seq_lens_cpu: torch.Tensor,
+        last_loc: torch.Tensor,
+        req_to_token_write: None = None,
+        swa: None = None,
     ) -> torch.Tensor | None:
-        """One slot for each request, for position ``seq_lens[i] - 1``, or None if there are too few free pages."""
+        """One slot for each request, for position ``seq_lens[i] - 1``, or None if there are too few free pages.
+
+        SGLang 1.0 has the last two parameters, but gives them values only for its own allocator.
+        """
         if self.debug_mode:
             assert torch.all((last_loc + 2) % self.page_size == seq_lens % self.page_size)
         return self._extend(seq_lens - 1, seq_lens, last_loc, len(seq_lens))

@@ -19,6 +19,7 @@ from sglang_cpu import (
     host_tier,
     hybrid_models,
     lean_operations,
+    loads_no_model,
     mla_attention,
     page_hashes,
     seeded_sampling,
@@ -41,6 +42,9 @@ def register_cpu_hooks() -> None:
     """
     global _applied
     if _applied:
+        return
+    hybrid_models.accept_flags(_replace)
+    if loads_no_model():
         return
     # For sampling with a seed. Upstream has this hash for a CPU only in sgl_kernel.
     _replace("sglang.srt.layers.sampler", "murmur_hash32", batch_invariance.murmur_hash32)

@@ -19,16 +19,20 @@ Replace = Callable[[str, str, Any], None]
 _OPS = "sglang.kernels.ops"
 
 
+def accept_flags(replace: Replace) -> None:
+    if version("sglang") == "0.5.21":
+        return
+    # Upstream refuses gpt-oss with torch_native, but for MLX, because that has no windows or sinks. Here it has both.
+    for name in ("is_mps", "use_mlx"):
+        replace("sglang.srt.arg_groups.model_hook", name, lambda: True)
+
+
 def apply(replace: Replace) -> None:
     if version("sglang") == "0.5.21":
         return
     from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 
     KVCacheConfigurator.__post_init__ = recurrent.make_configured(KVCacheConfigurator.__post_init__)
-
-    # Upstream refuses gpt-oss with torch_native, but for MLX, because that has no windows or sinks. Here it has both.
-    for name in ("is_mps", "use_mlx"):
-        replace("sglang.srt.arg_groups.model_hook", name, lambda: True)
 
     # The modules that use these import them later, together with the models.
     for module, name, ours in (

@@ -44,10 +44,13 @@ def extend(
     head_first: bool = False,
     use_qk_l2norm_in_kernel: bool = False,
     inplace_update: bool = True,
+    track_state: torch.Tensor | None = None,
+    track_chunk_idx: torch.Tensor | None = None,
 ) -> tuple[torch.Tensor, None, torch.Tensor | None]:
     """Replaces ``chunk_gated_delta_rule``. Tensors are (1, tokens, heads, width), one request after the other.
 
-    Returns the outputs, and the states that the prefix cache may take.
+    Returns the outputs, and the states that the prefix cache may take. SGLang 1.0 wants one of these states of each
+    request in ``track_state`` instead: that at the beginning of chunk ``track_chunk_idx``.
     """
     assert use_qk_l2norm_in_kernel and not head_first
     query, key, value = _heads(q[0], k[0], v[0], scale or q.shape[-1] ** -0.5)
@@ -60,6 +63,9 @@ def extend(
         for token in range(starts[index], starts[index + 1]):
             if (token - starts[index]) % CHUNK == 0:
                 states.append(state[0].clone())
+                chunk = (token - starts[index]) // CHUNK
+                if track_state is not None and track_chunk_idx is not None and track_chunk_idx[index] == chunk:
+                    track_state[index] = state[0]
             at = slice(token, token + 1)
             out[at] = _step(state, query[at], key[at], value[at], kept[at], beta[0, at])
             round_state(state, initial_state.dtype)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from importlib.metadata import version
 from typing import Any
 
 import torch
@@ -38,6 +39,10 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
     def is_out_of_tree(self) -> bool:
         # Upstream asks only platforms outside of its own source for their classes and backends.
         return True
+
+    def is_cpu(self) -> bool:
+        # From SGLang 1.0 on, True would select its own CPU engine, whose kernels (sgl_kernel) are missing.
+        return version("sglang").startswith("0.")
 
     def get_device(self, local_rank: int | None = 0) -> Any:
         # When upstream resolves the flags, it passes no rank and expects the device's name.

@@ -54,13 +54,14 @@ def convolve_prompts(
     cache_indices: torch.Tensor | None = None,
     has_initial_state: torch.Tensor | None = None,
     activation: Any = "silu",
+    output_split_size: int | None = None,
     **_: Any,
 ) -> torch.Tensor:
     """Replaces ``causal_conv1d_fn``. ``x`` (channels, tokens) has one request after the other.
 
     ``conv_states`` (slots, channels, width - 1) has the last inputs of each request, and gets the new ones.
     """
-    assert cache_indices is not None
+    assert cache_indices is not None and not output_split_size
     before = weight.shape[1] - 1
     tokens = x.t()
     out = torch.empty_like(tokens, memory_format=torch.contiguous_format)
@@ -120,9 +121,13 @@ def norm_before_gate(self: Any, x: torch.Tensor, z: torch.Tensor | None = None) 
 
 
 def multiply_by_gate(
-    attn_output: torch.Tensor, gate: torch.Tensor, inplace: bool = False, quant: bool = False
+    attn_output: torch.Tensor,
+    gate: torch.Tensor,
+    inplace: bool = False,
+    quant: bool = False,
+    round_sigmoid: bool = False,
 ) -> torch.Tensor:
-    """Replaces ``fused_sigmoid_mul``."""
+    """Replaces ``fused_sigmoid_mul``. The sigmoid is always rounded to the type of the gate."""
     assert not quant
     scale = gate.reshape(attn_output.shape).sigmoid()
     return attn_output.mul_(scale) if inplace else attn_output * scale

@@ -47,8 +47,14 @@ def make_unrestricted(original: Callable[..., Any]) -> Callable[..., Any]:
     """Replaces ``sampler.sampling_from_probs_torch``. Batches without a seed still go to ``original``."""
 
     def sample(
-        probs: torch.Tensor, sampling_seed: torch.Tensor | None = None, positions: torch.Tensor | None = None
+        probs: torch.Tensor,
+        sampling_seed: torch.Tensor | None = None,
+        positions: torch.Tensor | None = None,
+        *,
+        sampling_seeds: torch.Tensor | None = None,
     ) -> Any:
+        if sampling_seeds is not None:  # the parameter's name from SGLang 1.0 on
+            sampling_seed = sampling_seeds
         if sampling_seed is None or positions is None:
             return original(probs, sampling_seed, positions)
         return draw(probs, sampling_seed, positions).view(-1).to(torch.int32)

@@ -230,6 +230,10 @@ FLAGS: dict[str, Flag] = {
         "PORT",
     ),
     "admin_host": Flag("Address at which --admin-port listens.", _admin_host, "ADDRESS"),
+    "admin_key_optional": Flag(
+        "With SGLang 1.0, allow weight updates, pause and the other admin routes without --admin-api-key, as SGLang "
+        "0.5 does. A server that listens only on loopback always allows them.",
+    ),
     "published_weights": Flag(
         "A folder to which a trainer publishes versions of the weights. Each is loaded into one group after the other "
         "when the file `latest` names it.",

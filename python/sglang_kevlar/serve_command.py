@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import shlex
+import sys
 from collections.abc import Sequence
 
 from sglang_kevlar import config, engine_required
 from sglang_kevlar.launcher import signals, wrong_flags
+from sglang_kevlar.upstream.releases import UpstreamMismatch
 
 
 def launch_flags(argv: Sequence[str]) -> list[str]:
@@ -18,11 +22,35 @@ def launch_flags(argv: Sequence[str]) -> list[str]:
             flags.append(token)
             continue
         kind = value if equals else next(rest, "")
-        if kind not in ("auto", "llm"):
-            config.refuse(f"--model-type {kind}: only auto and llm are served here; sglang serve has the others")
+        if kind not in ("auto", "llm", "kevlar"):
+            config.refuse(
+                f"--model-type {kind}: only auto, llm and kevlar are served here; sglang serve has the others"
+            )
     if flags and not flags[0].startswith("-"):
         flags.insert(0, "--model-path")
     return flags
+
+
+def _with_cookbook(flags: list[str]) -> list[str]:
+    """A model without flags gets the flags of SGLang's cookbook for the GPUs at hand, as with ``sglang serve``."""
+    if engine_required.problem():
+        return flags
+    try:
+        from sglang_kevlar.upstream.adapter import flags_api
+    except UpstreamMismatch:  # the launcher says more of that
+        return flags
+    if (command := flags_api.cookbook_command(flags[1])) is None:
+        return flags
+    arguments, variables = command
+    for name, value in variables.items():
+        os.environ.setdefault(name, value)
+    shown = shlex.join([*(f"{name}={os.environ[name]}" for name in variables), *arguments])
+    print(
+        f"sglang-kevlar: SGLang's cookbook has, for this model and these GPUs: {shown}\n"
+        "sglang-kevlar: these flags describe one worker group. With any flag of your own, the cookbook is not used.",
+        file=sys.stderr,
+    )
+    return launch_flags(arguments)
 
 
 def run(argv: Sequence[str]) -> int:
@@ -30,7 +58,13 @@ def run(argv: Sequence[str]) -> int:
     signals.end_at_once()  # this comes before the other imports, which take a while
     from sglang_kevlar import demo, launch_server
 
-    flags = launch_flags(argv)
+    given = [token for token in argv if token != "--dry-run"]
+    flags = launch_flags(given)
+    if len(flags) == 2 and flags[0] == "--model-path" and "--model-path" not in given:
+        flags = _with_cookbook(flags)
+    if len(given) < len(argv):
+        print(shlex.join(["sglang-kevlar", "serve", *flags]))
+        return 0
     if "--demo" in flags:
         flags.remove("--demo")
         if not {"-h", "--help", "--version"} & {*flags}:

@@ -10,13 +10,12 @@ import sys
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
 from sglang_kevlar.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED, Kind, Served
 from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT, RefusedFlag
-from sglang_kevlar.upstream.contract import SUPPORTED, base_of, tested_version
+from sglang_kevlar.upstream.releases import SUPPORTED, base_of, table_text, tested_version
 
 #: options that are not spelled like their field
 _OPTIONS = {"ep_join_mode": "--elastic-ep-join-mode", "ep_join_rank_offset": "--elastic-ep-join-rank-offset"}
@@ -26,8 +25,7 @@ _OFF = ("", "0", "false", "no", "off")
 @cache
 def fields_of(version: str) -> frozenset[str]:
     """Names of all ServerArgs fields of an SGLang version. Some lists only have the difference from another version."""
-    name = f"flags_{version.replace('.', '_')}.txt"
-    lines = resources.files("sglang_kevlar.upstream").joinpath(name).read_text().splitlines()
+    lines = table_text("flags", version).splitlines()
     names = [line for line in lines if line and not line.startswith("#")]
     if (base := base_of(version)) is None:
         return frozenset(names)

@@ -112,8 +112,12 @@ _PARALLEL: tuple[Served, ...] = (
     Served("enable_megamoe_for_layernorm_sp"),
     Served("moe_dp_size"),
     Served("dwdp_size"),
+    Served("dense_dwdp_size"),
+    Served("shared_experts_dwdp_size"),
+    Served("lm_head_vp_size"),
     Served("attn_cp_size", _SPREAD, AGAIN, when="above 1", applies=lambda value: bool(value and value > 1)),
     Served("dcp_size", _SPREAD, AGAIN, when="above 1", applies=lambda value: bool(value and value > 1)),
+    Served("cp_kv_layout", _SPREAD, AGAIN, when="set", applies=bool),
     Served("enable_prefill_cp", _SPREAD, AGAIN, when="set", applies=bool),
     Served("enable_cp_tp_group_sharing", _SPREAD, AGAIN, when="set", applies=bool),
     Served("enable_kv_cache_sharding", _SPREAD, AGAIN, when="set", applies=bool),
@@ -143,6 +147,13 @@ _SIDE_OUTPUTS: tuple[Served, ...] = (
     _one_of("return_hidden_states_mode", ("full",), _HIDDEN, fate=ERROR),
     Served("enable_return_aux_hidden_states", _HIDDEN, ERROR),
     Served("enable_return_routed_experts", _CAPTURED, AGAIN, when="set", applies=bool),
+    Served(
+        "enable_prefill_weight_versions",
+        "All groups compute the KV of all their tokens themselves, for they note the weight version while they do.",
+        AGAIN,
+        when="set",
+        applies=bool,
+    ),
     Served("enable_return_indexer_topk", _CAPTURED, AGAIN, when="set", applies=bool),
 )
 
@@ -173,6 +184,10 @@ _KV: tuple[Served, ...] = (
     Served(
         "hicache_storage_backend", "Shared by all groups. Keys name the weights, so KV is found with equal ones only."
     ),
+    Served("hicache_storage_key_scheme", "With every scheme, keys name the weights."),
+    Served("hybrid_cache_checkpoints_level", "A resumed request is recomputed from the last checkpoint of its state."),
+    Served("enable_hi_engram", "Each group has its own."),
+    Served("engram_config", "Tables in host memory are there for each group."),
     Served("enable_unified_cache_external_linker", _EXTERNAL, AGAIN, when="set", applies=bool),
     Served("enable_lmcache", _EXTERNAL, AGAIN, when="set", applies=bool),
     Served("enable_flexkv", _EXTERNAL, AGAIN, when="set", applies=bool),
@@ -190,7 +205,8 @@ _COMPUTING: tuple[Served, ...] = (
     ),
     Served(
         "enable_deterministic_inference",
-        "Makes seeded sampling exact across a failover; without it SGLang ignores `sampling_seed`.",
+        "SGLang 0.5 ignores `sampling_seed` without it. Seeded sampling is exact across a failover with it, and with "
+        "SGLang 1.0 also without it where a result does not depend on the batch.",
     ),
     Served(
         "chunked_prefill_size",
@@ -212,7 +228,14 @@ _COMPUTING: tuple[Served, ...] = (
     ),
     Served("enable_watermark", "The mark goes on behind the delivered tokens."),
     Served("watermark_config", "The same for all groups."),
+    Served("watermark_algorithm", "The mark goes on behind the delivered tokens."),
     Served("mamba_backend"),
+    Served("training_free_loop"),
+    Served(
+        "inkling2_loop_share_cache", "Each pass overwrites KV, so groups copy none.", AGAIN, when="set", applies=bool
+    ),
+    Served("paged_experts_enable_disk", "All groups of a host share the files; fill them once with `--stock`."),
+    Served("paged_experts_host_memory_gb", "For each group."),
     Served("enable_paged_experts", "The experts that are paged lie in pinned host memory of each group."),
     Served("cpu_offload_gb", "For each group."),
 )
@@ -234,6 +257,7 @@ _REQUESTS: tuple[Served, ...] = (
     ),
     Served("enable_mis", "Score requests are run again on another group."),
     Served("max_running_requests", "For each group."),
+    Served("max_running_requests_cap", "For each group."),
     Served("max_queued_requests", "For each group. Requests that wait for a group are bounded by `--hold-queue`."),
     Served("max_total_tokens", "For each group."),
     Served("mem_fraction_static", "For each group, of its devices."),
@@ -264,6 +288,7 @@ _WEIGHTS: tuple[Served, ...] = (
         "that map it end at once, and with them their group. Weights cannot be changed at run time. `daemon` is like "
         "`off`: SGLang's launcher would start daemons that end with it.",
     ),
+    Served("weight_cache_transport", "With `vmm_fd` the weights outlive the daemon, and so does the group."),
     Served("weight_cache_socket", "Of one rank; left out, each finds the daemon of its device."),
     Served(
         "checkpoint_engine_wait_weights_before_ready",

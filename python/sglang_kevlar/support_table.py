@@ -45,6 +45,7 @@ _ENCODER = (
     "an encoder server sends what it computed once, to one group; a request that moves would wait for it for ever"
 )
 _HELPER = "SGLang's own launcher starts a process for that, without which the ranks would not start"
+_OCR = "the scheduler keeps state of each document page that no other group could restore; --stock serves it"
 _ONCE = "all groups would write the same files; do it once with --stock"
 
 REFUSED: tuple[RefusedFlag, ...] = (
@@ -67,6 +68,10 @@ REFUSED: tuple[RefusedFlag, ...] = (
     _set("delete_ckpt_after_loading", "a restarted group has to load the checkpoint again"),
     _set("remote_instance_weight_loader_start_seed_via_transfer_engine", _HELPER),
     _one_of("load_format", ("remote_instance",), "the seed's ports are for one loader, and gone when a group restarts"),
+    _set("checkpoint_prepare_on_startup", "a checkpoint of the process restores no request; --stock serves it"),
+    _set("cuda_graph_persistence", "it needs SGLang's own launcher, and all groups would write the same archive"),
+    _set("uocr_doc_split", _OCR),
+    _set("uocr_max_page_tokens", _OCR),
     _set("modelopt_checkpoint_save_path", _ONCE),
     _set("modelopt_export_path", _ONCE),
     _set("debug_tensor_dump_input_file", "SGLang ends the server after this one request; use --stock"),

@@ -15,13 +15,13 @@ from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
-from sglang.srt.utils.auth import add_api_key_middleware  # noqa: E402
 
 from sglang_kevlar.frontend.endpoints import install  # noqa: E402
 from sglang_kevlar.frontend.history import History  # noqa: E402
 from sglang_kevlar.observability.events import FailoverEvents  # noqa: E402
 from sglang_kevlar.observability.latency import RollingLatency  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
+from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 
 class FakeGroups:
@@ -130,7 +130,7 @@ class FakeServer:
         app.get("/ready")(ready)
         install(app, groups, 1.0)  # type: ignore[arg-type]
         if api_key is not None:
-            add_api_key_middleware(app, api_key=api_key, admin_api_key=None)
+            http_api.check_keys(app, api_key=api_key, admin_api_key=None)
         config = uvicorn.Config(app, host="127.0.0.1", port=port, log_level="error", timeout_graceful_shutdown=1)
         self._server = uvicorn.Server(config)
         self._thread = threading.Thread(target=self._server.run)

@@ -35,7 +35,7 @@ pytestmark = [
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     flags = ("--served-model-name", "tiny", "--restart-backoff", "0.1", "--restart-backoff-max", "0.5")
     # Without any parser SGLang leaves out log-probabilities of streaming chat, more or less by time (docs/clients.md).
-    flags += ("--tool-call-parser", "qwen25")
+    flags += ("--tool-call-parser", "qwen")
     with Server(models / "llama-f32", tmp_path_factory.mktemp("worker") / "log", *flags) as server:
         yield server
 

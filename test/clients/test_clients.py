@@ -22,7 +22,7 @@ import pytest
 from kills import Watched, same_through_a_kill
 from server import Server
 
-FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen25", "--restart-backoff", "0.1")
+FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart-backoff", "0.1")
 FLAGS += ("--restart-backoff-max", "0.5")
 #: a model with random weights would otherwise pad its JSON with white space for ever
 FLAGS += ("--constrained-json-disable-any-whitespace",)

@@ -68,7 +68,7 @@ def free_port() -> int:
 #: A model with random weights would pad its JSON with white space for ever without the second one.
 ANSWERS = ["--enable-deterministic-inference", "--constrained-json-disable-any-whitespace"]
 ANSWERS += ["--served-model-name", "tiny"]
-PARSERS = ["--reasoning-parser", "qwen3", "--tool-call-parser", "qwen25"]
+PARSERS = ["--reasoning-parser", "qwen3", "--tool-call-parser", "qwen"]
 EXACT = ["--dtype", "float32", "--random-seed", "7"]
 
 

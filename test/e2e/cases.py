@@ -22,7 +22,7 @@ LONG_PROMPT = " ".join(
 )
 #: of a server that answers all of the catalogue, some of it in parts or after a wait
 FLAGS = ("--enable-deterministic-inference", "--chunked-prefill-size", "256", "--max-running-requests", "16")
-FLAGS += ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen25")
+FLAGS += ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
 #: most of its characters are several tokens
 CHARACTERS = "你好🥹🥹🥹!今天👩‍🚀天气很好。" * 2
 

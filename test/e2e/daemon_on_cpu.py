@@ -15,6 +15,18 @@ import torch  # noqa: E402
 from sglang.srt.plugins import load_plugins  # noqa: E402
 
 
+def _configure_models_as_ranks_do() -> None:
+    """A rank on a CPU adds to the model's configuration, and SGLang 1.0 compares that with the daemon's."""
+    from sglang.srt.configs.load_config import LoadConfig
+    from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.configs.update_config import adjust_config_with_unaligned_cpu_tp
+
+    plain = ModelConfig.from_server_args
+    ModelConfig.from_server_args = lambda *args, **options: adjust_config_with_unaligned_cpu_tp(
+        plain(*args, **options), LoadConfig(), 1
+    )
+
+
 def main(path: str, flags: list[str]) -> None:
     os.environ["SGLANG_WEIGHT_CACHE_SOCKET_TEMPLATE"] = path + "{device_uuid}"
     os.environ["SGLANG_WEIGHT_CACHE_READY_TEMPLATE"] = path + "{device_uuid}.ready"
@@ -48,5 +60,6 @@ def main(path: str, flags: list[str]) -> None:
     # What the weights take, as the pool's size goes by it.
     reserved = iter([0, sum(file.stat().st_size for file in Path(server_args.model_path).glob("*.safetensors"))])
     torch.cuda.memory_reserved = lambda _gpu_id: next(reserved)  # type: ignore[assignment]
+    _configure_models_as_ranks_do()
     daemon.cleanup_stale_daemon_files("")
     daemon.run_weight_cache_daemon(server_args, gpu_id=0, tp_rank=0, pp_rank=0)

@@ -91,6 +91,7 @@ def derived_cases(engine: ResumeEngine) -> list[Case]:
     tokenizer = engine.tokenizer_manager.tokenizer
     made: list[Case] = []
     for request, answer in zip(base, engine.run(base), strict=True):
+        assert "error" not in answer, answer
         ids = answer["output_ids"]
         # Across three tokens, without the first and last character of the outer ones.
         stop = tokenizer.decode(ids[20:23])

@@ -27,13 +27,13 @@ from sglang.srt.managers import scheduler as upstream_scheduler  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import run_detokenizer_process  # noqa: E402
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput  # noqa: E402
 from sglang.srt.managers.scheduler import run_scheduler_process  # noqa: E402
-from sglang.utils import TypeBasedDispatcher  # noqa: E402
 
 from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed, register_wire_types  # noqa: E402
 from sglang_kevlar.protocol.resume import ResumeState  # noqa: E402
+from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 
 
-class _WithEnvironment:
+class WithEnvironment:
     """Runs a function in another process with the environment that this process has when it starts that one.
 
     A fork server's children have the environment of the fork server, which is that of the first engine.
@@ -66,8 +66,10 @@ def run_kevlar_scheduler(*args: Any, **kwargs: Any) -> None:
 
 
 def run_detokenizer(*args: Any, **kwargs: Any) -> None:
-    """Entry of the detokenizer process: upstream's, after this module's shim."""
-    run_detokenizer_process(*args, **kwargs)
+    """Entry of the detokenizer process, with the class that a worker group's is made of."""
+    from sglang_kevlar.worker.streamed_text import TextDetokenizer
+
+    run_detokenizer_process(*args, TextDetokenizer, **kwargs)
 
 
 def _shared_memory(processes: list[psutil.Process]) -> list[Path]:
@@ -99,8 +101,8 @@ class Request:
 class ResumeEngine(Engine):
     """Takes over requests at any token: see :meth:`run`."""
 
-    run_scheduler_process_func = _WithEnvironment(run_kevlar_scheduler)
-    run_detokenizer_process_func = _WithEnvironment(run_detokenizer)
+    run_scheduler_process_func = WithEnvironment(run_kevlar_scheduler)
+    run_detokenizer_process_func = WithEnvironment(run_detokenizer)
 
     def __init__(self, **kwargs: Any) -> None:
         os.environ.setdefault("SGLANG_KEVLAR", "1")
@@ -116,7 +118,9 @@ class ResumeEngine(Engine):
         self.recomputed: list[int] = []
         self._dispatch = self.tokenizer_manager._dispatch_to_scheduler
         self.tokenizer_manager._dispatch_to_scheduler = self._dispatch_resumed
-        self.tokenizer_manager._result_dispatcher += TypeBasedDispatcher([(StartedReqOutput, self._on_started)])
+        self.tokenizer_manager._result_dispatcher += scheduler_api.TypeBasedDispatcher(
+            [(StartedReqOutput, self._on_started)]
+        )
 
     def _on_started(self, report: StartedReqOutput) -> None:
         if report.recomputed_tokens:  # 0 is a request that was not resumed
@@ -137,10 +141,10 @@ class ResumeEngine(Engine):
         for path in left:
             path.unlink(missing_ok=True)
 
-    def _dispatch_resumed(self, message: Any) -> None:
+    def _dispatch_resumed(self, message: Any, *more: Any, **options: Any) -> Any:
         if isinstance(message, TokenizedGenerateReqInput) and message.rid in self._resumes:
             message = as_resumed(message, self._resumes.pop(message.rid))
-        self._dispatch(message)
+        return self._dispatch(message, *more, **options)
 
     def run(self, requests: list[Request], resumes: list[ResumeState | None] | None = None) -> list[dict[str, Any]]:
         """Last chunks of concurrent requests, each from the start or behind its ``resumes`` entry.

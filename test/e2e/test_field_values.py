@@ -16,6 +16,7 @@ from field_values import CHAT, FieldValue, every_field, sample
 from server import Server
 from streams import Repeated
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 from tiers import SEED
 
@@ -106,7 +107,7 @@ def test_a_request_without_a_possible_token_costs_nobody_else_an_answer(server: 
         for answer in clients.map(ask, COMPLETE * 2):
             assert answer.status_code == 200, answer.text
             assert answer.json()["text"] == "a" and answer.json()["meta_info"]["finish_reason"]["type"] == "stop"
-        certain = ask({"logit_bias": {"71": 1e39}, "max_new_tokens": 3}).json()
+        certain = ask({"logit_bias": {"71": 1e39 if IS_0_5 else 1e30}, "max_new_tokens": 3}).json()  # the largest
         assert certain["output_ids"] == [71] * 3
         for (cause, _), answer in zip(IMPOSSIBLE, clients.map(ask, [params for _, params in IMPOSSIBLE]), strict=True):
             assert answer.status_code == 400 and cause in answer.text, answer.text

@@ -15,6 +15,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from server import Server
 
+from release_lines import only_on
 from sglang_cpu import torchvision_shim
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -146,6 +147,7 @@ def test_a_refused_turn_changes_nothing_in_a_streaming_session(server: Server) -
     assert answers == expected
 
 
+@only_on("v0_5", "later releases refuse `replace`")
 def test_a_session_begins_anew(server: Server) -> None:
     session = Session(server, streaming=False)
     first = session.turn().json()

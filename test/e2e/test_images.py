@@ -26,6 +26,7 @@ from PIL import Image
 from server import Server
 from streams import BEFORE, through_a_kill
 
+from release_lines import IS_0_5
 from waiting import gone
 
 PYTHONPATH = os.environ.get("PYTHONPATH", "")
@@ -33,6 +34,7 @@ IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 #: Its features take 21.5 MiB, and its prefill takes long enough to be hit.
 LARGE = (1120, 840)
 FLAGS = ("--media-memory", "22", "--chunked-prefill-size", "64")
+FLAGS += () if IS_0_5 else ("--allow-private-media-hosts",)  # for the tests' own file server
 
 
 def png(width: int, height: int, seed: int | None = None) -> bytes:

@@ -15,14 +15,18 @@ from plain_server import PlainServer
 from server import Server, free_port
 from streams import Streams
 
-FLAGS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen25", "--enable-lora", "--max-lora-rank", "16")
+from release_lines import IS_0_5
+
+FLAGS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen", "--enable-lora", "--max-lora-rank", "16")
+ADMIN = {"Authorization": "Bearer k"}
 
 
 @pytest.fixture(scope="module")
 def servers(models: Path, tmp_path_factory: pytest.TempPathFactory):
     logs = tmp_path_factory.mktemp("plain")
     lora = ("--lora-paths", f"adapter={models / 'lora'}")
-    started = [PlainServer(models / "llama-f32", free_port(), logs / f"{i}", *FLAGS, *lora) for i in range(2)]
+    key = () if IS_0_5 else ("--admin-api-key", "k")  # without which SGLang 1.0 changes no weights
+    started = [PlainServer(models / "llama-f32", free_port(), logs / f"{i}", *FLAGS, *lora, *key) for i in range(2)]
     try:
         for server in started:
             server.wait_ready()
@@ -92,7 +96,7 @@ def test_a_server_ends_under_load_when_it_is_told_to(servers: list[PlainServer],
             server.start()
     router.wait(lambda status: all(group["state"] == "ready" for group in status["groups"]), "both servers")
     for server in servers:
-        httpx.post(f"{server.url}/update_weight_version", json={"new_version": "7"}).raise_for_status()
+        httpx.post(f"{server.url}/update_weight_version", json={"new_version": "7"}, headers=ADMIN).raise_for_status()
 
     def ask(number: int) -> set[str]:
         versions = set()

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -106,7 +107,7 @@ def test_rows_are_written_to_the_slots_that_were_told(world: World) -> None:
 
 
 @pytest.mark.gpu(1)
-@pytest.mark.parametrize("delayed", [False, True])
+@pytest.mark.parametrize("delayed", [False, True] if IS_0_5 else [False])
 def test_delivered_tokens_are_put_in_though_the_pass_takes_its_time(world: World, delayed: bool) -> None:
     """``delayed``: as with a grammar, when it is sampled later."""
 
@@ -123,7 +124,7 @@ def test_delivered_tokens_are_put_in_though_the_pass_takes_its_time(world: World
             return result
         return sample()
 
-    worker = SimpleNamespace(forward_batch_generation=forward)
+    worker = SimpleNamespace(forward_batch_generation=forward, model_runner=SimpleNamespace(sampler=SimpleNamespace()))
     forced = ForcedDecode(worker)
     requests = [Request(0), Request(6), Request(6)]
     for request in requests[1:]:

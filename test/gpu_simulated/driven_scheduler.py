@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 import torch
 from sglang.srt.managers import scheduler as upstream
-from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
+from sglang.srt.managers.io_struct import BatchTokenIDOutput, TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import PortArgs, ServerArgs
 
+from release_lines import IS_0_5
 from sglang_kevlar.control.shadow_keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.control.shadow_link import SentSequence, ShadowLink
 from sglang_kevlar.messages.requests import as_resumed
@@ -28,6 +29,7 @@ from sglang_kevlar.shadow.lookup import PromoteReq
 from sglang_kevlar.shadow.pool import PoolRows, Staged
 from sglang_kevlar.shadow.promote import Promoter
 from sglang_kevlar.shadow.rank import _stream_of_passes
+from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.bootstrap import describe
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
@@ -47,7 +49,8 @@ def server_args(model: str, max_total_tokens: int = POOL, **changed: Any) -> Ser
         device="cuda",
         attention_backend="torch_native",
         sampling_backend="pytorch",
-        disable_cuda_graph=True,
+        disable_decode_cuda_graph=True,
+        disable_prefill_cuda_graph=True,
         max_total_tokens=max_total_tokens,
         max_running_requests=8,
         chunked_prefill_size=128,
@@ -165,6 +168,13 @@ class Shadow:
     def stop(self) -> None: ...
 
 
+def rows_of(output: Any) -> list[tuple[str, list[int]]]:
+    """The new tokens of each request in a message of the scheduler."""
+    if not isinstance(output, BatchTokenIDOutput):
+        return []
+    return [(rid, list(outputs_api.tokens(output, row))) for row, rid in enumerate(output.rids)]
+
+
 class Line:
     """In place of a socket to the frontend, or to the detokenizer."""
 
@@ -184,7 +194,7 @@ class Answers:
         self.tokens: dict[str, list[int]] = {}
 
     def send_output(self, output: Any, *_: Any) -> None:
-        for rid, tokens in zip(getattr(output, "rids", ()), getattr(output, "output_ids", None) or (), strict=False):
+        for rid, tokens in rows_of(output):
             self.tokens.setdefault(rid, []).extend(tokens)
 
 
@@ -245,7 +255,7 @@ class DrivenScheduler(KevlarScheduler):
             yield arrived
             for _ in range(APART - 1):
                 yield []
-        while self.result_queue or not self.is_fully_idle():
+        while (self.result_queue if IS_0_5 else len(self.inflight_steps)) or not self.is_fully_idle():
             yield []
 
     def moved(self, request: TokenizedGenerateReqInput, delivered: list[int]) -> list[Any]:

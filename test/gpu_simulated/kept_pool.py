@@ -18,7 +18,7 @@ from typing import Any
 import planted_faults
 import simulated_gpu
 import torch
-from driven_scheduler import CONTENT, NEW, Answers, DrivenScheduler, requests, run, server_args
+from driven_scheduler import CONTENT, NEW, Answers, DrivenScheduler, requests, rows_of, run, server_args
 
 from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed
 from sglang_kevlar.pool_memory.start import PoolStart
@@ -67,7 +67,7 @@ class Told(Answers):
     def send_output(self, output: Any, *rest: Any) -> None:
         if isinstance(output, StartedReqOutput):
             self.say("started", output.rid, output.recomputed_tokens)
-        for rid, tokens in zip(getattr(output, "rids", ()), getattr(output, "output_ids", None) or (), strict=False):
+        for rid, tokens in rows_of(output):
             self.say("tokens", rid, list(tokens))
 
 

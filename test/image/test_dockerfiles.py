@@ -17,7 +17,7 @@ from sglang_kevlar.install_engine import pins
 from sglang_kevlar.launcher.main import STOP_TIMEOUT
 from sglang_kevlar.protocol.launch import DRAIN_TIMEOUT, KevlarArgs
 from sglang_kevlar.support_matrix import known_fields, option
-from sglang_kevlar.upstream.contract import SUPPORTED
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 REPOSITORY = Path(__file__).parents[2]
 CUDA, CPU = (REPOSITORY / "docker" / name for name in ("Dockerfile", "Dockerfile.cpu"))

@@ -8,7 +8,7 @@ import pytest
 
 from install.environments import REPOSITORY, Environment, install_alone, install_wheel, lend_everything
 from sglang_kevlar.install_engine import pins
-from sglang_kevlar.upstream.contract import tested_version
+from sglang_kevlar.upstream.releases import tested_version
 
 PROGRAMS = Path(__file__).with_name("programs")
 INSTALLED = tested_version()

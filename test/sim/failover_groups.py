@@ -15,6 +15,7 @@ from frontend_fakes import (
     BatchStrOutput,
     FakeChannel,
     str_batch,
+    tokens_of,
 )
 from sglang_kevlar.control.membership import (
     GroupSuspect,
@@ -261,7 +262,7 @@ class SimGroup:
     def try_fast_path(self, channel: FakeChannel, batch: BatchStrOutput) -> BatchStrOutput | None:
         """Offer each row to the fast path without the actor's lock, as the router's channel does. Returns the rest."""
         rest = []
-        for row in zip(batch.rids, batch.output_ids, batch.output_strs, batch.finished_reasons, strict=True):
+        for row in zip(batch.rids, tokens_of(batch), batch.output_strs, batch.finished_reasons, strict=True):
             wire, tokens, text, reason = row
             reader = self.readers[wire]
             reader.line = reader.line or channel.token_line(wire)

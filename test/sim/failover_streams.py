@@ -13,7 +13,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-import orjson
+import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 
 from sglang_kevlar.control.journal import Entry
@@ -81,7 +81,7 @@ class Connection:
             assert self.text == client.text, f"{rid}: the connection lacks text at the end of the response"
             return
         assert body.startswith(b"data: ") and body.endswith(b"\n\n"), f"{rid}: malformed event {body!r}"
-        event = orjson.loads(body[6:])
+        event = msgspec.json.decode(body[6:])
         self.text += event.pop(self._text_field)
         assert event == {"id": rid, "finish_reason": None}, f"{rid}: wrong event {body!r}"
         assert client.answer_text.startswith(self.text), f"{rid}: the connection got wrong text"
@@ -157,7 +157,7 @@ class Stream:
                 sent += len(text)
                 if text or self._text_field == "text":
                     event = {"id": self.client.rid, self._text_field: text, "finish_reason": None}
-                    await send({"body": b"data: %b\n\n" % orjson.dumps(event)})
+                    await send({"body": b"data: %b\n\n" % msgspec.json.encode(event)})
         await send({"body": DONE})
 
     def _endpoint_done(self, task: asyncio.Task[None]) -> None:

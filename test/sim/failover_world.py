@@ -32,6 +32,7 @@ from frontend_fakes import (
     run_virtual,
     str_batch,
     tokenized,
+    tokens_of,
 )
 from invariants import check_books
 from sglang_kevlar.control.admission import Held, HoldQueue
@@ -50,6 +51,7 @@ from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.protocol.group import KillGroupMessage
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.upstream.adapter import outputs_api
 
 STEPS = 500
 #: virtual seconds in which everything has to end once nothing fails any more
@@ -174,9 +176,9 @@ class Sim(ClientSide):
         for i, rid in enumerate(batch.rids):
             if rid == FENCED_RID:
                 continue
-            client = self.accept_output(rid, list(batch.output_ids[i]), batch.output_strs[i], "endpoint")
+            client = self.accept_output(rid, list(outputs_api.tokens(batch, i)), batch.output_strs[i], "endpoint")
             if client.stream is not None:
-                client.stream.add_output(batch.output_strs[i], batch.output_ids[i])
+                client.stream.add_output(batch.output_strs[i], outputs_api.tokens(batch, i))
             reason = batch.finished_reasons[i]
             if reason is not None:
                 if reason["type"] == "length":
@@ -423,7 +425,7 @@ class Sim(ClientSide):
         }
         channels = [channel for channel in self.failover.groups.channels.values() if channel.life.is_up_to_date]
         if channels and not live & set(rids) and self.strike("output of a fenced attempt", 0.1):
-            rows = zip(rids, message.output_ids, message.output_strs, message.finished_reasons, strict=True)
+            rows = zip(rids, tokens_of(message), message.output_strs, message.finished_reasons, strict=True)
             self.random.choice(channels).put(str_batch(*[(r, list(ids), s, f) for r, ids, s, f in rows]))
 
     # -- what must hold

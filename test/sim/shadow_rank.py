@@ -41,6 +41,8 @@ class Request:
     kv: Any = None
     done: bool = False
     is_retracted: bool = False
+    # It has no images and no bidirectional prefix.
+    mm_cache_proof, bidir_prefix_len, media_prefix_identity = None, -1, SimpleNamespace(boundaries=())
     input_embeds: None = None
     positional_embed_overrides: None = None
     multimodal_inputs: None = None

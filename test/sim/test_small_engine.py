@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from small_engine import SmallEngine
 
-from frontend_fakes import AbortReq, VirtualLoop, plan, run_virtual, tokenized
+from frontend_fakes import AbortReq, VirtualLoop, plan, run_virtual, tokenized, tokens_of
 from sglang_kevlar.frontend.failover import ClientSide, Failover
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
@@ -29,7 +29,7 @@ class Clients(ClientSide):
         self.text: dict[str, str] = {}
 
     async def deliver(self, batch: Any) -> None:
-        for rid, tokens, text in zip(batch.rids, batch.output_ids, batch.output_strs, strict=True):
+        for rid, tokens, text in zip(batch.rids, tokens_of(batch), batch.output_strs, strict=True):
             self.tokens.setdefault(rid, []).extend(tokens)
             self.text[rid] = self.text.get(rid, "") + text
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import tokenizers
 from sglang.srt.disaggregation.utils import DisaggregationMode
-from sglang.srt.managers.detokenizer_manager import DetokenizerManager, LimitedCapacityDict
+from sglang.srt.managers import detokenizer_manager
+from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from sglang.srt.managers.schedule_batch import Req
 from sglang.srt.managers.scheduler_components.output_streamer import _GenerationStreamAccumulator
 from sglang.srt.sampling.sampling_params import SamplingParams
@@ -22,9 +23,11 @@ from tokenizers import decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from frontend_fakes import tokenized
+from release_lines import IS_0_5
 from sglang_kevlar.config import KevlarArgs
 from sglang_kevlar.control.journal import Journal
 from sglang_kevlar.frontend.in_flight import InFlight
+from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
 #: tokens of our own tokenizers, besides bytes
@@ -67,7 +70,10 @@ def detokenizer(kind: type[DetokenizerManager], tokenizer: Any, one_by_one: bool
     made = kind.__new__(kind)
     made.tokenizer = tokenizer
     made.vocab_size = len(tokenizer)
-    made.decode_status = LimitedCapacityDict(capacity=1 << 16)
+    if IS_0_5:
+        made.decode_status = detokenizer_manager.LimitedCapacityDict(capacity=1 << 16)
+    else:
+        made.detokenize_state_table = detokenizer_manager.DetokenizeStateTable(capacity=1 << 16)
     made.disable_tokenizer_batch_decode = one_by_one
     made.is_tool_call_parser_gpt_oss = False
     made.tool_close_token_ids = ()
@@ -105,7 +111,7 @@ class Answering:
         if batch is None:
             return None
         text = self._detokenizer.handle_batch_token_id_out(batch).output_strs[0]
-        return list(batch.output_ids[0]), text, self.req.finished()
+        return list(outputs_api.tokens(batch, 0)), text, self.req.finished()
 
 
 def _accumulator() -> _GenerationStreamAccumulator:
@@ -116,6 +122,11 @@ def _accumulator() -> _GenerationStreamAccumulator:
         default_stream_interval=1, default_force_stream_interval=1 << 62, current_weight_version=None,
         get_cached_tokens_details=lambda req: None, is_request_level_customized_info_key=lambda key: False,
     )  # fmt: skip
+    if not IS_0_5:
+        from sglang.srt.managers.scheduler_components.output_streamer import OutputSink
+
+        (stats,) = outputs_api.usage_fields([(0, 0, 0)])["request_stats"]
+        values |= {"output_sink": OutputSink.DETOKENIZER, "build_request_stats": lambda req: stats}
     return _GenerationStreamAccumulator(**{name: value for name, value in values.items() if name in fields})
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 
-from frontend_fakes import AbortReq, plan, tokenized
+from frontend_fakes import AbortReq, plan, tokenized, tokens_of
 from invariants import check_books
 from plain_stand_in import Letters, StandIn
 from sglang_kevlar.control.plain_servers import named_by_flags
@@ -93,9 +93,9 @@ class PlainWorld(ClientSide):
             client = self.clients.get(rid)
             if client is None:
                 continue  # of a fenced attempt
-            client.tokens += batch.output_ids[i]
+            client.tokens += tokens_of(batch)[i]
             client.text += batch.output_strs[i]
-            client.times += [now] * len(batch.output_ids[i])
+            client.times += [now] * len(tokens_of(batch)[i])
             if batch.input_token_logprobs_idx:
                 client.prompt_logprobs += batch.input_token_logprobs_idx[i]
             if batch.beam_search_output:

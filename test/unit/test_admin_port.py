@@ -18,11 +18,11 @@ torchvision_shim.install()
 pytest.importorskip("sglang")
 from fastapi import FastAPI  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
-from sglang.srt.utils.auth import add_api_key_middleware  # noqa: E402
 
 from sglang_kevlar.frontend import page  # noqa: E402
 from sglang_kevlar.frontend.admin_port import AdminPort, is_operators  # noqa: E402
 from sglang_kevlar.protocol.launch import KevlarArgs  # noqa: E402
+from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 ARGS = SimpleNamespace(
     log_level="error", log_level_http=None, ssl_keyfile=None, ssl_certfile=None, ssl_ca_certs=None,
@@ -35,7 +35,7 @@ def made(port: int) -> tuple[FastAPI, AdminPort]:
     page.install(app)
     for path in ("/kevlar/status", "/metrics", "/kevlar/requests/{rid}", "/health", "/generate"):
         app.add_api_route(path, lambda: "here", methods=["GET"])
-    add_api_key_middleware(app, api_key="user", admin_api_key=None)
+    http_api.check_keys(app, api_key="user", admin_api_key=None)
     return app, AdminPort(app, plan(KevlarArgs(admin_port=port)), ARGS)
 
 

@@ -113,7 +113,7 @@ def test_who_had_a_daemon_waits_for_it_to_be_there_again(
 ) -> None:
     """A daemon that is started again removes its socket, loads, and only then listens."""
     path, mapped_once = tmp_path / "socket", tmp_path / "mapped"
-    monkeypatch.setattr(weight_cache, "IpcModelLoader", Loader)
+    monkeypatch.setattr(weight_cache.kv_api, "weight_cache_loader", lambda: Loader)
     for name in ("_fetch_from_cache", "_start_daemon_liveness_watchdog"):
         monkeypatch.setattr(Loader, name, getattr(Loader, name))  # to be as before, in the end
     monkeypatch.setattr(weight_cache, "_end_with", lambda path, daemon: None)

@@ -24,7 +24,7 @@ FOR_OPERATIONS = {
     *("is_symmetric_memory_enabled", "use_symmetric_memory", "is_allocation_symmetric"),
     *("debug_check_symmetric_mempool", "use_pynccl", "use_mscclpp", "use_custom_allreduce"),
     *("use_torch_symm_mem_all_reduce", "use_hpu_communicator", "use_npu_communicator", "use_xpu_communicator"),
-    "use_message_queue_broadcaster",
+    *("use_message_queue_broadcaster", "use_quick_allreduce"),
 }
 
 

@@ -15,7 +15,7 @@ from sglang_kevlar import config
 from sglang_kevlar.flag_table import FLAGS
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.support_matrix import fields_of
-from sglang_kevlar.upstream.contract import SUPPORTED
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -82,7 +82,7 @@ def done(tmp_path_factory) -> dict[str, Done]:
         "no folder": ["--model-path", "/no/such", "--device", "cpu"],
         "no name": ["--model-path", "no/such--model", "--device", "cpu"],
         "unknown flag": ["--model-path", "m", "--no-such-flag"],
-        "divided attention": [*model, "--tp-size", "2", "--dp-size", "2", "--enable-dp-attention"],
+        "divided attention": [*model, "--tp-size", "2", "--attn-dp-size", "2"],
         "one daemon": [*model, "--tp-size", "2", "--weight-cache-mode", "client", "--weight-cache-socket", "/tmp/s"],
         "daemons": [*model, "--tp-size", "2", "--weight-cache-mode", "client"],
     }

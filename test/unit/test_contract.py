@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import re
 import sys
 import textwrap
@@ -12,9 +13,11 @@ from pathlib import Path
 import pytest
 import warm
 
+from release_lines import LINE
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.upstream import contract, differences
-from sglang_kevlar.upstream.contract import InstalledSource, Seam, UpstreamMismatch, judge
+from sglang_kevlar.upstream import adapter, contract, releases, state
+from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
+from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatch
 from source_tree import SourceTree
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -22,7 +25,10 @@ PROGRAMS = Path(__file__).with_name("programs")
 torchvision_shim.install()
 
 SOURCES = Path(__file__).parents[2] / "python"
-SEAMS = contract.declarations(contract.tested_version())
+SEAMS = contract.declarations(releases.tested_version())
+ADAPTERS = {releases.line_of(version) for version in SUPPORTED}
+#: our source files that run with the installed SGLang
+FILES = [file for file in sorted(SOURCES.rglob("*.py")) if file.parent.name not in ADAPTERS - {LINE}]
 
 MOVED = textwrap.dedent(
     """
@@ -39,7 +45,7 @@ MOVED = textwrap.dedent(
     class Worker(Base):
         def __init__(self, model, port):
             self.queue = []
-        def run(self, batch, proxy=None): return self.queue
+        def run(self, batch, proxy=None): return self.queue or self.never_assigned
     """
 )
 
@@ -91,6 +97,7 @@ def test_what_holds(source, target, expected):
         ("moved:call", {"passes": ("a", "d")}, "moved:call: takes no parameter (d)"),
         ("moved:Record", {"fields": ("rid", "lora_id")}, "moved:Record: has no field (lora_id)"),
         ("moved:Worker", {"fields": ("waiting",)}, "moved:Worker: has no field (waiting)"),
+        ("moved:Worker", {"fields": ("never_assigned",)}, "moved:Worker: has no field (never_assigned)"),
         ("moved.inner:LIMIT", {"equals": 8}, "moved.inner:LIMIT: is 7, expected 8"),
         ("moved.inner:LIMIT", {"passes": ("a",)}, "moved.inner:LIMIT: is no longer a function"),
     ],
@@ -131,20 +138,45 @@ def test_a_mismatch_stops_with_every_finding(monkeypatch):
     contract.check("frontend")  # nothing of it is this role's
 
 
-@pytest.mark.parametrize("found", ["0.5.24", "0.5.23.post1", "0.10.0rc1", "1.0.0.dev2+g1234"])
-def test_a_later_release_has_to_keep_what_the_newest_known_one_has(monkeypatch, found):
-    monkeypatch.setattr(contract, "version", lambda name: found)
-    assert contract.is_untested() and contract.tested_version() == contract.SUPPORTED[-1]
+def test_the_installed_version_has_every_optional_feature():
+    assert {feature: contract.moved(feature) for feature in contract.OPTIONAL if not contract.holds(feature)} == {}
+
+
+def test_a_moved_optional_seam_switches_off_its_feature_alone(monkeypatch, request, caplog):
+    gone = Seam(target="sglang.srt.server_args:Gone", feature="schema-cache")
+    monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
+    contract.moved.cache_clear()
+    request.addfinalizer(contract.moved.cache_clear)
     contract.check("frontend")
+    assert contract.holds_or_warn("kv-reuse") and not contract.holds_or_warn("schema-cache")
+    (warning,) = caplog.messages
+    assert warning.startswith(contract.OPTIONAL["schema-cache"]) and "Gone: does not exist" in warning
+
+
+@pytest.mark.parametrize(
+    ("found", "tested"),
+    [
+        ("0.5.24", "0.5.23"),
+        ("0.5.23.post1", "0.5.23"),
+        ("0.10.0rc1", "0.5.23"),
+        ("1.0.0.dev2+g1234", "1.0.1"),
+        ("1.0.2", "1.0.1"),
+        ("2.0.0", "1.0.1"),
+    ],
+)
+def test_an_untested_release_has_to_keep_what_the_nearest_supported_one_has(monkeypatch, found, tested):
+    monkeypatch.setattr(releases, "version", lambda name: found)
+    assert releases.is_untested() and releases.tested_version() == tested
     gone = Seam(target="sglang.srt.server_args:Gone", roles=("rank",))
     monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
-    with pytest.raises(UpstreamMismatch, match=re.escape(f"SGLang {found} does not match") + "(?s:.)*Gone: does not"):
+    with pytest.raises(UpstreamMismatch, match=re.escape(f"SGLang {found} has changed") + "(?s:.)*Gone: does not") as e:
         contract.check("rank")
+    assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {SUPPORTED[-1]}" in str(e.value)
 
 
 @pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
 def test_another_version_is_refused_by_name(monkeypatch, found):
-    monkeypatch.setattr(contract, "version", lambda name: found)
+    monkeypatch.setattr(releases, "version", lambda name: found)
     with pytest.raises(UpstreamMismatch, match=f"SGLang {found} is installed"):
         contract.check("rank")
 
@@ -159,11 +191,11 @@ a.b LIMIT = 7 something
     theirs(x)
 a.b:C one two
     def method(self)
-[]
+[optional kv-reuse]
 a.c
-[changed]
-a.b:C one -> three
-    def method(self more)
+[absent]
+a.d:E three
+a.f
 """)
     both = ("rank", "cpu")
     assert table.seams == [
@@ -173,13 +205,12 @@ a.b:C one -> three
         Seam(target="sglang.a.b:theirs", roles=both, passes=("x",)),
         Seam(target="sglang.a.b:C.method", roles=both, signature=("self",)),
         Seam(target="sglang.a.b:C", roles=both, fields=("one", "two")),
-        Seam(target="sglang.a.c:", roles=()),
+        Seam(target="sglang.a.c:", feature="kv-reuse"),
     ]
-    assert table.renamed == {"sglang.a.b:C": {"one": "three"}}
-    assert table.signatures == {"sglang.a.b:C.method": ("self", "more")}
+    assert table.absent == {"sglang.a.d:E.three", "sglang.a.f:"}
 
 
-@pytest.mark.parametrize("text", ["[server]\na.b C\n", "a.b C = seven\n"])
+@pytest.mark.parametrize("text", ["[server]\na.b C\n", "a.b C = seven\n", "[optional speed]\na.b C\n"])
 def test_a_wrong_table_is_an_error(text):
     with pytest.raises(ValueError):
         contract.parse_table(text)
@@ -190,41 +221,57 @@ CALLED = Seam(target="sglang.a:B.call", roles=("rank",), signature=("self",))
 
 
 def test_a_version_is_declared_by_what_differs():
-    revised = contract.revised(
-        (SEAM, CALLED),
-        signatures={"sglang.a:B.call": ("self", "more")},
-        fields={"sglang.a:B": {"old": "new"}},
-        added=(Seam(target="sglang.a:C", roles=("cpu",)),),
-    )
-    assert [(seam.target, seam.fields, seam.signature) for seam in revised] == [
-        ("sglang.a:B", ("new", "kept"), None),
-        ("sglang.a:B.call", (), ("self", "more")),
-        ("sglang.a:C", (), None),
-    ]
+    kept = contract.without((SEAM, CALLED), {"sglang.a:B.old", "sglang.a:B.call"})
+    assert [(seam.target, seam.fields) for seam in kept] == [("sglang.a:B", ("kept",))]
 
 
-@pytest.mark.parametrize(
-    ("signatures", "fields"),
-    [
-        ({"sglang.a:B": ("self",)}, {}),  # declared, but not by its parameters
-        ({"sglang.a:Gone": ("self",)}, {}),
-        ({}, {"sglang.a:B": {"gone": "new"}}),
-    ],
-)
-def test_a_difference_to_nothing_is_an_error(signatures, fields):
+@pytest.mark.parametrize("absent", ["sglang.a:Gone", "sglang.a:B.gone"])
+def test_a_difference_to_nothing_is_an_error(absent):
     with pytest.raises(ValueError, match=r"not declared: sglang\.a:"):
-        contract.revised((SEAM, CALLED), signatures=signatures, fields=fields)
+        contract.without((SEAM, CALLED), {absent})
 
 
-def test_every_supported_version_is_declared_and_has_its_differences():
-    assert all(contract.declarations(version) for version in contract.SUPPORTED)
-    for by_version in (differences.CARRIES_PREFIX_SLOTS, differences.REPLICA_COUNTS, differences.SERVER_INFOS):
-        assert by_version.keys() == set(contract.SUPPORTED)
+@pytest.mark.parametrize("version", SUPPORTED)
+def test_every_supported_version_has_its_tables(version):
+    assert len(contract.declarations(version)) > 400
+    assert all(state.table(version)[kind] for kind in state.FATES)
+
+
+def test_all_state_of_the_installed_version_is_listed(tree):
+    assert {kind: state.unlisted(kind, names) for kind, names in tree.state().items()} == {k: [] for k in state.FATES}
+    assert state.unlisted_attributes() == []
+
+
+def public_names(file):
+    """What a module defines or exports, with the parameters of its functions."""
+    names = {}
+    for node in ast.parse(file.read_text()).body:
+        if isinstance(node, ast.FunctionDef):
+            names[node.name] = len(node.args.args)
+        elif isinstance(node, ast.ClassDef):
+            names[node.name] = None
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            targets = [ast.unparse(each) for each in (node.targets if isinstance(node, ast.Assign) else [node.target])]
+            names = dict.fromkeys(ast.literal_eval(node.value) if targets == ["__all__"] else targets) | names
+    return {name: parameters for name, parameters in names.items() if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("api", adapter.__all__)
+def test_every_adapter_has_the_names_of_the_newest(api):
+    importlib.import_module(f"sglang_kevlar.upstream.{LINE}.{api}")
+    files = {line: SOURCES / "sglang_kevlar/upstream" / line / f"{api}.py" for line in ADAPTERS}
+    newest = public_names(files[releases.line_of(SUPPORTED[-1])])
+    for line, file in files.items():
+        names = public_names(file)
+        assert newest.keys() - names.keys() == set(), line
+        assert [
+            name for name, count in newest.items() if None not in (count, names[name]) and count != names[name]
+        ] == []
 
 
 def imports_of_sglang():
     """(file, module, name) of every import of SGLang in our packages, wherever it stands."""
-    for file in sorted(SOURCES.rglob("*.py")):
+    for file in FILES:
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.ImportFrom) and not node.level and (node.module or "").split(".")[0] == "sglang":
                 yield from ((file.name, node.module, alias.name) for alias in node.names)
@@ -245,10 +292,7 @@ def test_every_import_of_sglang_is_declared():
 
 def overrides_of_sglang():
     """(module, class, method) for every method of ours with the name of a method in an SGLang base class."""
-    trees = {
-        ".".join(file.relative_to(SOURCES).with_suffix("").parts): ast.parse(file.read_text())
-        for file in SOURCES.rglob("*.py")
-    }
+    trees = {".".join(file.relative_to(SOURCES).with_suffix("").parts): ast.parse(file.read_text()) for file in FILES}
     classes = {(module, n.name): n for module, tree in trees.items() for n in ast.walk(tree) if type(n) is ast.ClassDef}
     imports = {
         (module, alias.asname or alias.name): (node.module, alias.name)
@@ -261,21 +305,24 @@ def overrides_of_sglang():
     def upstreams(module, cls):
         for base in cls.bases:
             found = imports.get((module, ast.unparse(base)), (module, ast.unparse(base)))
+            if isinstance(base, ast.Attribute) and (owner := imports.get((module, ast.unparse(base.value)))):
+                home = ".".join(owner).replace(".adapter.", f".{LINE}.")
+                found = imports.get((home, base.attr), (home, base.attr))
             if found[0].startswith("sglang."):
                 yield found
             elif found in classes:
                 yield from upstreams(found[0], classes[found])
 
     for (module, _), cls in classes.items():
-        methods = [node.name for node in cls.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+        methods = [node for node in cls.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
         for base in upstreams(module, cls):
-            yield from ((*base, method) for method in methods if method != "__init__")
+            yield from ((*base, method) for method in methods if method.name != "__init__")
 
 
 def test_every_override_of_sglang_is_declared(tree):
     """Otherwise SGLang could rename a method, and ours would never be called again."""
     declared = {seam.target.rpartition(".")[2] for seam in SEAMS} | {field for seam in SEAMS for field in seam.fields}
-    found = set(overrides_of_sglang())
+    found = {(module, cls, method.name) for module, cls, method in overrides_of_sglang()}
     existing = {
         each
         for each in found
@@ -283,3 +330,44 @@ def test_every_override_of_sglang_is_declared(tree):
     }
     assert len(existing) > 50
     assert {each for each in existing if each[2] not in declared} == set()
+
+
+def test_every_override_takes_the_parameters_of_sglangs_method(tree):
+    """SGLang passes some of them only with rare flags, such as pipeline parallelism."""
+    lacking = []
+    for module, cls, method in overrides_of_sglang():
+        try:
+            theirs = tree.shape(module, f"{cls}.{method.name}").parameters or ()
+        except LookupError:
+            continue  # a method of our own
+        ours = [*method.args.posonlyargs, *method.args.args, *method.args.kwonlyargs]
+        if len(ours) < len(theirs) and method.args.kwarg is None:
+            lacking.append(f"{cls}.{method.name}{theirs} in line {method.lineno}")
+    assert lacking == []
+
+
+#: attributes of our own objects, and of those of Python, Starlette, uvicorn, torch and transformers
+NOT_OF_SGLANG = {
+    *("loader", "fget", "keywords", "seconds", "group", "long_prompts", "rolling", "resume", "_multiprocess"),
+    *("name", "path", "headers", "detail", "_json", "chunked_encoding", "itemsize", "torch_dtype"),
+    *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "quantization_config"),
+    "use_intel_amx_backend",  # SGLang sets it from outside the class, and only on CPUs with AMX
+}
+
+
+def test_every_attribute_that_is_read_with_a_default_is_declared():
+    """Otherwise SGLang could rename the attribute, and we would silently read the default."""
+    seams = contract.declarations(SUPPORTED[-1])
+    declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
+    calls = [
+        node for file in FILES if file.parent.name not in ADAPTERS for node in ast.walk(ast.parse(file.read_text()))
+    ]
+    read = {
+        call.args[1].value
+        for call in calls
+        if isinstance(call, ast.Call) and ast.unparse(call.func) == "getattr" and len(call.args) == 3
+        if isinstance(call.args[1], ast.Constant)
+    }
+    assert {
+        name for name in read - declared - NOT_OF_SGLANG if not name.startswith(("__", "kevlar_", "sglang_cpu_"))
+    } == set()

@@ -39,7 +39,7 @@ from sglang.srt.managers.io_struct import (
 )
 
 BEGIN, END = BeginWeightUpdateReqInput(), EndWeightUpdateReqInput()
-TENSORS = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[])
+TENSORS = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"one rank"])
 DISTRIBUTED = UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[])
 
 

@@ -12,6 +12,7 @@ import pytest
 from fastapi import HTTPException
 
 from lives import life
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -387,7 +388,7 @@ def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch)
         w.requests.in_flight["a"].ended = True
         task = await begin(release(ReleaseMemoryOccupationReqInput()))
         for group in (0, 1):
-            w.answer(group, ReleaseMemoryOccupationReqOutput())
+            w.answer(group, ReleaseMemoryOccupationReqOutput(**({} if IS_0_5 else {"success": True, "message": ""})))
         await task
         assert not w.killed
 

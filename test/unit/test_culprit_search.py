@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from frontend_fakes import tokenized
+from release_lines import IS_0_5
 from sglang_kevlar.protocol.resume import CULPRIT
 from sglang_kevlar.worker import culprit
 from sglang_kevlar.worker.culprit import CulpritSearch, Req, ScheduleBatch, forget_requests, get_parallel, suspects_of
@@ -40,7 +41,9 @@ class Scheduler:
         self.ipc_channels = SimpleNamespace(send_to_tokenizer=Sender(self.sent), send_to_detokenizer=Sender(self.sent))
         self.grammar_manager = sender(grammar_queue=[])
         self.req_to_token_pool = sender(free_slots=[], size=4)
-        self.result_queue = deque[Any]()
+        #: results that wait to be processed, under the name of each release line
+        self.result_queue, self.inflight_steps = deque[Any](), deque[Any]()
+        self.request_lists = dict
         self.pool = self.neighbours = self.shadow = "kept"
         self.running: list[Req] = []
         self.trial: Any = None
@@ -172,6 +175,7 @@ def test_of_a_trial_that_was_cut_no_result_is_left() -> None:
     """A scheduler that is made ahead could not flush its cache, and SGLang's watchdog would find it stuck while it
     waits. It asks the supervisor to end the group then, which serves."""
     scheduler = Scheduler(lambda _: False)
-    scheduler.result_queue.append("of the last pass")
+    pending = "result_queue" if IS_0_5 else "inflight_steps"
+    getattr(scheduler, pending).append("of the last pass")
     forget_requests(scheduler)  # type: ignore[arg-type]
-    assert not scheduler.result_queue
+    assert not getattr(scheduler, pending)

@@ -15,6 +15,7 @@ import httpx
 import pytest
 from upstream_app import REGULAR_END, StubManager, serving
 
+from release_lines import only_on
 from sglang_kevlar.frontend import checked_schemas, text_threads
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 
@@ -42,7 +43,7 @@ class Manager(StubManager):
     def __init__(self, tokenizer: Any) -> None:
         super().__init__()
         self.tokenizer = tokenizer
-        self.model_config.context_len = self.context_len = 1 << 20
+        self.model_config.context_len = self.context_len = self.max_req_input_len = 1 << 20
         self.allow_auto_truncate = False
         self.processor = self.async_dynamic_batch_tokenizer = None
         self.threads: set[threading.Thread] = set()
@@ -129,13 +130,13 @@ def test_long_conversations_are_rendered_in_a_thread(served: Any, path: str, str
 
 def test_a_conversation_that_does_not_fit_is_refused_in_upstreams_words(served: Any) -> None:
     manager = served[1]
-    manager.model_config.context_len = manager.context_len = 1000
+    manager.model_config.context_len = manager.max_req_input_len = 1000
     try:
         response = post(served, "/v1/chat/completions", GENERATED["/v1/chat/completions"], threads=True)
     finally:
-        manager.model_config.context_len = manager.context_len = 1 << 20
+        manager.model_config.context_len = manager.max_req_input_len = 1 << 20
     assert response.status_code == 400
-    assert re.search(r"The input \(\d{4} tokens\) is longer than the model's context length \(1000 ", response.text)
+    assert re.search(r"\(\d{4} tokens\) (is longer than|exceeds) the .* length \(1000 ", response.text)
     assert not manager.prompts
 
 
@@ -202,7 +203,11 @@ def test_a_wrong_schema_is_refused_each_time(served: Any) -> None:
     [
         ("/v1/completions", {"prompt": ["a"] * 200}),
         ("/v1/completions", {"prompt": ["a", "b"], "n": 100}),
-        ("/v1/chat/completions", {"messages": [{"role": "user", "content": "a"}], "n": 200}),
+        pytest.param(
+            "/v1/chat/completions",
+            {"messages": [{"role": "user", "content": "a"}], "n": 200},
+            marks=only_on("v0_5", "later releases limit n to 128"),
+        ),
     ],
 )
 def test_many_answers_become_a_response_in_a_thread(served: Any, path: str, body: Any, fails: bool) -> None:
@@ -217,7 +222,11 @@ def test_many_answers_become_a_response_in_a_thread(served: Any, path: str, body
 
     def note(serving: Any, name: str) -> None:
         build = getattr(type(serving), name)
-        setattr(serving, name, lambda *args: (built.append(threading.current_thread()), build(serving, *args))[1])
+        setattr(
+            serving,
+            name,
+            lambda *args, **more: (built.append(threading.current_thread()), build(serving, *args, **more))[1],
+        )
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(manager, "outputs", outputs)
@@ -227,7 +236,7 @@ def test_many_answers_become_a_response_in_a_thread(served: Any, path: str, body
         ):
             note(serving, name)
         upstreams = post(served, path, {"model": "m", **body}, threads=False)
-        assert fails or built == [threading.main_thread()]
+        assert fails or built == [threading.main_thread()], upstreams.text
         built.clear()
         ours = post(served, path, {"model": "m", **body}, threads=True)
         assert fails or (len(built) == 1 and built != [threading.main_thread()])

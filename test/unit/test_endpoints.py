@@ -17,7 +17,6 @@ pytest.importorskip("sglang")
 from fastapi import FastAPI, HTTPException  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
-from sglang.srt.utils.auth import add_api_key_middleware  # noqa: E402
 
 from sglang_kevlar.frontend.admin_port import is_operators  # noqa: E402
 from sglang_kevlar.frontend.endpoints import (  # noqa: E402
@@ -27,6 +26,7 @@ from sglang_kevlar.frontend.endpoints import (  # noqa: E402
     remove_routes,
     tell_of_server,
 )
+from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 TIMEOUT = 0.3
 
@@ -103,7 +103,7 @@ def serve(source: Source, **keys: str | None) -> FastAPI:
     app = upstream_app()
     install(app, source, TIMEOUT)
     if keys:
-        add_api_key_middleware(app, api_key=keys.get("api_key"), admin_api_key=keys.get("admin_api_key"))
+        http_api.check_keys(app, api_key=keys.get("api_key"), admin_api_key=keys.get("admin_api_key"))
     return app
 
 

@@ -40,7 +40,7 @@ def test_cpu_tensors_travel_by_value_so_that_every_group_can_read_them(monkeypat
     engine = Engine.__new__(Engine)
     weight = torch.arange(6.0).reshape(2, 3)
     for tensors in ([("w", weight)], {"w": weight}):
-        (payload,) = engine._serialize_tensors_per_rank(tensors, None)
+        (payload,) = engine.serialize_tensors_per_rank(tensors, None)
         for _ in range(2):
             ((name, read),) = dict(MultiprocessingSerializer.deserialize(payload)).items()
             assert name == "w" and torch.equal(read, weight) and not read.is_shared()

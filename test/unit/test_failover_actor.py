@@ -18,6 +18,7 @@ from frontend_fakes import (
     run_virtual,
     str_batch,
     tokenized,
+    tokens_of,
 )
 from lives import begin
 from sglang_kevlar.control.journal import Journal
@@ -28,6 +29,7 @@ from sglang_kevlar.frontend.outcome import RequestOutcome
 from sglang_kevlar.frontend.outputs import FENCED_RID
 from sglang_kevlar.messages.requests import ResumedGenerateReqInput, StartedReqOutput
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream.adapter import outputs_api
 
 # ---- outputs
 
@@ -98,7 +100,7 @@ def test_a_lost_group_s_requests_go_on_elsewhere_behind_their_last_token():
         )
         w.actor.groups.channels[1 - group].put(StartedReqOutput(rid=w.wire(), recomputed_tokens=5))
         await w.output(1 - group, (w.wire(), [7], "xyz", LENGTH))
-        assert w.text["a"] == "xyz" and w.batches[-1].output_ids[0].tolist() == [7]
+        assert w.text["a"] == "xyz" and tokens_of(w.batches[-1])[0] == [7]
         (record,) = w.actor.events.history()
         assert (record["group"], record["redirected"], record["recomputed_tokens"]) == (group, 1, 5)
 
@@ -142,7 +144,7 @@ def test_what_is_computed_again_before_the_first_token_counts_as_that():
             await w.ready(lost, epoch=2)
         for rid in ("waiting", "a"):
             batch = str_batch((w.wire(rid), [1], "1", None))
-            batch.cached_tokens = [4]
+            outputs_api.set_cached_tokens(batch, 0, 4)
             w.actor.groups.channels[w.attempt(rid).group].put(batch)
             await asyncio.sleep(0.01)
         records = w.actor.events.history()

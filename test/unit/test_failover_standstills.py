@@ -53,8 +53,7 @@ def test_a_request_that_was_set_aside_is_told_of():
         for token in range(3):
             await w.output(0, (w.wire(), [token], "x", None))
         await asyncio.sleep(3)
-        w.actor.groups.channels[0].put(batch := str_batch((w.wire(), [2], "y", None)))
-        batch.retraction_counts = [1]
+        w.actor.groups.channels[0].put(str_batch((w.wire(), [2], "y", None), retractions=1))
         await asyncio.sleep(2)
         assert w.actor.standstills.status()[0]["meanwhile"].startswith("it had no room for their KV; ")
 

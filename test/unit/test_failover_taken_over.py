@@ -15,13 +15,14 @@ from sglang_kevlar.frontend.kept.progress import Progress, Recorded
 from sglang_kevlar.frontend.outcome import RequestOutcome
 from sglang_kevlar.messages.requests import ResumedGenerateReqInput
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream.adapter import outputs_api
 
 NO_GROUP = (503, "it waited", "no_group", 5)
 
 
 def message(tokens: list[int], text: str, finished: Any = None, cached: int = 0, rid: str = "of another") -> bytes:
     batch = str_batch((rid, tokens, text, finished))
-    batch.cached_tokens = [cached]
+    outputs_api.set_cached_tokens(batch, 0, cached)
     return wire.encode(batch)
 
 
@@ -64,7 +65,8 @@ class Endpoint:
 
 
 def tokens_of(w: World, rid: str = "a") -> list[int]:
-    return [token for batch in w.batches if rid in batch.rids for token in batch.output_ids[batch.rids.index(rid)]]
+    rows = [outputs_api.tokens(batch, batch.rids.index(rid)) for batch in w.batches if rid in batch.rids]
+    return [token for row in rows for token in row]
 
 
 def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
@@ -86,7 +88,7 @@ def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
         assert sent.resume.cached_tokens == 7 and sent.resume.input_logprobs_sent
         # Recorded here again, message by message, under its own id.
         again = [wire.decode_answer(each) for each in e.progress.messages]
-        assert [(each.rids, each.output_ids[0].tolist()) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
+        assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
         # The detokenizer says its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
         assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.requests.in_flight

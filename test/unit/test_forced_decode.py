@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from release_lines import IS_0_5, only_on
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -40,17 +41,26 @@ class FakeReq:
         return self.end is not None
 
 
-class Worker:
+class Sampler:
     """Samples token 7 for every row."""
 
+    def forward(self, rows: int) -> torch.Tensor:
+        return torch.full((rows,), 7, dtype=torch.int32)
+
+
+class Worker:
     def __init__(self, delayed: bool) -> None:
         self.delayed = delayed
+        self.model_runner = SimpleNamespace(sampler=Sampler())
+        #: the tokens as penalties count them, right behind the sampler
+        self.counted: list[int] = []
 
     def forward_batch_generation(self, batch: Any) -> Any:
         result = SimpleNamespace(next_token_ids=None, delay_sample_func=None)
 
         def sample() -> Any:
-            result.next_token_ids = torch.full((len(batch.reqs),), 7, dtype=torch.int32)
+            result.next_token_ids = self.model_runner.sampler.forward(len(batch.reqs))
+            self.counted = result.next_token_ids.tolist()
             return result
 
         if self.delayed:
@@ -74,7 +84,7 @@ def test_it_goes_on_from_the_token_behind_its_kv(with_kv: int, kept: int | None)
     assert first_forced(FakeReq(prompt=10, delivered=40), with_kv) == kept  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("delayed", [False, True])
+@pytest.mark.parametrize("delayed", [False, pytest.param(True, marks=only_on("v0_5", "later releases never delay"))])
 def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
     delayed: bool, sent: list[tuple[int, ...]]
 ) -> None:
@@ -92,6 +102,7 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
         if delayed:  # as the overlap schedule does for grammars, in the next step
             assert result.delay_sample_func() is result
         sampled = result.next_token_ids.tolist()
+        assert IS_0_5 or worker.counted == sampled  # SGLang 0.5 counts tokens in the next step
         other.output_ids.append(sampled[0])
         req.output_ids.append(sampled[1])
         req.sampling_mask_rows.append(np.zeros(5, np.int32), np.zeros(1, np.float32))

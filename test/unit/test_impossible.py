@@ -9,19 +9,26 @@ from typing import Any
 import pytest
 import torch
 
+from release_lines import IS_0_5, only_on
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 
 from sglang.srt.layers import sampler as upstream  # noqa: E402
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req  # noqa: E402
-from sglang.srt.sampling.penaltylib import BatchedMinNewTokensPenalizer  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.upstream import impossible  # noqa: E402
+from sglang_kevlar.upstream.adapter import hooks_api, scheduler_api  # noqa: E402
 
 VOCABULARY = 8
 NOTHING, NAN, INFINITE = float("-inf"), float("nan"), float("inf")
+
+
+def hook(name: str) -> Any:
+    """Our function for this method of SGLang."""
+    (found,) = (each for each in hooks_api.hooks() if each.feature == "sampling-guard" and each.target.endswith(name))
+    return found.function
 
 
 def sampling(rows: int, **changes: Any) -> Any:
@@ -42,7 +49,13 @@ def sampling(rows: int, **changes: Any) -> Any:
         "max_top_k": None,
         "vocab_size": VOCABULARY,
     }
-    return SimpleNamespace(**(fields | changes))
+    info = SimpleNamespace(**(fields | changes))
+    if not IS_0_5:
+        from sglang.srt.sampling.sampling_batch_info import SamplingFacts
+
+        info.facts = SamplingFacts(all_greedy=info.is_all_greedy, need_top_p=info.need_top_p_sampling)
+        info.sampling_seeds = None
+    return info
 
 
 @pytest.fixture
@@ -55,15 +68,17 @@ def hooked(monkeypatch: pytest.MonkeyPatch) -> upstream.Sampler:
     sampler.use_log_softmax_logprob = sampler.use_ascend_backend = False
     execution = SimpleNamespace(kernel=SimpleNamespace(sampling_backend="pytorch"))
     monkeypatch.setattr(upstream, "get_exec", lambda: execution)
-    preprocess, forward = upstream.Sampler._preprocess_logits, upstream.Sampler.forward
+    forward = upstream.Sampler.forward
+    monkeypatch.setattr(upstream.Sampler, "forward", lambda *args: hook("Sampler.forward")(forward, *args))
+    if IS_0_5:
+        preprocess = upstream.Sampler._preprocess_logits
 
-    def guarded(self: Any, logits: torch.Tensor, info: Any) -> torch.Tensor:
-        logits = preprocess(self, logits, info)
-        impossible.guard_sampler(logits, self, logits, sampling_info=info)
-        return logits
+        def guarded(self: Any, logits: torch.Tensor, info: Any) -> torch.Tensor:
+            logits = preprocess(self, logits, info)
+            hook("._preprocess_logits")(logits, self, logits, sampling_info=info)
+            return logits
 
-    monkeypatch.setattr(upstream.Sampler, "_preprocess_logits", guarded)
-    monkeypatch.setattr(upstream.Sampler, "forward", lambda self, *args: impossible.sample(forward, self, *args))
+        monkeypatch.setattr(upstream.Sampler, "_preprocess_logits", guarded)
     return sampler
 
 
@@ -76,7 +91,7 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
         return SimpleNamespace(logits_output=output, next_token_ids=tokens, delay_sample_func=None)
 
     worker = SimpleNamespace(forward_batch_generation=forward)
-    impossible.mark_results(worker)
+    impossible.mark_results(worker, scheduler_api.when_sampled)
     return worker.forward_batch_generation().next_token_ids.tolist()
 
 
@@ -96,6 +111,7 @@ def test_the_next_pass_gets_tokens_that_can_be_looked_up() -> None:
     assert given == [3, 0] and result.next_token_ids.tolist() == [3, impossible.IMPOSSIBLE]
 
 
+@only_on("v0_5", "later releases sample within the forward pass")
 def test_a_delayed_result_is_marked_when_it_is_there() -> None:
     output = SimpleNamespace(kevlar_impossible=None)
     result = SimpleNamespace(logits_output=output, next_token_ids=None)
@@ -106,7 +122,7 @@ def test_a_delayed_result_is_marked_when_it_is_there() -> None:
 
     result.delay_sample_func = sample
     worker = SimpleNamespace(forward_batch_generation=lambda: result)
-    impossible.mark_results(worker)
+    impossible.mark_results(worker, scheduler_api.when_sampled)
     worker.forward_batch_generation().delay_sample_func()
     assert result.next_token_ids.tolist() == [impossible.IMPOSSIBLE, 6]
 
@@ -124,6 +140,24 @@ class Orchestrator(SimpleNamespace):
     """Unlike its base it can be referred to weakly."""
 
 
+def penalize_early_end(req: Any, end: int, logits: list[torch.Tensor]) -> None:
+    """Apply the penalty of ``min_new_tokens``, as our hook leaves it."""
+    if not IS_0_5:
+        additive = torch.zeros(1, VOCABULARY).index_fill_(1, torch.tensor([end]), NOTHING)
+        hook("._build_logit_penalties")((additive, None), None)
+        for row in logits:
+            row += additive
+        return
+    from sglang.srt.sampling.penaltylib import BatchedMinNewTokensPenalizer
+
+    orchestrator = Orchestrator(reqs=lambda: [req], device="cpu", vocab_size=VOCABULARY)
+    penalizer = BatchedMinNewTokensPenalizer(orchestrator)
+    penalizer._prepare()
+    hook("Penalizer._prepare")(None, penalizer)
+    for row in logits:
+        penalizer._apply(row)
+
+
 @pytest.mark.parametrize("temperature", [1e-6, 1.0, 1e300])
 def test_a_text_that_a_grammar_has_completed_ends_in_spite_of_min_new_tokens(temperature: float) -> None:
     end = 2
@@ -131,13 +165,8 @@ def test_a_text_that_a_grammar_has_completed_ends_in_spite_of_min_new_tokens(tem
     params = SamplingParams(min_new_tokens=5, temperature=temperature, repetition_penalty=1e-300)
     req = SimpleNamespace(sampling_params=params, eos_token_ids=None, tokenizer=tokenizer, custom_logit_processor=None)
     impossible.check_parameters(req)  # type: ignore[arg-type]
-    orchestrator = Orchestrator(reqs=lambda: [req], device="cpu", vocab_size=VOCABULARY)
-    penalizer = BatchedMinNewTokensPenalizer(orchestrator)
-    penalizer._prepare()
-    impossible.allow_the_end(None, penalizer)
     free, complete = torch.zeros(2, 1, VOCABULARY)
-    penalizer._apply(free)
-    penalizer._apply(complete)
+    penalize_early_end(req, end, [free, complete])
     complete[0, [token for token in range(VOCABULARY) if token != end]] = NOTHING  # the grammar's mask
     for logits, chance in ((free, 0.0), (complete, 1.0)):
         assert impossible.guard(logits) is None
@@ -183,9 +212,13 @@ def test_a_grammar_is_not_asked_for_the_impossible(allowed: tuple[int, ...], kep
     """But if it has refused a token before that, this is why the request ends."""
     req = SimpleNamespace(grammar=SimpleNamespace(is_terminated=lambda: False))
 
-    def accept(_: Any, __: Any, tokens: list[int]) -> list[int]:
-        assert impossible.IMPOSSIBLE not in tokens
-        return [token for token in tokens if token in allowed]
+    def result(tokens: list[int]) -> Any:
+        return tokens if IS_0_5 else (tokens, None)  # since 1.0 with the grammar's error
 
-    assert impossible.accept_possible(accept, None, req, [3, 4, impossible.IMPOSSIBLE]) == kept  # type: ignore[arg-type]
-    assert impossible.accept_possible(accept, None, req, impossible.IMPOSSIBLE) == [impossible.IMPOSSIBLE]  # type: ignore[arg-type]
+    def accept(_: Any, __: Any, tokens: list[int]) -> Any:
+        assert impossible.IMPOSSIBLE not in tokens
+        return result([token for token in tokens if token in allowed])
+
+    accept_possible = hook("._accept_grammar_tokens")
+    assert accept_possible(accept, None, req, [3, 4, impossible.IMPOSSIBLE]) == result(kept)
+    assert accept_possible(accept, None, req, impossible.IMPOSSIBLE) == result([impossible.IMPOSSIBLE])

@@ -17,12 +17,13 @@ from sglang_kevlar.install_engine import driver, host, pins, torchvision_hook
 from sglang_kevlar.install_engine.pip_install import PipFailed, activity, pip_install
 from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.protocol.launch import EXIT_CONFIG
-from sglang_kevlar.upstream.contract import SUPPORTED
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 PROGRAMS = Path(__file__).with_name("programs")
 REPOSITORY = Path(__file__).parents[2]
 #: what SGLang pins otherwise, or what belongs to another PyTorch
 DIFFERENT = {"compressed-tensors", "numpy", "openai", "sentencepiece", "soundfile", "torch", "torchvision", "triton"}
+DIFFERENT |= {"torchaudio"}
 
 
 def test_the_versions_are_those_that_are_supported() -> None:
@@ -35,12 +36,11 @@ def test_the_versions_are_those_that_are_supported() -> None:
 def test_another_version_differs_in_its_own_pins_only(version: str) -> None:
     usual, other = pins.cpu_pins(pins.default_version()), pins.cpu_pins(version)
     assert f"sglang=={pins.default_version()}" in usual.alone and f"sglang=={version}" in other.alone
-    for one, another in ((usual.with_dependencies, other.with_dependencies), (usual.alone, other.alone)):
-        assert [pin.partition("==")[0] for pin in one] == [pin.partition("==")[0] for pin in another]
-        assert set(one) & set(another)
+    assert [pin.partition("==")[0] for pin in usual.alone] == [pin.partition("==")[0] for pin in other.alone]
+    assert set(usual.with_dependencies) & set(other.with_dependencies)
     changed = {*other.with_dependencies, *other.alone} - {*usual.with_dependencies, *usual.alone}
     written = (Path(pins.__file__).parent / f"requirements-cpu-{version}.txt").read_text()
-    assert changed == {line for line in written.splitlines() if not line.startswith("#")}
+    assert changed == {line for line in written.splitlines() if not line.startswith(("#", "-"))}
 
 
 LOG = """\

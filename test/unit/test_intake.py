@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from scheduler_fakes import TextRequest, enqueue, queue_of
 
 from frontend_fakes import tokenized
 from sglang_kevlar.frontend.control_requests import spoiled
@@ -27,8 +28,9 @@ from sglang.srt.managers.io_struct import (
 class FakeScheduler:
     def __init__(self, error: Exception | None, ranks: int = 1) -> None:
         self.error = error
-        self.waiting_queue = [SimpleNamespace(rid="before")]
-        self.grammar_manager = SimpleNamespace(grammar_queue=[])
+        self.waiting_queue = queue_of(TextRequest(rid="before"))
+        self.pause_state = SimpleNamespace(paused=False)
+        self.grammar_manager = SimpleNamespace(grammar_queue=queue_of())
         self.answers: list[Any] = []
         tokenizer = SimpleNamespace(send_output=lambda answer, _: self.answers.append(answer))
         self.ipc_channels = SimpleNamespace(send_to_tokenizer=tokenizer)
@@ -45,7 +47,7 @@ class FakeScheduler:
         return self.idle
 
     def _take_in(self, message: Any) -> str:
-        self.waiting_queue.append(message)
+        enqueue(self.waiting_queue, TextRequest(rid=message.rid))
         if self.error is not None:
             raise self.error
         return "taken"

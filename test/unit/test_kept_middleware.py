@@ -15,6 +15,7 @@ from kept_world import KEY, World, events, play, until
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.frontend.kept import middleware
 from sglang_kevlar.frontend.outcome import Failure, outcome_of
+from sglang_kevlar.upstream.adapter import http_api
 
 
 def test_without_the_header_nothing_is_kept() -> None:
@@ -318,9 +319,8 @@ def test_requests_are_their_principals() -> None:
 def test_servers_keys_are_asked_for_first() -> None:
     async def test(world: World) -> None:
         torchvision_shim.install()
-        from sglang.srt.utils.auth import add_api_key_middleware
 
-        add_api_key_middleware(world.app, api_key="user", admin_api_key=None)
+        http_api.check_keys(world.app, api_key="user", admin_api_key=None)
         world.put("a", None)
         right, wrong = {"Authorization": "Bearer user"}, {"Authorization": "Bearer other"}
         first = await world.post(b'{"rid": "r"}', {**KEY, **right}).end()

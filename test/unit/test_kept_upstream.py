@@ -194,7 +194,7 @@ def serve(manager: StubManager, requests: Any, recorder: Any = None, retention: 
                 left.abandon()
 
     runs = KeptRuns(retention, 1 << 24, recorder)
-    manager.config = {"tool_call_parser": "qwen25", "reasoning_parser": "qwen3"}
+    manager.config = {"tool_call_parser": "qwen", "reasoning_parser": "qwen3"}
     with serving(manager, runs) as app:
         return asyncio.run(run(app, runs))
 

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from release_lines import IS_0_5
 from sglang_kevlar.upstream import known_warnings
-from sglang_kevlar.upstream.contract import SUPPORTED, tested_version
+from sglang_kevlar.upstream.releases import tested_version
 from tiers import NOT_APPLICABLE
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -24,9 +25,10 @@ LINES = [
 ]
 
 
-@pytest.mark.skipif(tested_version() != SUPPORTED[-1], reason=NOT_APPLICABLE + "older releases log from other modules")
+@pytest.mark.skipif(tested_version() == "0.5.21", reason=NOT_APPLICABLE + "this release logs from other modules")
 @pytest.mark.parametrize(("name", "line"), LINES)
 def test_sglang_says_so_there(name: str, line: str) -> None:
+    name = known_warnings._OLD_NAMES.get(name, name) if IS_0_5 else name
     sglang = find_spec("sglang")
     assert sglang is not None and sglang.submodule_search_locations is not None
     source = Path(sglang.submodule_search_locations[0]).joinpath(*name.split(".")[1:]).with_suffix(".py")

@@ -36,7 +36,7 @@ def decided(
 
 @pytest.fixture(autouse=True)
 def with_mooncake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roles, "TRANSFERS", {roles.tested_version(): True})
+    monkeypatch.setattr(roles.flags_api, "TRANSFERS_KV", True)
     monkeypatch.setattr(transport, "require", lambda name: None)
 
 

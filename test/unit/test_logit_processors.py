@@ -13,7 +13,6 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 
 from sglang.srt.sampling.custom_logit_processor import DisallowedTokensLogitsProcessor  # noqa: E402
-from sglang.srt.sampling.sampling_batch_info import ProcessorEntry  # noqa: E402
 
 from sglang_kevlar.upstream import logit_processors  # noqa: E402
 
@@ -22,10 +21,8 @@ NAME = DisallowedTokensLogitsProcessor.to_str()
 
 def run(processor: Callable[..., Any], params: list[Any]) -> list[list[bool]]:
     """Which tokens are possible for each request."""
-    entry = ProcessorEntry(processor=processor, rows=[0], indices=torch.tensor([0]))
-    info = SimpleNamespace(custom_logit_processor={hash(NAME): entry})
-    logit_processors.guard_processors(None, info, None, 4)  # type: ignore[arg-type]
-    return info.custom_logit_processor[hash(NAME)].processor(torch.zeros(len(params), 4), params).isfinite().tolist()
+    guarded = logit_processors.GuardedProcessor(hash(NAME), processor)
+    return guarded(torch.zeros(len(params), 4), params).isfinite().tolist()
 
 
 def test_two_requests_with_different_tokens_get_what_each_has_asked_for() -> None:

@@ -13,6 +13,7 @@ import fastapi
 import pytest
 
 from frontend_fakes import plan
+from release_lines import IS_0_5
 from sglang_kevlar.frontend import text_threads
 from sglang_kevlar.frontend.large_batches import MOST_ANSWERS
 from sglang_kevlar.frontend.long_prompts import MOST_CHARACTERS_OF_A_TOKEN
@@ -36,7 +37,15 @@ def manager_of(model: Path, run_dir: Path, **flags: Any) -> Any:
     args = ServerArgs(model_path=str(model), device="cpu", dtype="float32", **flags)
     publish(args, role="tokenizer")
     held = KevlarArgs(worker_groups=1, hold_queue=10_000)
-    return KevlarTokenizerManager(args, PortArgs.init_new(args), plan=plan(held), paths=Paths(str(run_dir)))
+    manager = KevlarTokenizerManager(args, PortArgs.init_new(args), plan=plan(held), paths=Paths(str(run_dir)))
+    set_context_length(manager, manager.model_config.context_len)
+    return manager
+
+
+def set_context_length(manager: Any, tokens: int) -> None:
+    manager.model_config.context_len = manager.context_len = tokens
+    # A server sets these when the first scheduler is ready.
+    manager.max_req_len, manager.max_req_input_len = tokens, tokens - 1
 
 
 @pytest.fixture
@@ -107,7 +116,7 @@ class Gate:
 
 
 def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
-    manager.context_len = 300_000  # so that it might fit, by its length
+    set_context_length(manager, 300_000)  # so that it might fit, by its length
 
     async def test() -> None:
         client = Client(manager, text=text_of(4 << 20))
@@ -153,13 +162,13 @@ def test_a_text_that_cannot_fit_is_refused_untouched(
     manager: Any, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
 ) -> None:
     gate = Gate(monkeypatch)
-    text: Any = "x" * (MOST_CHARACTERS_OF_A_TOKEN * manager.context_len)
+    text: Any = "x" * (MOST_CHARACTERS_OF_A_TOKEN * manager.model_config.context_len)
     if fields.pop("batch", False):
         text = [text, "short"]
 
     async def test() -> None:
         client = Client(manager, text=text, **fields)
-        with pytest.raises(ValueError, match=r"The input \(at least \d+ tokens\) is longer than the model's context"):
+        with pytest.raises(ValueError, match=r"\(at least \d+ tokens\) (is longer than|exceeds) the"):
             await client.task
         assert not manager.rid_to_state
         assert not manager.failover.requests.in_flight
@@ -171,28 +180,26 @@ def test_a_text_that_cannot_fit_is_refused_untouched(
 def test_a_text_that_turns_out_too_long_gets_upstreams_words(manager: Any) -> None:
     text = text_of(200_000)
     tokens = len(manager.tokenizer([text])["input_ids"][0])
-    manager.context_len = tokens
+    set_context_length(manager, tokens)
 
     async def test() -> None:
-        expected = f"The input ({tokens} tokens) is longer than the model's context length ({tokens} tokens)."
         with pytest.raises(ValueError) as long:
             await Client(manager, text=text).task
-        assert str(long.value) == expected
         with pytest.raises(ValueError) as upstreams:
             await Client(manager, input_ids=[5] * tokens).task
-        assert str(upstreams.value) == expected
+        assert str(long.value) == str(upstreams.value) and f"({tokens} tokens)" in str(long.value)
 
     run(manager, test)
 
 
 def test_a_text_that_cannot_fit_is_cut_when_that_was_asked_for(manager: Any) -> None:
     manager.allow_auto_truncate = True
-    manager.context_len = 100
+    set_context_length(manager, 100)
 
     async def test() -> None:
         client = Client(manager, text=text_of(100_000), rid="cut")
         await until(lambda: "cut" in manager.failover.requests.in_flight)
-        assert len(manager.failover.requests.in_flight["cut"].message.input_ids) == 100
+        assert len(manager.failover.requests.in_flight["cut"].message.input_ids) == (100 if IS_0_5 else 99)
         await client.leave()
 
     run(manager, test)

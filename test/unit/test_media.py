@@ -15,16 +15,18 @@ from typing import Any
 import fastapi
 import pytest
 import torch
-from sglang.srt.managers.schedule_batch import Modality, MultimodalDataItem, MultimodalProcessorOutput
-from sglang.srt.utils import load_audio
+from sglang.srt.managers.schedule_batch import Modality
 
 from frontend_fakes import tokenized
+from release_lines import from_sglang
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.frontend import media
 from sglang_kevlar.frontend.media import MediaMemory, for_attempt
 from sglang_kevlar.frontend.outcome import RequestOutcome
 from waiting import gone
 
+MultimodalDataItem = from_sglang("MultimodalDataItem")
+MultimodalProcessorOutput = from_sglang("MultimodalProcessorOutput")
 MIB = 1 << 20
 
 
@@ -153,7 +155,7 @@ def test_recordings_of_any_rate_can_be_read() -> None:
         file.setsampwidth(2)
         file.setframerate(44_100)
         file.writeframes(array("h", [1000] * 2 * 44_100).tobytes())
-    read = load_audio(recording.getvalue())
+    read = from_sglang("load_audio")(recording.getvalue())
     assert read.shape == (16_000,) and abs(read[8_000] - 1000 / 32768) < 1e-3
 
 

@@ -11,11 +11,13 @@ import httpx
 import pytest
 from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
+from release_lines import only_on
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 
 CHAT = REQUESTS["/v1/chat/completions"]
 FUNCTION = {"type": "function", "function": {"name": "f", "parameters": True}}
 JSON = "application/json"
+FIXED = only_on("v0_5", "later releases serve this request")
 
 
 @pytest.fixture(scope="module")
@@ -40,14 +42,17 @@ def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON
     ("path", "body", "named"),
     [
         *(("/v1/chat/completions", body, f"it has {json.dumps(body)} in a wrong place") for body in (None, [], 5)),
-        ("/v1/chat/completions", {**CHAT, "tools": [FUNCTION], "tool_choice": "required"}, "it has true"),
+        pytest.param(
+            "/v1/chat/completions", {**CHAT, "tools": [FUNCTION], "tool_choice": "required"}, "it has true", marks=FIXED
+        ),
         ("/v1/detokenize", {"model": "m", "tokens": {"a": 1}}, "tokens"),
         ("/separate_reasoning", {"text": "a", "reasoning_parser": "nobody's"}, "nobody's"),
         ("/parse_function_call", {"text": "a", "tools": [], "tool_call_parser": "nobody's"}, "nobody's"),
-        (
+        pytest.param(
             "/v1/responses",
             {"model": "m", "input": "hi", "max_output_tokens": 0},
             "max_output_tokens must be at least 1",
+            marks=FIXED,
         ),
     ],
 )
@@ -56,6 +61,7 @@ def test_a_value_that_upstream_cannot_use_is_named(served: Any, path: str, body:
     assert answer.status_code == 400 and named in answer.json()["error"]["message"]
 
 
+@only_on("v0_5", "later releases validate this body themselves")
 def test_a_body_that_is_not_read_as_json_is_answered_with_the_reason(served: Any) -> None:
     answer = post(served, "/invocations", CHAT, kind="text/plain")
     assert answer.status_code == 400 and "Content-Type: application/json" in answer.json()["error"]["message"]

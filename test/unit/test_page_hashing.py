@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from scheduler_fakes import TextRequest
 
 from sglang_cpu import torchvision_shim
 
@@ -39,6 +40,7 @@ class Rank:
         scheduler = SimpleNamespace(
             page_size=page, tree_cache=None, token_to_kv_pool_allocator=self.allocator, req_to_token_pool=rows
         )
+        scheduler.spec_algorithm = SpeculativeAlgorithm.NONE
         self.pool = LastingPool(scheduler, PoolMemory(path), "model", lambda numbers: numbers)
         self.pool.follow("weights")
         self.rows, self.running = rows, []
@@ -59,7 +61,7 @@ class Rank:
             if cached and custom is None and self.chance.random() < 0.3:
                 # As if it came from a host tier.
                 self.pool._hashes.forget(self.slots[row, :1].numpy() // self.page)
-        return SimpleNamespace(
+        return TextRequest(
             rid=str(self.begun), origin_input_ids=prompt, output_ids=[], finished=lambda: False, is_retracted=False,
             kv=SimpleNamespace(req_pool_idx=row, holds_kv=True), input_embeds=None, positional_embed_overrides=None,
             beam_group=None, skip_radix_cache_insert=False, session=None, extra_key=None, cache_salt=None,

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from sglang_kevlar.upstream import patches
-from sglang_kevlar.upstream.contract import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatch
 
 BEFORE = "import os\n\n\ndef answer():\n    value = 41\n    return value\n\n\ndef other():\n    return 'old'\n"
 AFTER = "import os\n# ours\n\n\ndef answer():\n    value = 42\n    return value\n\n\ndef other():\n    pass\n"
@@ -157,7 +157,7 @@ def test_exactly_the_declared_patches(tmp_path, diff):
 
 
 def test_the_patches_in_the_repository_are_those_declared():
-    from sglang_kevlar.upstream.contract import SUPPORTED, declared_patches
+    from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED
 
     for version in SUPPORTED:
-        patches.load(patches.default_directory(), version, declared_patches(version))
+        patches.load(patches.default_directory(), version, PATCHES[version])

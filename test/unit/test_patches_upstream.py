@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import warm
 
+from release_lines import only_on
+
 PROGRAMS = Path(__file__).with_name("programs")
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed")
@@ -36,10 +38,11 @@ def test_a_tool_call_that_comes_in_one_step_keeps_its_arguments() -> None:
     arguments = {"city": "Paris, France", "days": 3}
     arrays = [found.pop(name) for name in list(found) if name.startswith("array")]
     assert arrays == [[["one", arguments], ["two", arguments]]] * 2
-    assert {"qwen25", "llama3", "mistral", "hermes", "deepseekv3"} <= found.keys() and len(found) > 12
+    assert {"qwen", "llama3", "mistral", "hermes", "deepseekv3"} <= found.keys() and len(found) > 12
     assert {name: calls for name, calls in found.items() if calls != [["one", arguments]]} == {}
 
 
+@only_on("v0_5", "later releases need no patch for tool calls")
 def test_a_parser_that_always_has_more_to_say_is_an_error() -> None:
     assert (
         run("install_patches", "install_shim", "print_endless_parser_error")

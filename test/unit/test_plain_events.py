@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-import orjson
+import msgspec
 import pytest
 
 from sglang_kevlar.plain_servers.events import BadEvent, EventReader, Failed
@@ -23,7 +23,7 @@ def stream(count: int, repeats: bool, seed: int = 0, more: dict | None = None) -
         meta = {"id": "r}", "finish_reason": reason, "prompt_tokens": 3, "completion_tokens": len(ids)}
         shown = (text, ids) if repeats else (new_text, new_ids)
         event = {"text": shown[0], "output_ids": shown[1], "meta_info": meta, **(more or {})}
-        data.append(b"data: " + orjson.dumps(event) + b"\n\n")
+        data.append(b"data: " + msgspec.json.encode(event) + b"\n\n")
     return b"".join([*data, b"data: [DONE]\n\n"]), text, ids
 
 
@@ -72,7 +72,7 @@ def test_an_abort_repeats_no_token(repeats, had) -> None:
     count = sum(len(event.output_ids) for event in so_far)
     meta = {"finish_reason": {"type": "abort", "message": "m"}, "completion_tokens": count}
     last = {"text": text, "output_ids": [ids[count - 1]], "meta_info": meta}
-    read_all = read(b"\n\n".join([*events, b"data: " + orjson.dumps(last), b""]), 10_000)
+    read_all = read(b"\n\n".join([*events, b"data: " + msgspec.json.encode(last), b""]), 10_000)
     assert read_all[:-1] == so_far and (read_all[-1].text, read_all[-1].output_ids) == ("", [])
 
 

@@ -42,6 +42,7 @@ def params(**grammar):
 def mask_of(matcher) -> torch.Tensor:
     mask = xgrammar.allocate_token_bitmask(1, TOKENS.vocab_size)
     matcher.fill_next_token_bitmask(mask)
+    mask[0, -1] &= (1 << TOKENS.vocab_size % 32) - 1  # bits beyond the vocabulary mean nothing
     return mask
 
 

@@ -10,17 +10,20 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from detokenized import detokenizer
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from tokenizers import Tokenizer, decoders, models, normalizers, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from frontend_fakes import SamplingParams, tokenized
+from release_lines import IS_0_5
 from sglang_kevlar.messages.requests import as_resumed
 from sglang_kevlar.plain_servers.answer import Answer, Row
 from sglang_kevlar.plain_servers.events import Event, Meta
 from sglang_kevlar.plain_servers.model import Model
 from sglang_kevlar.plain_servers.parts import Part
 from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.upstream.adapter import outputs_api
 
 TEXT = "def main():\n    print('你好 🥹🥹! 今天👩‍🚀天气很好 é')\n" * 2
 
@@ -53,25 +56,26 @@ def steps(tokens: list[int], size: int) -> list[list[int]]:
 
 def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> list[str]:
     """The new text with each event of so many tokens, as a plain server sends it."""
-    detokenizer = DetokenizerManager.__new__(DetokenizerManager)
-    detokenizer.tokenizer, detokenizer.vocab_size = tokenizer, len(tokenizer)
-    detokenizer.decode_status, detokenizer.disable_tokenizer_batch_decode = {}, False
-    detokenizer.is_tool_call_parser_gpt_oss, detokenizer.tool_close_token_ids = False, ()
+    plain = detokenizer(DetokenizerManager, tokenizer)
+    context = prompt[-5:]
     texts = []
     events = steps(tokens, size)
     for at, ids in enumerate(events):
-        context = prompt[-5:]
-        batch = SimpleNamespace(
-            rids=["r"],
-            decoded_texts=[""],
-            decode_ids=[[*context, *ids] if at == 0 else ids],
-            read_offsets=[len(context)],
-            finished_reasons=[{"type": "length"} if at == len(events) - 1 else None],
-            no_stop_trim=[False],
-            skip_special_tokens=[True],
-            spaces_between_special_tokens=[True],
-        )
-        texts += detokenizer._decode_batch_token_id_output(batch)
+        batch = SimpleNamespace(rids=["r"], finished_reasons=[{"type": "length"} if at == len(events) - 1 else None])
+        flags = {"no_stop_trim": False, "skip_special_tokens": True, "spaces_between_special_tokens": True}
+        if IS_0_5:
+            batch.decoded_texts, batch.read_offsets = [""], [len(context)]
+            batch.decode_ids = [[*context, *ids] if at == 0 else ids]
+            vars(batch).update({name: [value] for name, value in flags.items()})
+            texts += plain._decode_batch_token_id_output(batch)
+        else:
+            from sglang.srt.managers.incremental_detokenize import DetokenizeHeader
+
+            header = DetokenizeHeader(prompt_tail_ids=array("q", context), http_worker_ipc=None, **flags)
+            batch.detokenize_headers, batch.beam_search_output = [header if at == 0 else None], None
+            batch.completion_tokens = [at * size + len(ids)]
+            vars(batch).update(outputs_api.token_fields([ids]))
+            texts += plain._decode_batch_token_id_output(batch, plain._update_detokenize_states(batch))
     return texts
 
 

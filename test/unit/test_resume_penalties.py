@@ -8,16 +8,17 @@ from typing import Any
 
 import pytest
 
+from release_lines import skip_module_unless
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
-pytest.importorskip("sglang")
+skip_module_unless("v0_5", "later releases count penalties from the request's tokens; see test_resume_state")
 
 import torch  # noqa: E402
 from sglang.srt.model_executor.forward_batch_info import ForwardMode  # noqa: E402
 from sglang.srt.sampling import penaltylib  # noqa: E402
 
-from sglang_kevlar.upstream import penalties  # noqa: E402
+from sglang_kevlar.upstream.v0_5 import penalties  # noqa: E402
 
 VOCAB = 50
 STOP = 3

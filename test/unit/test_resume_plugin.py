@@ -34,4 +34,4 @@ def test_stock_processes_are_left_alone() -> None:
 
 def test_a_hook_that_did_not_apply_is_named() -> None:
     out = run("remove_hook_target", "load_plugins", "print_mismatch")
-    assert "refused:" in out and "adjusted_from_schedule_batch" in out and "cumulate" not in out
+    assert "refused:" in out and "check_match_stop_str_prefix" in out and "_check_str_based_finish" not in out

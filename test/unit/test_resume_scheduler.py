@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 import torch
 from beats import Beats
+from scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -29,7 +31,7 @@ from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
-class FakeReq(SimpleNamespace):
+class FakeReq(TextRequest):
     """The fields of upstream's Req that a resume reads and writes."""
 
     def __init__(self, rid: str, **changes: Any) -> None:
@@ -84,20 +86,20 @@ class Grammar:
 def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     """A scheduler of which only the waiting queue works."""
     made = KevlarScheduler.__new__(KevlarScheduler)
-    made.waiting_queue = []
+    made.waiting_queue = queue_of()
     made.grammar_manager = SimpleNamespace(grammar_queue=[])
     made.dllm_config = None
     made.model_config = SimpleNamespace(vocab_size=100, dtype=torch.float32)
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made.shadow = made.weights = made._exporter = None
-    made._forced = ForcedDecode(SimpleNamespace(forward_batch_generation=None))
+    made._forced = ForcedDecode(idle_worker())
     made._in_flight = deque(maxlen=2)
     made.sent = []
     made.ipc_channels = SimpleNamespace(
         send_to_tokenizer=SimpleNamespace(send_output=lambda message, _: made.sent.append(message))
     )
     monkeypatch.setattr(
-        Scheduler, "_add_request_to_queue", lambda self, req, is_retracted=False: self.waiting_queue.append(req)
+        Scheduler, "_add_request_to_queue", lambda self, req, is_retracted=False: enqueue(self.waiting_queue, req)
     )
     return made
 
@@ -271,11 +273,13 @@ def test_without_heartbeat(scheduler: Any, beats: Beats, monkeypatch: pytest.Mon
 
 def test_first_tokens_on_a_cpu_do_not_wait_for_the_next_pass(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scheduler, "run_batch", lambda self, batch: SimpleNamespace())
-    monkeypatch.setattr(Scheduler, "is_disable_overlap_for_batch", lambda self, batch: False)
-    scheduler.device, scheduler.result_queue = "cpu", deque(["the pass with the first tokens"])
+    question = "is_disable_overlap_for_batch" if IS_0_5 else "should_process_last_batch_early"
+    monkeypatch.setattr(Scheduler, question, lambda self, batch: False)
+    scheduler.device = "cpu"
+    scheduler.result_queue = scheduler.inflight_steps = deque(["the pass with the first tokens"])
     batch = SimpleNamespace(forward_mode=ForwardMode.EXTEND, reqs=[], extend_num_tokens=5)
     scheduler.run_batch(batch)
     batch.forward_mode = ForwardMode.DECODE  # upstream goes on with the same batch if no other requests run
-    assert scheduler.is_disable_overlap_for_batch(batch)
+    assert getattr(scheduler, question)(batch)
     scheduler.run_batch(batch)
-    assert not scheduler.is_disable_overlap_for_batch(batch)
+    assert not getattr(scheduler, question)(batch)

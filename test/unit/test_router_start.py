@@ -236,7 +236,8 @@ def test_a_router_reads_the_model_of_its_servers(models: Path, tmp_path: Path) -
     info = {**INFO, "model_path": path, "tokenizer_path": path}
     status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
     assert status == 0 and plan is not None, log
-    assert plan.unread == Unread() and plan.init_info == {"status": "ready", "max_req_input_len": 100}
+    assert plan.unread == Unread()
+    assert plan.init_info == {"status": "ready", "max_req_input_len": 100, "max_req_len": 106}
 
 
 def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> None:

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 from beats import Beats
+from scheduler_fakes import idle_worker
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -43,7 +45,7 @@ def test_a_later_stage_waits_for_the_one_before(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(KevlarScheduler, "heartbeat", beats)
     stage._later_stage, stage._in_flight = later, deque(maxlen=2)
     stage.shadow = stage.weights = stage._exporter = None
-    stage._forced = ForcedDecode(SimpleNamespace(forward_batch_generation=None))
+    stage._forced = ForcedDecode(idle_worker())
 
     stage.ingest_requests()
     stage._pp_recv_proxy_tensors()
@@ -69,15 +71,19 @@ def test_requests_that_come_behind_a_plan_are_computed_with_it(monkeypatch: pyte
 def test_what_the_next_stage_has_got_early_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[Any] = []
     monkeypatch.setattr(Scheduler, "_pp_commit_comm_work", lambda self, work: None)
-    monkeypatch.setattr(Scheduler, "_pp_send_pyobj_to_next_stage", lambda self, data, _: sent.append(data) or ["work"])
+    name, options = (
+        ("_pp_send_pyobj_to_next_stage", {"async_send": True}) if IS_0_5 else ("_pp_send_reqs_to_next_stage", {})
+    )
+    monkeypatch.setattr(Scheduler, name, lambda self, data, *_: sent.append(data) or ["work"])
     monkeypatch.setattr(Scheduler, "_pp_send_output_to_next_stage", lambda self, *args: sent.append(args[-1]))
     stage: Any = KevlarScheduler.__new__(KevlarScheduler)
     stage.pp_group = SimpleNamespace(is_last_rank=False)
     stage.send_req_work = stage.send_output_work = stage.mbs = stage.last_rank_comm_queue = None
     stage.pp_outputs = "tokens"
     first: list[Any] = []
+    stage._received = first
     stage.let_stages_meet(first)
     assert sent == [first, "tokens"] and stage.pp_outputs is None
-    assert stage._pp_send_pyobj_to_next_stage(first, async_send=True) == []
-    assert stage._pp_send_pyobj_to_next_stage([], async_send=True) == ["work"]
+    assert getattr(stage, name)(first, **options) == []
+    assert getattr(stage, name)([], **options) == ["work"]
     assert len(sent) == 3

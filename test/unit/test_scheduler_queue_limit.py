@@ -6,7 +6,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from scheduler_fakes import TextRequest, queue_of
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -21,20 +23,27 @@ from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 def request(rid: str, priority: int = 0, retracted: bool = False) -> Any:
     stats = SimpleNamespace(wait_queue_entry_time=0.0, trace_ctx=SimpleNamespace(abort=lambda abort_info: None))
-    return SimpleNamespace(rid=rid, priority=priority, retracted_stain=retracted, time_stats=stats)
+    return TextRequest(rid=rid, priority=priority, retracted_stain=retracted, time_stats=stats)
 
 
 @pytest.fixture
 def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(upstream, "_make_abort_req", lambda req, finished_reason: req)
+    if IS_0_5:
+        monkeypatch.setattr(upstream, "_make_abort_req", lambda req, finished_reason: req)
     scheduler: Any = KevlarScheduler.__new__(KevlarScheduler)
     scheduler.max_queued_requests, scheduler.enable_priority_scheduling = 1, True
     scheduler.schedule_low_priority_values_first = False
-    scheduler.waiting_queue = []
+    scheduler.waiting_queue = queue_of()
     scheduler._release_aborted_request = lambda req: None
     scheduler.beam_coordinator = SimpleNamespace(retire_group=lambda req: None)
     scheduler.sent = []
     scheduler.send_abort_output = lambda output, req: scheduler.sent.append(output.rid)
+
+    def abort(req: Any, **_: Any) -> None:  # since SGLang 1.0
+        scheduler.waiting_queue._leave([req])
+        scheduler.sent.append(req.rid)
+
+    scheduler.request_retirer = SimpleNamespace(abort=abort)
     return scheduler
 
 
@@ -48,7 +57,7 @@ def moved(rid: str) -> str:
 
 
 def test_only_new_requests_are_turned_away(scheduler: Any) -> None:
-    scheduler.waiting_queue = [request("waits")]
+    scheduler.waiting_queue = queue_of(request("waits"))
     assert scheduler._abort_on_queued_limit(request("new")) and scheduler.sent == ["new"]
     assert not scheduler._abort_on_queued_limit(request(moved("a+;")))
     assert not scheduler._abort_on_queued_limit(request("a stream that has begun", retracted=True))
@@ -56,8 +65,8 @@ def test_only_new_requests_are_turned_away(scheduler: Any) -> None:
 
 def test_a_higher_priority_takes_the_place_of_new_requests_only(scheduler: Any) -> None:
     begun, waits = request(moved("begun")), request("waits")
-    scheduler.waiting_queue = [begun, waits]
+    scheduler.waiting_queue = queue_of(begun, waits)
     assert not scheduler._abort_on_queued_limit(request("urgent", priority=9))
-    assert scheduler.sent == ["waits"] and scheduler.waiting_queue == [begun]
+    assert scheduler.sent == ["waits"] and list(scheduler.waiting_queue) == [begun]
     assert not scheduler._abort_on_queued_limit(request("urgent, too", priority=9))
-    assert scheduler.sent == ["waits"] and scheduler.waiting_queue == [begun]
+    assert scheduler.sent == ["waits"] and list(scheduler.waiting_queue) == [begun]

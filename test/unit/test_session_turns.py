@@ -10,15 +10,20 @@ from typing import Any
 import pytest
 
 from frontend_fakes import SamplingParams, tokenized
+from release_lines import IS_0_5, from_sglang, only_on
 from sglang_kevlar.messages.requests import CloseSessionsReq
-from sglang_kevlar.worker import guarded_requests
-from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler, TurnSession
+from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler
 
 # isort: split
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
-from sglang.srt.managers.schedule_batch import FINISH_LENGTH, Req
+from sglang.srt.managers.schedule_batch import Req
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.session.session_controller import SessionController
+
+if IS_0_5:
+    from sglang_kevlar.upstream.v0_5.sessions import TurnSession
+else:  # later releases need no guard, and these tests show it
+    from sglang.srt.session.session_controller import Session as TurnSession
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +40,7 @@ def create(session: TurnSession, name: str, **params: Any) -> Req:
 
 
 def finish(req: Req) -> None:
-    req.finished_reason = FINISH_LENGTH(0)
+    req.finished_reason = from_sglang("FINISH_LENGTH")(0)
 
 
 @pytest.mark.parametrize("refused", [{}, {"replace": True}, {"offset": 1}, {"drop_previous_output": True}])
@@ -48,6 +53,7 @@ def test_a_refused_turn_does_not_end_the_running_one(refused: dict[str, Any]) ->
     assert create(session, "three").to_finish is not None, "the first one still runs"
 
 
+@only_on("v0_5", "later releases refuse `replace`")
 def test_all_requests_of_a_session_are_forgotten() -> None:
     session = TurnSession(100, "s")
     finish(create(session, "one"))
@@ -71,7 +77,10 @@ def test_all_sessions_of_an_earlier_frontend_are_closed() -> None:
     assert released == ["one", "two"] and not scheduler.session_controller.sessions
 
 
+@only_on("v0_5", "later releases refuse such a turn themselves; see test_images")
 def test_a_turn_cannot_begin_in_the_middle_of_an_image() -> None:
+    from sglang_kevlar.upstream.v0_5 import sessions
+
     session = TurnSession(100, "s")
     earlier = create(session, "one")
     earlier.origin_input_ids = array("q", range(8))
@@ -82,4 +91,4 @@ def test_a_turn_cannot_begin_in_the_middle_of_an_image() -> None:
             create(session, "two", rid="one", offset=inside)
     assert list(session.req_nodes) == ["one"]
     for behind in (5, -3):
-        guarded_requests._check_media(earlier, behind)
+        sessions._check_media(earlier, behind)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from scheduler_fakes import TextRequest
 
 import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.control.shadow_keys import KeyChain, belong, root_key
@@ -108,7 +109,7 @@ class World:
         plain = dict.fromkeys(
             ("input_embeds", "positional_embed_overrides", "multimodal_inputs", "beam_group", "session")
         )
-        req = SimpleNamespace(
+        req = TextRequest(
             rid=name,
             origin_input_ids=array("q", prompt),
             output_ids=array("q"),

@@ -19,6 +19,7 @@ from sglang_kevlar.control.shadow_keys import block_tokens  # noqa: E402
 from sglang_kevlar.shadow.blocks import pack  # noqa: E402
 from sglang_kevlar.shadow.pool import PoolRows  # noqa: E402
 from sglang_kevlar.shadow.rank import _stream_of_passes  # noqa: E402
+from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 
 SIZE = 128
 LAYERS = 3
@@ -182,8 +183,7 @@ def test_want_of_memory_for_a_copy_is_no_error_and_all_else_is(monkeypatch):
     ("device", "overlap", "stages", "stream"),
     [("cpu", True, 1, None), ("cuda", True, 1, "own"), ("cuda", False, 1, "scheduler's"), ("cuda", False, 2, "own")],
 )
-def test_copies_are_in_the_stream_of_the_passes(device, overlap, stages, stream):
-    scheduler = SimpleNamespace(
-        device=device, enable_overlap=overlap, forward_stream="own", schedule_stream="scheduler's"
-    )
+def test_copies_are_in_the_stream_of_the_passes(device, overlap, stages, stream, monkeypatch):
+    monkeypatch.setattr(scheduler_api, "overlaps", lambda scheduler: overlap)
+    scheduler = SimpleNamespace(device=device, forward_stream="own", schedule_stream="scheduler's")
     assert _stream_of_passes(scheduler, stages) == stream

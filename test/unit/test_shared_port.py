@@ -22,8 +22,9 @@ from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_from_pickle, wrap_as_pickle
 from sglang.srt.utils.auth import AuthLevel
 
-from frontend_fakes import plan, str_batch
+from frontend_fakes import plan, str_batch, tokens_of
 from lives import life
+from release_lines import IS_0_5, only_on
 from sglang_kevlar.control.journal import Journal, frontend_of, mark_of
 from sglang_kevlar.frontend.body_limit import BodyRoom
 from sglang_kevlar.frontend.kept.registry import KeptRuns
@@ -37,6 +38,7 @@ from sglang_kevlar.frontend.shared_port.others import OtherFrontends
 from sglang_kevlar.frontend.shared_port.passing import PassingOn, Ways
 from sglang_kevlar.launcher import frontend_count
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.owners import ToDetokenizer, parts_of
 
 
@@ -103,18 +105,23 @@ def test_frontends_ask_each_other_for_suspects(
 def test_each_frontend_gets_its_rows(whole: bool) -> None:
     """A batch that cannot be split goes to all of its frontends, which ignore the others' rows."""
     batch = str_batch(*((f"~{owner}~r", [owner], "t", None) for owner in (0, 1, 0)))
-    batch.time_stats = wrap_as_pickle(["a", "b", "c"])
+    if IS_0_5:
+        batch.time_stats = wrap_as_pickle(["a", "b", "c"])
+    else:
+        batch.request_stats = ["a", "b", "c"]  # each with its timings
     if whole:
         batch.customized_info = wrap_as_pickle({"x": [1, 2, 3]})
     parts = parts_of(batch, [frontend_of(rid) for rid in batch.rids])
     rows = {0: [0, 0], 1: [1]} if not whole else {0: [0, 1, 0], 1: [0, 1, 0]}
-    assert {owner: [tokens[0] for tokens in part.output_ids] for owner, part in parts.items()} == rows
+    assert {owner: [tokens[0] for tokens in tokens_of(part)] for owner, part in parts.items()} == rows
     times = {0: ["a", "c"], 1: ["b"]} if not whole else {0: ["a", "b", "c"], 1: ["a", "b", "c"]}
-    assert {owner: unwrap_from_pickle(part.time_stats) for owner, part in parts.items()} == times
+    for owner, part in parts.items():
+        assert (unwrap_from_pickle(part.time_stats) if IS_0_5 else part.request_stats) == times[owner]
     assert parts_of(batch, [1, 1, 1]) == {1: batch}
-    assert isinstance(batch.output_ids[0], array)
+    assert isinstance(outputs_api.tokens(batch, 0), array)
 
 
+@only_on("v0_5", "later releases send timings only with the last output")
 def test_times_that_say_nothing_are_not_sent() -> None:
     sent: list[Any] = []
     sender = ToDetokenizer(SimpleNamespace(send_pyobj=lambda batch, **_: sent.append(batch)))
@@ -126,8 +133,13 @@ def test_times_that_say_nothing_are_not_sent() -> None:
         assert sent.pop().time_stats == expected
 
 
-def test_who_answers() -> None:
+def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    levels: dict[str, AuthLevel] = {}
+
     def route(path: str, level: AuthLevel = AuthLevel.NORMAL) -> Any:
+        if not IS_0_5:
+            monkeypatch.setattr("sglang.srt.utils.auth.AUTH_LEVELS", levels)
+            levels[path] = level
         pattern = re.compile(f"^{re.sub('{.*?}', '[^/]+', path)}$")
         return SimpleNamespace(path=path, path_regex=pattern, endpoint=SimpleNamespace(_auth_level=level))
 

@@ -9,12 +9,18 @@ from typing import Any
 
 import pytest
 import torch
+
+from release_lines import skip_module_unless
+
+skip_module_unless("v0_5", "later releases apply penalties to drafts themselves")
+# ruff: noqa: E402
+
 from sglang.srt.model_executor.forward_batch_info import ForwardMode
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 from test_resume_penalties import VOCAB, Batch, batch_of, expected, orchestrator
 
 from sglang_cpu.speculation import trees
-from sglang_kevlar.upstream import penalties, verification
+from sglang_kevlar.upstream.v0_5 import penalties, verification
 
 NODES = 6
 REQUESTS = 4

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.launcher import prepare
-from sglang_kevlar.upstream import differences
+from sglang_kevlar.upstream.adapter import flags_api
 
 
 def test_an_older_sglang_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = prepare._parse(["--model-path", "m", "--speculative-algorithm", "NGRAM"])
     prepare._check_supported(asked, None)
-    monkeypatch.setattr(differences, "SPECULATES", dict.fromkeys(differences.SPECULATES, False))
+    monkeypatch.setattr(flags_api, "SPECULATES", False)
     with pytest.raises(prepare.LaunchRefused, match="--speculative-algorithm NGRAM: served with SGLang"):
         prepare._check_supported(asked, None)

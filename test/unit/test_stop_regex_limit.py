@@ -29,8 +29,10 @@ def request(text: str, *expressions: str) -> Req:
     req = Req.__new__(Req)
     req.rid, req.output_ids, req.decoded_text = "r", array("q", map(ord, text)), ""
     req.tokenizer = SimpleNamespace(decode=lambda tokens: "".join(map(chr, tokens)), encode=lambda text, **_: text)
-    req.sampling_params = SamplingParams(stop_regex=list(expressions))
+    req.sampling_params = SamplingParams(stop_regex=[".*"])
     req.sampling_params.normalize(req.tokenizer)
+    # Past the check of SGLang 1.0, which refuses the worst expressions but guarantees no time.
+    req.sampling_params.stop_regex_strs = list(expressions)
     req.finished_reason = req.finished_len = None
     return req
 

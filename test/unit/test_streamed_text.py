@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from release_lines import from_sglang
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -18,7 +19,6 @@ import detokenized  # noqa: E402
 from detokenized import Answering, client_text, stock  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
-from sglang.srt.utils.hf_transformers_utils import get_tokenizer  # noqa: E402
 
 from sglang_kevlar.upstream.stop_beginnings import may_be_cut_off  # noqa: E402
 from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
@@ -31,7 +31,7 @@ ANSWERS = 150
 
 @pytest.fixture(scope="module")
 def tokenizers(models: Any) -> dict[str, Any]:
-    byte_level = get_tokenizer(str(models / "llama-f32"))
+    byte_level = from_sglang("get_tokenizer")(str(models / "llama-f32"))
     made = (byte_level, detokenized.like_llama_2(), detokenized.like_gemma(), detokenized.like_t5())
     return dict(zip(KINDS, made, strict=True))
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended, support_matrix
 from sglang_kevlar.launcher import prepare
@@ -13,8 +14,7 @@ from sglang_kevlar.launcher.checks import LaunchRefused
 from sglang_kevlar.launcher.start_summary import never_ran
 from sglang_kevlar.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
 from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
-from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.contract import SUPPORTED
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[2]
 #: how the README says the outcomes of `recommended`
@@ -53,7 +53,7 @@ def test_a_new_flag_of_a_later_release_is_served_with_a_warning(server_args_clas
     monkeypatch.setattr(support_matrix, "known_fields", lambda: known)
     with pytest.raises(LaunchRefused, match="unknown flag --decode-log-interval"):
         prepare._check_supported(server_args, None)
-    monkeypatch.setattr(contract, "is_untested", lambda: True)
+    monkeypatch.setattr(prepare, "is_untested", lambda: True)
     prepare._check_supported(server_args, None)
     assert "--decode-log-interval" in never_ran(*prepare._served(server_args))
 
@@ -98,7 +98,7 @@ def test_defaults_are_not_refused(defaults):
     [
         ("nnodes", 2, "--nnodes 2:"),
         ("disaggregation_mode", "prefill", "--disaggregation-mode prefill:"),
-        ("smg_grpc_mode", True, "--smg-grpc-mode:"),
+        pytest.param("smg_grpc_mode", True, "--smg-grpc-mode:", marks=only_on("v0_5", "since removed")),
         ("grpc_port", 5000, "--grpc-port 5000:"),
         ("ep_join_mode", "scale", "--elastic-ep-join-mode scale:"),
         ("encoder_only", True, "--encoder-only:"),

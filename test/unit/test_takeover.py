@@ -11,7 +11,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scheduler_fakes import TextRequest
 
+from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -27,10 +29,18 @@ from sglang_kevlar.pool_memory.memory import PoolMemory  # noqa: E402
 from sglang_kevlar.pool_memory.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.pool_memory.page_hashes import Written, rows_of  # noqa: E402
 from sglang_kevlar.processes import lasting_memory  # noqa: E402
-from sglang_kevlar.upstream.differences import matched_slots  # noqa: E402
+from sglang_kevlar.upstream.adapter import kv_api  # noqa: E402
 
 SLOTS = 400
 NAMESPACES = [Namespace("weights", None, None), Namespace("weights", None, "salt")]
+
+
+def full_attention_only() -> dict[str, Any]:
+    if IS_0_5:
+        return {"tree_components": (ComponentType.FULL,)}
+    from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TreeSlot
+
+    return {"tree_slots": (TreeSlot(component="FULL", family=TREE_TOKEN),)}
 
 
 class Pool(KeptPool):
@@ -46,7 +56,7 @@ class Pool(KeptPool):
                 req_to_token_pool=None,  # type: ignore[arg-type]
                 token_to_kv_pool_allocator=allocator,
                 page_size=page,
-                tree_components=(ComponentType.FULL,),
+                **full_attention_only(),
             )
         )
         scheduler: Any = SimpleNamespace(page_size=page, tree_cache=self.tree, token_to_kv_pool_allocator=allocator)
@@ -69,7 +79,7 @@ class Pool(KeptPool):
 
     def cached(self, namespace: Namespace, tokens: np.ndarray) -> list[int]:
         key = self.key_of(array("q", tokens.tobytes()), namespace)
-        return matched_slots(self.tree, self.tree.match_prefix(MatchPrefixParams(key=key))).tolist()
+        return kv_api.matched_slots(self.tree, self.tree.match_prefix(MatchPrefixParams(key=key))).tolist()
 
 
 @pytest.fixture
@@ -146,7 +156,7 @@ def request(namespace: Namespace, tokens: np.ndarray) -> Any:
     """What a pool reads of a request."""
     fields = dict.fromkeys(["input_embeds", "positional_embed_overrides", "beam_group", "session"])
     fields |= {"extra_key": namespace.extra_key, "cache_salt": namespace.cache_salt, "skip_radix_cache_insert": False}
-    return SimpleNamespace(
+    return TextRequest(
         origin_input_ids=array("q", tokens.tobytes()),
         output_ids=array("q"),
         sampling_params=SimpleNamespace(custom_params=None),

@@ -9,6 +9,7 @@ import pytest
 from test_config_prepare import CONFIG, Done, outcomes
 
 from sglang_kevlar import config, support_matrix
+from sglang_kevlar.launcher import old_options
 from sglang_kevlar.protocol.launch import EXIT_CONFIG
 
 #: GPUs of the host, and flags behind the model's
@@ -52,6 +53,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Done]:
         argv = ["--model-path", str(top / model), "--device", "cuda", "--port", "0"]
         argv += flags.replace("FILE", str(top / "flags.yaml")).split()
         kevlar, theirs = config.split_args(argv)
+        theirs = old_options.translated(theirs)
         own = ["--kevlar", msgspec.json.encode(kevlar).decode(), "--left-open", *config.left_open(argv)]
         commands[name] = ([*own, "--", *theirs], gpus)
     return outcomes(top, commands)

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream import releases
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
-BASE = contract.tested_version()
+BASE = releases.tested_version()
 #: of SGLang, in which seams are
-PARTS = ("srt", "kernels", "lang")
+PARTS = ("srt", "kernels", "lang", "cli")
 MOVED = "sglang/srt/managers/communicator.py"
 
 
@@ -97,7 +97,7 @@ def test_the_check_writes_what_it_says(tmp_path):
     done = run("check_upstream.py", "--wheel", str(wheel), "--markdown", str(report), index=tmp_path)
     assert done.returncode == 1
     text = report.read_text()
-    assert text.startswith(f"# SGLang 91.0, read against what is declared for {contract.SUPPORTED[-1]}\n")
+    assert text.startswith(f"# SGLang 91.0, read against what is declared for {releases.SUPPORTED[-1]}\n")
     assert str(tmp_path) not in text
     [seams] = re.findall(r"^Seams: .*$", done.stdout, re.M)
     assert f"## {seams}" in text

@@ -10,10 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized
+from frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
+from release_lines import IS_0_5
 from sglang_kevlar.cluster import batches, wire
 from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed
 from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.upstream.adapter import outputs_api
 
 # isort: split
 import torch
@@ -50,7 +52,7 @@ def test_what_is_pickled_is_refused_in_both_directions() -> None:
     with pytest.raises(wire.NotForNetwork, match="customized_info"):
         wire.encode(batch)
     pickled = io_struct.PickleWrapper(pickle.dumps("x"))
-    for field in ("customized_info", "time_stats"):
+    for field in ["customized_info", "time_stats"] if IS_0_5 else ["customized_info"]:
         batch = str_batch(("r", [7], "x", None))
         setattr(batch, field, pickled)
         with pytest.raises(wire.NotForNetwork, match=field):
@@ -103,15 +105,15 @@ def test_each_owner_gets_its_rows_in_order_and_nobody_others(owners: list[int | 
     assert set(parts) == set(owners) - {None}
     for owner, part in parts.items():
         assert rows(part) == [row for row, of in zip(rows(batch), owners, strict=True) if of == owner]
-        assert [ids.tolist() for ids in part.output_ids] == [[i] for i, of in enumerate(owners) if of == owner]
+        assert tokens_of(part) == [[i] for i, of in enumerate(owners) if of == owner]
         assert part.input_token_logprobs_val is None
     assert len(batch.rids) == len(owners), "the batch itself is left as it was"
 
 
 def test_stacked_hidden_states_are_cut_by_their_rows() -> None:
     batch = BatchEmbeddingOutput(
-        rids=["a", "b", "c"], finished_reasons=[None] * 3, embeddings=[[1.0], [2.0], [3.0]], prompt_tokens=[1, 2, 3],
-        cached_tokens=[0] * 3, placeholder_tokens_idx=None, placeholder_tokens_val=None,
+        rids=["a", "b", "c"], finished_reasons=[None] * 3, embeddings=[[1.0], [2.0], [3.0]],
+        **outputs_api.usage_fields([(1, 0, 0)] * 3), placeholder_tokens_idx=None, placeholder_tokens_val=None,
         pooled_hidden_states=[torch.tensor([[1.0], [2.0], [3.0]])],
     )  # fmt: skip
     part = batches.cut(batch, [0, 1, 0])[0]
@@ -129,7 +131,7 @@ def test_what_cannot_be_cut_is_refused_by_name() -> None:
 def test_every_field_of_upstreams_batches_is_a_list_by_request(kind: type) -> None:
     hints = typing.get_type_hints(kind, include_extras=True)
     for field in msgspec.structs.fields(kind):
-        if field.name in ("customized_info", "time_stats"):
+        if field.name in ("customized_info", "time_stats", *outputs_api.token_fields([])):
             continue
         hint = hints[field.name]
         options = typing.get_args(hint) if typing.get_origin(hint) is typing.Union else (hint,)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from frontend_fakes import tokenized
+from release_lines import only_on
 from sglang_kevlar.frontend.wire_check import Unsendable, check_message, check_request
 
 # isort: split
@@ -21,6 +22,9 @@ def codec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     """Upstream has two, chosen by SGLANG_USE_PICKLE_IPC."""
     monkeypatch.setattr(io_struct, "_USE_PICKLE_IPC", request.param == "pickle")
     return request.param
+
+
+CLAMPED = only_on("v0_5", "later releases clamp top_k")
 
 
 def deep(levels: int) -> Any:
@@ -37,8 +41,8 @@ def deep(levels: int) -> Any:
         ({"regex": 5}, "sampling_params.regex"),
         ({"logit_bias": {"1": "much"}}, "sampling_params.logit_bias"),
         ({"custom_params": deep(5000)}, "nested too deeply"),
-        ({"top_k": 10**30}, "out of range"),
-        ({"top_k": 2**31}, "sampling_params.top_k: it is out of range"),
+        pytest.param({"top_k": 10**30}, "out of range", marks=CLAMPED),
+        pytest.param({"top_k": 2**31}, "sampling_params.top_k: it is out of range", marks=CLAMPED),
         ({"max_new_tokens": None, "min_new_tokens": 2**40}, "sampling_params.min_new_tokens"),
         ({"stop": "\ud800"}, "surrogate"),
     ],

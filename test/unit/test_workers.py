@@ -14,7 +14,6 @@ import pytest
 from fastapi import FastAPI
 from plain_http import dead_url
 from plain_world import PlainWorld, play
-from sglang.srt.utils.auth import add_api_key_middleware
 
 from asgi_exchange import Exchange
 from plain_stand_in import StandIn, answer
@@ -25,6 +24,7 @@ from sglang_kevlar.frontend.plain import source_of, take_over
 from sglang_kevlar.launcher.router.waiting import first_server
 from sglang_kevlar.protocol.files import read_json
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths, Unread
+from sglang_kevlar.upstream.adapter import http_api
 
 
 class Calls:
@@ -32,7 +32,7 @@ class Calls:
         self.app = FastAPI()
         workers.install(self.app, world.servers)
         if key or admin_key:
-            add_api_key_middleware(self.app, api_key=key, admin_api_key=admin_key)
+            http_api.check_keys(self.app, api_key=key, admin_api_key=admin_key)
 
     async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> Exchange:
         data = b"" if body is None else json.dumps(body).encode()

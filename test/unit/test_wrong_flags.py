@@ -111,8 +111,8 @@ def test_what_may_be_right_is_left_to_sglang(tmp_path: Path) -> None:
 
 
 def test_options_get_the_names_by_which_they_are_looked_for() -> None:
-    given = "--tp 2 --model=m --dev cpu --nccl-init-addr h:1 --worker-groups 1 --no --d -- --tp"
-    named = "--tp-size 2 --model-path=m --device cpu --dist-init-addr h:1 --worker-groups 1 --no --d -- --tp"
+    given = "--tp 2 --model=m --dty half --nccl-init-addr h:1 --worker-groups 1 --no --d -- --tp"
+    named = "--tp-size 2 --model-path=m --dtype half --dist-init-addr h:1 --worker-groups 1 --no --d -- --tp"
     assert given_flags.named_fully(given.split()) == named.split()
 
 

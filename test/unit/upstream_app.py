@@ -48,7 +48,7 @@ class StubManager:
         self.tokenizer.encode.return_value = [1, 2]
         self.tokenizer.apply_chat_template.return_value = [1, 2]
         self.tokenizer.chat_template = None
-        self.model_config = MagicMock(is_multimodal=False, context_len=1000)
+        self.model_config = MagicMock(is_multimodal=False, context_len=1000, vocab_size=100_000)
         self.model_config.get_default_sampling_params.return_value = {}
         self.model_config.hf_config = SimpleNamespace(model_type="llama", architectures=["LlamaForCausalLM"])
         self.num_reserved_tokens = 0

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from sglang_kevlar.upstream.adapter import outputs_api
+
 Owner = TypeVar("Owner", bound=Hashable)
 
 
@@ -27,10 +29,10 @@ def cut(batch: Any, owners: Sequence[Owner | None]) -> dict[Owner, Any]:
 
 
 def _rows(batch: Any, chosen: list[int], count: int) -> Any:
-    fields = {}
+    fields = outputs_api.token_fields_of_rows(batch, chosen)
     for name in type(batch).__struct_fields__:
         value = getattr(batch, name)
-        if value is None or (isinstance(value, list) and not value):
+        if name in fields or value is None or (isinstance(value, list) and not value):
             continue
         if isinstance(value, list) and len(value) == count:
             fields[name] = [value[row] for row in chosen]

@@ -51,7 +51,8 @@ _MAY_DIFFER = """
     bucket_time_to_first_token bucket_inter_token_latency bucket_e2e_request_latency prompt_tokens_buckets
     generation_tokens_buckets smg_http_sidecar_port load_publish_endpoint enable_forward_pass_metrics
     forward_pass_metrics_worker_id forward_pass_metrics_ipc_name enable_trace trace_modules otlp_traces_endpoint
-    otlp_service_name export_metrics_to_file stat_loggers
+    otlp_service_name export_metrics_to_file stat_loggers max_running_requests_cap _max_running_requests_explicitly_set
+    gc_freeze_on_idle_secs log_schedule_decisions
 """.split()  # noqa: SIM905 - a list of that would be a page long
 #: Flags with their own field in `Configuration`. Its value comes from the model as well as from the flag.
 _OWN_FIELD = frozenset(

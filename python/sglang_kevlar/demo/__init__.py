@@ -23,7 +23,7 @@ SILENCE = 30
 #: The built-in model was trained on thoughts and tool calls.
 BUILT_IN = (
     *("--model-path", str(Path(__file__).with_name("model"))),
-    *("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen25"),
+    *("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen"),
 )
 #: In float32 an answer after a failover is exactly the undisturbed one. But the KV of a token then takes 46 KB, and the
 #: usual pool would take 3 GB for each worker group.

@@ -47,6 +47,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.failover import Failover
     from sglang_kevlar.frontend.rolling_weights import RollingWeights
+from sglang_kevlar.upstream import state
 
 logger = logging.getLogger(__name__)
 
@@ -495,7 +496,10 @@ class ControlRequests:
 
     @staticmethod
     def check(request: Any, channels: Iterable[Channel]) -> None:
-        """Raise HTTPException 400 if the request cannot be sent to one of these groups."""
+        """Raise HTTPException 400 if one of these groups cannot take the request, and 501 if no group may get it."""
+        kind = type(request)
+        if kind.__module__.startswith("sglang.") and (why := state.why_refused("messages", kind.__name__)):
+            raise HTTPException(501, f"{kind.__name__} is not served: {why}")
         try:
             check_message(request)
         except Unsendable as error:

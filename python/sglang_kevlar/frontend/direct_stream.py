@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-import orjson
+import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.control.journal import Entry, Journal
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from sglang.srt.managers.tokenizer_manager import ReqState
 
     from sglang_kevlar.frontend.in_flight import InFlight
+
+_encode_json = msgspec.json.Encoder().encode
 
 #: key of the `ClientConnection` in the ASGI scope
 SCOPE_KEY = "kevlar.connection"
@@ -131,7 +133,7 @@ class DirectStream:
 
         If it has another one, a layer around the endpoint keeps it back, or this is no plain answer.
         """
-        marked, event = self._name + orjson.dumps(text), self._connection.last
+        marked, event = self._name + _encode_json(text), self._connection.last
         if event.count(marked) != 1 or not self._connection.takes_pieces:
             return False
         before, _, self._after = event.partition(marked)
@@ -148,7 +150,7 @@ class DirectStream:
             if self._task is None:
                 self._task = asyncio.get_running_loop().create_task(self._write_later())
         elif not cycle.disconnected:
-            json = orjson.dumps(text)
+            json = _encode_json(text)
             size = len(self._before) + len(json) + len(self._after)
             cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
 

@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, NoReturn, TypeAlias
 
-from fastapi.responses import ORJSONResponse
 from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
 from sglang.srt.entrypoints.ollama.serving import OllamaServing
 from sglang.srt.entrypoints.openai.serving_base import OpenAIServingBase
@@ -26,7 +25,6 @@ from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingDetokeni
 from sglang.srt.observability.req_time_stats import monotonic_time
 from starlette.responses import Response
 
-from sglang_kevlar.frontend import checked_schemas
 from sglang_kevlar.frontend.large_batches import PORTION, asked_for
 from sglang_kevlar.frontend.long_prompts import LongPrompts, refusals_told_to
 from sglang_kevlar.frontend.outcome import outcome_of
@@ -37,7 +35,6 @@ Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 def install() -> None:
     """Wrap upstream's methods, once in a process. Endpoints whose tokenizer manager is not ours behave as before."""
-    checked_schemas.install()
     for owner, name, ours in (
         (OpenAIServingBase, "handle_request", _handle_request),
         (OpenAIServingCompletion, "_handle_non_streaming_request", _answer_whole),
@@ -148,10 +145,15 @@ async def _tokenize(upstreams: Method, serving: Any, adapted: Any, request: Any,
 
     async def rendered() -> Response:
         # Rendered here, since FastAPI would go through all tokens in Python on the event loop.
-        answer = await upstreams(serving, adapted, request, raw_request)
-        return answer if isinstance(answer, Response) else ORJSONResponse(answer.model_dump())
+        return _rendered(await upstreams(serving, adapted, request, raw_request))
 
     return await _in_thread(serving, raw_request, rendered)
+
+
+def _rendered(answer: Any) -> Response:
+    if isinstance(answer, Response):
+        return answer
+    return Response(answer.model_dump_json(by_alias=True), media_type="application/json")
 
 
 async def _answer_whole(upstreams: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
@@ -170,10 +172,7 @@ async def _answer_whole(upstreams: Method, serving: Any, adapted: Any, request: 
         yield given.result()
 
     async def rendered() -> Response:
-        answer = await upstreams(again, adapted, request, raw_request)
-        if isinstance(answer, Response):
-            return answer
-        return Response(answer.model_dump_json(by_alias=True), media_type="application/json")
+        return _rendered(await upstreams(again, adapted, request, raw_request))
 
     again = copy.copy(serving)
     again.tokenizer_manager = copy.copy(manager)

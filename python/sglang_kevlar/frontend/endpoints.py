@@ -15,12 +15,12 @@ from fastapi.responses import JSONResponse, Response
 from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 from sglang.srt.managers.tokenizer_manager import ServerStatus
-from sglang.srt.utils.auth import AuthLevel, auth_level
 
 from sglang_kevlar.frontend import page
 from sglang_kevlar.frontend.framing import own_refusal
 from sglang_kevlar.frontend.outcome import Failure
 from sglang_kevlar.protocol.launch import DRAIN_GRACE, WEIGHTS_GRACE
+from sglang_kevlar.upstream.adapter import http_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.tokenizer_manager import KevlarTokenizerManager
@@ -157,8 +157,8 @@ def install(app: FastAPI, source: KevlarTokenizerManager, health_timeout: float)
         await source.restart_group(group)
 
     for act in (drain, undrain, restart):
-        maintain = auth_level(AuthLevel.ADMIN_OPTIONAL)(_maintenance(act.__name__, act))
-        app.add_api_route(f"/kevlar/groups/{{group}}/{act.__name__}", maintain, methods=["POST"])
+        maintain = _maintenance(act.__name__, act)
+        http_api.add_admin_route(app, f"/kevlar/groups/{{group}}/{act.__name__}", maintain, methods=["POST"])
 
     async def weights(request: Request) -> Response:
         try:
@@ -168,7 +168,7 @@ def install(app: FastAPI, source: KevlarTokenizerManager, health_timeout: float)
             return _error(error)
         return JSONResponse({"action": "weights", "model_path": update.model_path}, HTTPStatus.ACCEPTED)
 
-    app.add_api_route("/kevlar/weights", auth_level(AuthLevel.ADMIN_OPTIONAL)(weights), methods=["POST"])
+    http_api.add_admin_route(app, "/kevlar/weights", weights, changes_weights=True, methods=["POST"])
 
 
 def tell_of_server(app: FastAPI, ranks: Callable[[], int]) -> None:
@@ -185,10 +185,10 @@ def tell_of_server(app: FastAPI, ranks: Callable[[], int]) -> None:
         app.add_api_route(path, _told(endpoint, ranks), methods=["GET"])
 
 
-def _told(endpoint: Any, ranks: Callable[[], int]) -> Callable[[], Awaitable[Any]]:
+def _told(endpoint: Any, ranks: Callable[[], int]) -> Callable[..., Awaitable[Any]]:
     @functools.wraps(endpoint)
-    async def told() -> Any:
-        info = await endpoint()
+    async def told(**arguments: Any) -> Any:
+        info = await endpoint(**arguments)
         hidden = _hidden(info, [key for name in _KEYS if (key := info.get(name))])
         return {**hidden, "num_gpus": ranks()}
 

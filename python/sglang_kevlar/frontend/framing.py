@@ -1,6 +1,6 @@
 """Writes errors in the form that the clients of each endpoint expect, as a response or as an event inside a stream.
 
-The forms are those of upstream 0.5.21. Responses follow `http_server.validation_exception_handler` and
+The forms are those of SGLang. Responses follow `http_server.validation_exception_handler` and
 `OpenAIServingBase.create_error_response`. Events follow `create_streaming_error_response`, `/generate`,
 `AnthropicServing` and `OpenAIServingResponses`. Ollama has its own `{"error": ...}`. Upstream puts the fields of an
 error response at the top level. We add OpenAI's member ``error`` beside them, because openai's Node client reads
@@ -49,7 +49,7 @@ _FRAMING_OF_OTHERS = {
 }
 
 #: Generating endpoints with the OPENAI form. `middleware.install` checks at the start that they still exist.
-OPENAI_ENDPOINTS = ("openai_v1_completions", "openai_v1_chat_completions", "sagemaker_chat_completions")
+OPENAI_ENDPOINTS = ("openai_v1_completions", "openai_v1_chat_completions")
 
 
 #: Anthropic's error types by HTTP status. Other statuses are `invalid_request_error` or `api_error`.

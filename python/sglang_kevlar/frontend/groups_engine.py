@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 import torch
 import zmq
-from sglang.srt.entrypoints.engine import Engine, SchedulerInitResult, init_tokenizer_manager
+from sglang.srt.entrypoints.engine import SchedulerInitResult, init_tokenizer_manager
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.control.session import Event, Joined
@@ -23,6 +23,7 @@ from sglang_kevlar.plain_servers.asking import FirstAnswers, init_info
 from sglang_kevlar.protocol.cluster import StateMessage
 from sglang_kevlar.protocol.group import GroupReportMessage
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths, instance_id
+from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.worker.bootstrap import port_args
 
 logger = logging.getLogger(__name__)
@@ -101,7 +102,7 @@ def wait_for_first_group(plan: LaunchPlan, paths: Paths, key: str | None) -> Map
         context.destroy(linger=0)
 
 
-class GroupsEngine(Engine):  # type: ignore[misc]
+class GroupsEngine(frontend_api.Engine):
     """An Engine that starts no processes. The supervisors of the groups start schedulers and detokenizers."""
 
     plan: ClassVar[LaunchPlan]
@@ -147,15 +148,16 @@ class GroupsEngine(Engine):  # type: ignore[misc]
         # nothing.
         return [], []
 
-    def _serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
+    def serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         """Send CPU tensors by value.
 
         Upstream sends handles, which only one process can open, and only a child of ours.
         """
         named = tensors.items() if isinstance(tensors, dict) else tensors
         if load_format == "flattened_bucket" or not all(_is_on_cpu(tensor) for _, tensor in named):
-            return list(super()._serialize_tensors_per_rank(tensors, load_format))
-        return [pickle.dumps(tensors, pickle.HIGHEST_PROTOCOL)] * type(self).plan.tp_size
+            return list(super().serialize_tensors_per_rank(tensors, load_format))
+        plan = type(self).plan
+        return [pickle.dumps(tensors, pickle.HIGHEST_PROTOCOL)] * self.tensor_readers(plan.tp_size, plan.pp_size)
 
 
 def _is_on_cpu(tensor: Any) -> bool:

@@ -15,9 +15,8 @@ from collections.abc import AsyncGenerator, Awaitable, Sequence
 from functools import partial
 from typing import Any
 
-from sglang.srt.managers.tokenizer_manager import TokenizerManager
-
 from sglang_kevlar.frontend.turns import Gate
+from sglang_kevlar.upstream.adapter import frontend_api
 
 #: The most answers to one HTTP request: its prompts, times the answers to each (`n`). Each takes some 10 KB and 0.3 ms.
 MOST_ANSWERS = 100_000
@@ -69,7 +68,7 @@ def refuse_too_many_answers(request: Any) -> None:
         )
 
 
-class LargeBatches(TokenizerManager):  # type: ignore[misc]
+class LargeBatches(frontend_api.TokenizerManager):
     """Overrides what upstream does for all parts of a batch at once."""
 
     def generate_request(self, obj: Any, request: Any = None) -> AsyncGenerator[Any]:
@@ -176,6 +175,13 @@ class LargeBatches(TokenizerManager):  # type: ignore[misc]
             # SGLang 0.5.21 has only the ids.
             one = {rid: request_states[rid]} if isinstance(request_states, dict) else [rid]
             endings.enter(partial(upstreams, one))
+
+
+def switch_off() -> None:
+    """Leave all batches to SGLang's own methods."""
+    for name, member in list(vars(LargeBatches).items()):
+        if callable(member):
+            delattr(LargeBatches, name)
 
 
 class _Portion:

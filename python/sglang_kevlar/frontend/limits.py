@@ -20,6 +20,7 @@ from sglang_kevlar.frontend.framing import refusal
 from sglang_kevlar.frontend.outcome import Failure
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream.adapter import http_api
 
 #: seconds after which a client may try again that found no room
 RETRY_AFTER = 1
@@ -120,11 +121,7 @@ class _TimedAnswer(BegunAnswer):
 
 def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
     """Add the middleware to upstream's application, when that has all its routes and other middleware."""
-    operators = frozenset(
-        route.path
-        for route in app.routes
-        if getattr(getattr(route, "endpoint", None), "_auth_level", AuthLevel.NORMAL) is not AuthLevel.NORMAL
-    )
+    operators = frozenset(route.path for route in app.routes if http_api.auth_level(route) is not AuthLevel.NORMAL)
     for middleware in app.user_middleware:
         if middleware.cls is BodyLimit:
             middleware.kwargs["most"] = args.max_payload_size

@@ -15,6 +15,7 @@ import fastapi
 
 from sglang_kevlar.frontend.outcome import Failure, RequestOutcome
 from sglang_kevlar.frontend.text_threads import LONG, TextsFull, TextThreads
+from sglang_kevlar.upstream.adapter import frontend_api
 
 #: seconds after which a client that was refused may try again
 RETRY_AFTER = 5
@@ -68,13 +69,10 @@ class LongPrompts:
 
     def check_length(self, tokens: int, at_least: str = "") -> None:
         """Raise ValueError when a prompt is too long, with the message of upstream's `_validate_one_request`."""
-        manager = self._manager
-        tokens += manager.num_reserved_tokens
-        if tokens >= manager.context_len and not manager.allow_auto_truncate:
-            raise ValueError(
-                f"The input ({at_least}{tokens} tokens) is longer than the model's context length "
-                f"({manager.context_len} tokens)."
-            )
+        if self._manager.allow_auto_truncate:
+            return
+        if refusal := frontend_api.why_too_long(self._manager, tokens, at_least):
+            raise ValueError(refusal)
 
 
 @contextlib.contextmanager

@@ -57,7 +57,7 @@ def main() -> None:
     gc.disable()  # `serve` enables the garbage collector again when everything is imported
     paths, status = Paths(args.run_dir, args.number), StatusWriter(args.status_fd)
     plan = read_json(paths.plan, LaunchPlan)
-    from sglang_kevlar.upstream.contract import UpstreamMismatch
+    from sglang_kevlar.upstream.releases import UpstreamMismatch
 
     try:
         turn = partial(wait_for_turn, args.turn_fd)
@@ -106,14 +106,15 @@ def serve(
     from sglang.srt.entrypoints import http_server
 
     from sglang_kevlar.frontend import (
+        admin_key,
         connections,
         endpoints,
         limits,
         middleware,
         plain,
-        plain_streams,
         probe_paths,
         publishers,
+        refused_routes,
         request_ids,
         trainers,
         workers,
@@ -128,18 +129,23 @@ def serve(
     from sglang_kevlar.group_watch.event_loop_beats import Repeated, beats
     from sglang_kevlar.plain_servers import tls
     from sglang_kevlar.plain_servers.pods import watches_of
+    from sglang_kevlar.upstream import contract
 
     turn()
     tls.use(plan.kevlar)
     manager, templates, port_args, init_result, watchdog = GroupsEngine.launch(server_args, plan, paths)
     app = manager.app = http_server.app
     connections.install()
-    plain_streams.install(app)
+    if contract.holds_or_warn("stream-fast-path"):
+        from sglang_kevlar.frontend import plain_streams
+
+        plain_streams.install(app)
     middleware.install(app, manager.kept)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.tell_of_server(app, manager.groups.ranks)
     if not plan.kevlar.only_routes:
         trainers.install(app, manager)
+        refused_routes.install(app)
     kept_endpoints.install(app, manager.kept)
     pods: list[Any] = []
     if (servers := manager.groups.plain) is not None:
@@ -151,13 +157,14 @@ def serve(
             coming = plain.ServersOfFrontend(manager, servers, manager.plain.relay.servers)
             workers.install(app, coming)
             pods = watches_of(plan.kevlar, coming)
+    admin_key.install(plan, server_args, announce=paths.frontend == 0)
     limits.install(app, plan.kevlar, manager.metrics)
     request_ids.install(app, plan.kevlar)
     probe_paths.install(app, plan.kevlar.only_routes)
     publishers.install(plan.kevlar.worker_groups * plan.attention_parts)
     passed_on: ports.PrivatePort | None = None
     if manager.others is not None:
-        stores_responses = bool(getattr(server_args, "enable_response_store", False))
+        stores_responses = bool(server_args.enable_response_store)
         passing.install(app, manager.others, paths.sessions, stores_responses, plan.kevlar.max_payload_size)
         passed_on = ports.PrivatePort(app, paths.passed_on)
     if manager.others is not None or inherited:

@@ -28,10 +28,10 @@ import numpy as np
 import torch
 from sglang.srt.environ import envs
 from sglang.srt.managers.mm_utils import ShmPointerMMData
-from sglang.srt.managers.schedule_batch import MultimodalDataItem
 
 from sglang_kevlar.frontend.outcome import Failure, RequestOutcome
 from sglang_kevlar.processes.run_dir import remove_shared_memory
+from sglang_kevlar.upstream.adapter import flags_api
 
 DIRECTORY = "/dev/shm"
 #: To hash and copy the features of a megapixel takes tens of milliseconds, in which streams would stand still.
@@ -193,8 +193,8 @@ class MediaMemory:
 
         Raises HTTPException if there is no room.
         """
-        if not hasattr(MultimodalDataItem, "set_identity"):
-            said = "images, video and audio are served with SGLang 0.5.23, and not with 0.5.21"
+        if not flags_api.SERVES_MEDIA:
+            said = "images, video and audio are served with SGLang 0.5.23 and later, and not with 0.5.21"
             raise _refusal(outcome, Failure(400, said, "invalid"))
         if self._transport not in (None, "cpu"):
             said = f"images, video and audio are not served with --mm-feature-transport {self._transport}"

@@ -271,7 +271,9 @@ def install(app: Any, kept: KeptRuns) -> None:
 
     Raises RuntimeError when the app lacks an endpoint whose error form we know.
     """
-    generating = {*FRAMING_OF_ENDPOINT, *OPENAI_ENDPOINTS}
+    from sglang_kevlar.upstream.adapter import frontend_api, http_api
+
+    generating = {*FRAMING_OF_ENDPOINT, *OPENAI_ENDPOINTS, http_api.SAGEMAKER_ENDPOINT}
     routes = [route for route in app.router.routes if getattr(route, "name", "") in generating]
     missing = sorted(generating - {route.name for route in routes})
     if missing:
@@ -284,7 +286,7 @@ def install(app: Any, kept: KeptRuns) -> None:
     misread = app.exception_handlers[RequestValidationError]
     app.add_exception_handler(RequestValidationError, mistakes.in_few_words(misread))
     mistakes.note_causes()
-    mistakes.read_small_limits()
+    frontend_api.guard_endpoints()
     for middleware in app.user_middleware:
         if middleware.cls is CORSMiddleware:
             middleware.kwargs["expose_headers"] = EXPOSED_HEADERS

@@ -18,7 +18,6 @@ from typing import Any
 from fastapi import HTTPException
 from fastapi.exceptions import RequestValidationError
 from jinja2 import TemplateError
-from sglang.srt.entrypoints.openai.protocol import ResponsesRequest
 from starlette.responses import Response
 from starlette.types import Scope
 
@@ -97,24 +96,6 @@ def note_causes() -> None:
         plain(self, content, status_code, *args, **kwargs)
 
     Response.__init__ = noting  # type: ignore[method-assign]
-
-
-def read_small_limits() -> None:
-    """Upstream takes two from ``max_output_tokens`` of the Responses API, and refuses what is negative then."""
-    plain = ResponsesRequest.to_sampling_params
-    if hasattr(plain, "__wrapped__"):
-        return
-
-    @functools.wraps(plain)
-    def to_sampling_params(self: ResponsesRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        if self.max_output_tokens is not None and self.max_output_tokens < 1:
-            raise ValueError(f"max_output_tokens must be at least 1, got {self.max_output_tokens}")
-        params: dict[str, Any] = plain(self, *args, **kwargs)
-        if params["max_new_tokens"] is not None:
-            params["max_new_tokens"] = max(0, params["max_new_tokens"])
-        return params
-
-    ResponsesRequest.to_sampling_params = to_sampling_params
 
 
 _Handler = Callable[[Any, RequestValidationError], Awaitable[Response]]

@@ -15,7 +15,6 @@ from sglang.srt.managers.io_struct import (
     UnloadLoRAAdapterReqInput,
     UpdateWeightFromDiskReqInput,
 )
-from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.control.group_life import GroupLife, KnownGroup
@@ -27,13 +26,14 @@ from sglang_kevlar.frontend.rolling_weights import RollingWeights
 from sglang_kevlar.frontend.shared_port.others import OtherFrontends
 from sglang_kevlar.frontend.weights_under_way import WeightsUnderWay
 from sglang_kevlar.processes import full_disks
+from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.version import __version__
 
 #: the group that a health probe must go to, or None to let the router choose
 probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
 
 
-class OperatorSide(TokenizerManager):  # type: ignore[misc]
+class OperatorSide(frontend_api.TokenizerManager):
     """The part of `KevlarTokenizerManager` that clients do not need."""
 
     groups: WorkerGroups

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 
-from sglang.srt.managers import tokenizer_manager
-
 from sglang_kevlar.frontend.turns import Gate
 
 #: So many endpoints get output in one turn of the event loop, at 0.1 ms each. Ten thousand streams may get a token, or
@@ -14,10 +12,6 @@ from sglang_kevlar.frontend.turns import Gate
 AT_ONCE = 64
 
 _gate = Gate(AT_ONCE)
-
-# SGLang's code would wake up every few seconds to ask whether the client has left. Those of ten thousand requests would
-# do so in one turn. `OutcomeMiddleware` ends the endpoint then.
-tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = None
 
 
 class OutputEvent:

@@ -31,6 +31,7 @@ from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import FailureKind
 from sglang_kevlar.plain_servers.messages import ApproximateOutput
+from sglang_kevlar.upstream.adapter import outputs_api
 
 #: Upstream silently skips outputs under such an id, so `Outputs` gives this id to what a fenced attempt sends.
 FENCED_RID = f"{HEALTH_CHECK_RID_PREFIX}_FENCED"
@@ -116,14 +117,14 @@ class Outputs:
             request = self._requests.in_flight[entry.rid]
             since = request.waits_since
             if since is not None and now - since > LEAST and entry.had_token:
-                set_aside = bool(batch.retraction_counts and batch.retraction_counts[i])
-                self.standstills.went_on(channel.life, entry.rid, since, now, len(batch.output_ids[i]), set_aside)
+                new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
+                self.standstills.went_on(channel.life, entry.rid, since, now, new, retracted)
             line = request.line
             if (
                 line is not None
                 and adds_only
                 and batch.finished_reasons[i] is None
-                and line.give(batch.output_strs[i], batch.output_ids[i], len(entry.delivered), now)
+                and line.give(batch.output_strs[i], outputs_api.tokens(batch, i), len(entry.delivered), now)
             ):
                 past_endpoints += 1
                 batch.rids[i] = FENCED_RID
@@ -196,14 +197,14 @@ class Outputs:
         entry = request.entry
         if isinstance(batch, BatchEmbeddingOutput):
             return
-        tokens = batch.output_ids[i]
+        tokens = outputs_api.tokens(batch, i)
         if isinstance(batch, BatchStrOutput) and request.replaying:
             batch.output_strs[i] = request.new_text(batch.output_strs[i], self._clients.delivered_text(entry.rid))
         if entry.delivered:
             # A client's usage stays as its first group reported it: the client does not pay for what we compute again.
-            batch.cached_tokens[i] = entry.cached_tokens
+            outputs_api.set_cached_tokens(batch, i, entry.cached_tokens)
         else:
-            entry.cached_tokens = batch.cached_tokens[i]
+            entry.cached_tokens = outputs_api.cached_tokens(batch, i, entry.cached_tokens)
         begins = not entry.delivered
         if begins and entry.ever_started and len(tokens):
             # The new group took the request for a new one, and did not report what it computed again.
@@ -252,7 +253,8 @@ class Outputs:
                         requests.refuse(request, Failure(500, why, "not_continuable"))
                         return
                     batch.rids[0] = rid
-                    requests.journal.take_over(entry, batch.output_ids[0], batch.cached_tokens[0])
+                    cached = outputs_api.cached_tokens(batch, 0, entry.cached_tokens)
+                    requests.journal.take_over(entry, outputs_api.tokens(batch, 0), cached)
                     if batch.spec_correct_drafts_histogram:
                         entry.correct_drafts = batch.spec_correct_drafts_histogram[0]
                     if request.outcome.kept.is_recorded:

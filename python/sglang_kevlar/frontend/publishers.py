@@ -12,11 +12,11 @@ from typing import Any
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.disaggregation.kv_events import KVEventsConfig, resolve_load_pub_range
 
-from sglang_kevlar.upstream.differences import SERVER_INFO
+from sglang_kevlar.upstream.adapter import http_api
 
 
 def install(replicas: int) -> None:
-    module: Any = importlib.import_module(SERVER_INFO)
+    module: Any = importlib.import_module(http_api.SERVER_INFO_MODULE)
     describe = module.describe_kv_events_publisher
 
     def describe_all(server_args: Any) -> dict[str, Any] | None:

@@ -33,6 +33,7 @@ from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.plain_servers import parts
 from sglang_kevlar.protocol.group import LossKind
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream import state
 
 #: seconds that a client is told to wait after a 503
 RETRY_AFTER = 5
@@ -101,7 +102,7 @@ class Requests:
             message.rid,
             prompt_tokens=len(message.input_ids or ()),
             max_new_tokens=message.sampling_params.max_new_tokens or 0,
-            not_continuable=why_left_behind(message, self.model) if generates else None,
+            not_continuable=self._why_not_resumable(message) if generates else None,
             weights=None if call is None else call.weights,
         )
         request = InFlight(entry, message, outcome, self._args.journal_interval)
@@ -113,6 +114,11 @@ class Requests:
         if outcome is not None:
             outcome.rids[entry.rid] = None
         return request
+
+    def _why_not_resumable(self, message: TokenizedGenerateReqInput) -> str | None:
+        if new := state.unlisted_fields_in_use(message):
+            return f"it uses {', '.join(new)}, which is new in this SGLang release and not known to survive a failover"
+        return why_left_behind(message, self.model)
 
     def place(self, request: InFlight, pinned_group: int | None = None) -> None:
         """Give a new request to a group, hold it, or refuse it."""

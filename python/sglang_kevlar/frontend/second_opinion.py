@@ -18,6 +18,7 @@ from sglang_kevlar.frontend.finish_reasons import Reason, is_internal_error
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.frontend.in_flight import InFlight
 from sglang_kevlar.frontend.requests import Requests
+from sglang_kevlar.upstream.adapter import outputs_api
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ class SecondOpinions:
         """Look at output ``i`` of a batch. Returns True if it is a failure that another group has to judge, so that the
         client does not get it."""
         reason = batch.finished_reasons[i]
-        tokens = 0 if isinstance(batch, BatchEmbeddingOutput) else len(batch.output_ids[i])
+        tokens = 0 if isinstance(batch, BatchEmbeddingOutput) else len(outputs_api.tokens(batch, i))
         if request.doubt is not None:
             self._judge(request, request.doubt, tokens, reason)
             return False

@@ -42,7 +42,7 @@ from sglang_kevlar.control.fates import ModelFacts
 from sglang_kevlar.control.journal import mark_of
 from sglang_kevlar.control.membership import Event
 from sglang_kevlar.control.weights import AT_START
-from sglang_kevlar.frontend import control_calls, endpoint_threads, plain
+from sglang_kevlar.frontend import checked_schemas, control_calls, large_batches, plain
 from sglang_kevlar.frontend.answers import AnswerSide
 from sglang_kevlar.frontend.call_check import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.frontend.calls import AdapterRegistry, CallsUnderWay
@@ -81,6 +81,7 @@ from sglang_kevlar.messages.requests import CloseSessionsReq, register_wire_type
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths
+from sglang_kevlar.upstream import contract
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
@@ -134,7 +135,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         self.lora_registry = AdapterRegistry(get_lora().lora_paths, self._calls, _current_call.get, self.others)
         in_flight = self.failover.requests.in_flight
         self.model_update_lock = UpdateLock(_current_call.get, in_flight, self._control.weights_are_lost)
-        transport = getattr(server_args, "mm_feature_transport", None)
+        transport = server_args.mm_feature_transport
         self.failover.requests.model = ModelFacts(
             is_diffusion=server_args.dllm_algorithm is not None, has_encoder=self.model_config.is_encoder_decoder
         )
@@ -146,7 +147,14 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         )
         #: for updates of weights that begin and end with one call (`control_calls`)
         self.whole_updates = asyncio.Lock()
-        endpoint_threads.install()
+        if contract.holds_or_warn("endpoint-threads"):
+            from sglang_kevlar.frontend import endpoint_threads
+
+            endpoint_threads.install()
+        if contract.holds_or_warn("schema-cache"):
+            checked_schemas.install()
+        if not contract.holds_or_warn("large-batches"):
+            large_batches.switch_off()
 
     # ---- instead of upstream's sockets ---------------------------------------------------------------------------
 
@@ -252,7 +260,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         outcome = outcome_of(request)
         refuse_while_ending(self._is_ending, outcome)
         _current_outcome.set(outcome)
-        if request is not None and outcome is not None and not getattr(obj, "background", False):
+        if request is not None and outcome is not None and not obj.background:
             if outcome.end_with_client is not None:
                 outcome.end_with_client()
             request.is_disconnected = _goes_on  # type: ignore[method-assign]
@@ -299,9 +307,9 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             await self._media.keep(tokenized.mm_inputs, _current_outcome.get())
         return tokenized
 
-    async def _tokenize_texts(self, texts: Any, is_cross_encoder: bool = False) -> Any:
+    async def _tokenize_texts(self, texts: Any, is_cross_encoder: bool = False, **options: Any) -> Any:
         return await self.long_prompts.tokenize(
-            super()._tokenize_texts, texts, is_cross_encoder, _current_outcome.get()
+            partial(super()._tokenize_texts, **options), texts, is_cross_encoder, _current_outcome.get()
         )
 
     def _dispatch_to_scheduler(self, obj: Any) -> None:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from fastapi import FastAPI
 from pydantic import BaseModel
 from sglang.srt.managers.io_struct import BeginWeightUpdateReqInput, EndWeightUpdateReqInput
-from sglang.srt.utils.auth import AuthLevel, auth_level
 from starlette.responses import JSONResponse, Response
 
 from sglang_kevlar.frontend.pulled_weights import CannotPull, pull
+from sglang_kevlar.upstream.adapter import http_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.tokenizer_manager import KevlarTokenizerManager
@@ -56,7 +56,7 @@ def install(app: FastAPI, manager: KevlarTokenizerManager) -> None:
 
     app.add_api_route("/get_weight_version", get_weight_version, methods=["GET"])
     for endpoint in (post_process_weights, pull_weights):
-        app.add_api_route(f"/{endpoint.__name__}", auth_level(AuthLevel.ADMIN_OPTIONAL)(endpoint), methods=["POST"])
+        http_api.add_admin_route(app, f"/{endpoint.__name__}", endpoint, changes_weights=True, methods=["POST"])
 
 
 def _answer(done: bool, said: str) -> Response:

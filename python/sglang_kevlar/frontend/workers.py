@@ -10,11 +10,11 @@ from typing import Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
-from sglang.srt.utils.auth import AuthLevel, auth_level
 
 from sglang_kevlar.address_flags import worker_url
 from sglang_kevlar.control.plain_servers import NamedServer, PlainServer, TooMany
 from sglang_kevlar.plain_servers.coming import ComingServers
+from sglang_kevlar.upstream.adapter import http_api
 
 PATH = "/workers"
 #: what a caller may say that a server is; the server says it itself
@@ -51,7 +51,7 @@ def install(app: FastAPI, servers: ComingServers) -> None:
             return refused.answer()
 
     for path, methods in ((PATH, ["GET", "POST"]), (f"{PATH}/{{worker_id}}", ["GET", "DELETE"])):
-        app.add_api_route(path, auth_level(AuthLevel.ADMIN_OPTIONAL)(answer), methods=methods, include_in_schema=False)
+        http_api.add_admin_route(app, path, answer, methods=methods, include_in_schema=False)
 
 
 def id_of(url: str) -> str:

@@ -113,7 +113,7 @@ def main() -> None:
     plan = read_json(paths.plan, LaunchPlan)
 
     from sglang_cpu import torchvision_shim
-    from sglang_kevlar.upstream import contract, saved_args
+    from sglang_kevlar.upstream import contract, releases, saved_args
     from sglang_kevlar.worker.bootstrap import name_semaphores
 
     name_semaphores(f"kevlar-{plan.launch_id}-gateway")
@@ -129,7 +129,7 @@ def main() -> None:
 
         register_wire_types()
         asyncio.run(serve(plan, paths, status))
-    except contract.UpstreamMismatch as mismatch:
+    except releases.UpstreamMismatch as mismatch:
         status.send({"status": "failed", "cause": str(mismatch)})
         sys.exit(EXIT_CONFIG)
     except GatewayRefused as refusal:

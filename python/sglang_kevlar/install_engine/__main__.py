@@ -28,9 +28,9 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--sglang",
         choices=pins.versions(),
-        default=pins.default_version(),
         metavar="VERSION",
-        help="A supported release: %(choices)s. Default: %(default)s.",
+        help="A supported release: %(choices)s. Default: the release in this environment, which is never replaced "
+        f"unasked; without one {pins.default_version()}.",
     )
     parser.add_argument(
         "--system",
@@ -57,6 +57,15 @@ def _install(device: str, version: str) -> None:
 
 def main(argv: Sequence[str]) -> int:
     args = _parse(argv)
+    if args.sglang is None:
+        installed = pins.installed_version()
+        if installed is not None and installed not in pins.versions():
+            supported = ", ".join(pins.versions())
+            print(
+                f"==> SGLang {installed} stays as it is. --sglang replaces it by one of {supported}.", file=sys.stderr
+            )
+            return 0
+        args.sglang = installed or pins.default_version()
     device = host.device() if args.device == "auto" else args.device
     try:
         host.check(device, system=args.system)

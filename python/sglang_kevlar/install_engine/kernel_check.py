@@ -39,13 +39,14 @@ def run() -> None:
 
 def _compile() -> bool:
     import torch
-    from sglang.kernels.jit.utils.arch import override_jit_cuda_arch
     from sglang.kernels.ops.kvcache.kvcache import can_use_store_cache
+
+    from sglang_kevlar.upstream.adapter import flags_api
 
     if torch.version.cuda is None:
         print(f"PyTorch {torch.__version__} is built for CPUs; do pip's settings name an index of such builds?")
         return False
-    with nullcontext() if torch.cuda.is_available() else override_jit_cuda_arch(*_WITHOUT_GPU):
+    with nullcontext() if torch.cuda.is_available() else flags_api.compiling_for(*_WITHOUT_GPU):
         return bool(can_use_store_cache(1024))  # which prints why not
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 _FOLDER = Path(__file__).parent
@@ -30,14 +31,19 @@ def versions() -> list[str]:
     return [default_version(), *sorted(others)]
 
 
+def installed_version() -> str | None:
+    """The SGLang release in this environment, supported or not; None if there is none."""
+    try:
+        return metadata.version("sglang")
+    except metadata.PackageNotFoundError:
+        return None
+
+
 def cpu_pins(version: str) -> CpuPins:
     """``version`` is one of `versions`."""
-    replaced = _differing("cpu", version)
-
-    def pins(file: str) -> list[str]:
-        return [replaced.get(_name(pin), pin) for pin in _read(file)]
-
-    return CpuPins(pins(_WITH_DEPENDENCIES), pins(_ALONE))
+    alone = {_name(pin) for pin in _read(_ALONE)}
+    pins = _pins("cpu", version, [*_read(_WITH_DEPENDENCIES), *_read(_ALONE)])
+    return CpuPins([pin for pin in pins if _name(pin) not in alone], [pin for pin in pins if _name(pin) in alone])
 
 
 def cuda_wanted(version: str) -> list[str]:
@@ -47,7 +53,7 @@ def cuda_wanted(version: str) -> list[str]:
 
 def cuda_pins(version: str) -> list[str]:
     """Constraints for what that brings along. Other machines may need some packages that are not among them."""
-    return list(({_name(pin): pin for pin in _read(_CUDA)} | _differing("cuda", version)).values())
+    return _pins("cuda", version, _read(_CUDA))
 
 
 def cuda_release(version: str) -> str:
@@ -56,10 +62,11 @@ def cuda_release(version: str) -> str:
     return ".".join(pin.partition("==")[2].split(".")[:2])
 
 
-def _differing(device: str, version: str) -> dict[str, str]:
-    """By name. The file of another version has only the pins that differ from those of the default version."""
-    differing = [] if version == default_version() else _read(f"requirements-{device}-{version}.txt")
-    return {_name(pin): pin for pin in differing}
+def _pins(device: str, version: str, default: list[str]) -> list[str]:
+    """The file of another version has only what differs from the ``default`` pins, and "-NAME" for what it lacks."""
+    differences = [] if version == default_version() else _read(f"requirements-{device}-{version}.txt")
+    by_name = {_name(pin): pin for pin in [*default, *differences] if not pin.startswith("-")}
+    return [pin for name, pin in by_name.items() if f"-{name}" not in differences]
 
 
 def _read(file: str) -> list[str]:

@@ -14,7 +14,7 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.messages.requests import TransferKvReq
 from sglang_kevlar.pool_memory.allocation import Least
-from sglang_kevlar.upstream.differences import matched_slots
+from sglang_kevlar.upstream.adapter import kv_api
 
 #: seconds after which a transfer is given up
 TIMEOUT = 60.0
@@ -78,7 +78,7 @@ class TransferRank:
     @property
     def ahead(self) -> int:
         """So many tokens behind its own say what KV is. That is 1 with EAGLE, whose draft model has seen them."""
-        return int(getattr(getattr(self.tree, "tree_core", None), "is_eagle", False))
+        return int(kv_api.has_bigram_keys(self.tree))
 
     def key_of(self, order: TransferKvReq, slots: int) -> RadixKey:
         """Of the first tokens, which have so many slots."""
@@ -88,7 +88,7 @@ class TransferRank:
     def find(self, key: RadixKey) -> tuple[Any, torch.Tensor]:
         """The last node of the tree that has KV of ``key``, and the slots of all of it."""
         match = self.tree.match_prefix(MatchPrefixParams(key=key))
-        return match.last_device_node, matched_slots(self.tree, match)
+        return match.last_device_node, kv_api.matched_slots(self.tree, match)
 
     def pages(self, slots: torch.Tensor) -> np.ndarray:
         """As SGLang sends their numbers."""

@@ -150,6 +150,9 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
     queue.transfer_backend = backend
     queue.tp_rank, queue.pp_rank = get_parallel().tp_rank, get_parallel().pp_rank
     queue.enable_staging = False
+    queue.draft_kv_ring, queue.token_to_kv_pool_allocator = None, allocator
+    queue.req_to_token_pool = scheduler.req_to_token_pool
+    queue.corrector_context, queue.corrector_on_wire = None, False
     manager = queue._init_kv_manager()
     if os.environ.get("MC_FORCE_TCP") == "1":
         manager.max_transfer_batch_indices = max(1, _TCP_PIECES // len(manager.kv_args.kv_data_ptrs))

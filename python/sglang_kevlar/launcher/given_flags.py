@@ -17,7 +17,7 @@ from typing import Any
 from sglang_kevlar import config, support_matrix
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.support_table import DROPPED
-from sglang_kevlar.upstream.contract import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatch
 
 #: an option in SGLang's source, for some are not spelled like a field of ``ServerArgs``
 _LITERAL = re.compile(r"""["'](--[a-z][\w-]*)["']""")

@@ -20,7 +20,7 @@ from importlib.metadata import PackageNotFoundError, version
 from sglang_cpu.threads import SERVERS_ENV
 from sglang_kevlar import config
 from sglang_kevlar.control.backoff import Backoff
-from sglang_kevlar.launcher import engine_environment, given_flags, signals, wrong_flags
+from sglang_kevlar.launcher import engine_environment, given_flags, old_options, signals, wrong_flags
 from sglang_kevlar.launcher.commands import FRONTEND, Commands, Internal, engine_commands, split_internal
 from sglang_kevlar.launcher.hangs import LoopWatch
 from sglang_kevlar.launcher.janitor import Janitor
@@ -492,7 +492,7 @@ def run(argv: Sequence[str], internal: Internal | None = None) -> int:
     signals.end_at_once()
     from sglang_kevlar.launcher import own_nodes
 
-    argv = given_flags.named_fully(argv)
+    argv = old_options.translated(given_flags.named_fully(argv))
     # A program that starts a server watches a single launch, so flags of several nodes are refused there.
     if internal in (None, Internal()):
         node, argv = own_nodes.split(argv)
@@ -503,7 +503,7 @@ def run(argv: Sequence[str], internal: Internal | None = None) -> int:
     wrong_flags.exit_on_mistake(upstream_argv, needs_model=not kevlar.only_routes)
     left_open = config.left_open([*in_file, *argv])
     os.environ.pop(PARENT_ENV, None)
-    engine_environment.prepare(upstream_argv)
+    engine_environment.prepare(upstream_argv, kevlar.only_routes)
     internal = internal or Internal()
     ports, found = HeldPorts(), [] if internal.groups_only else known_listeners(kevlar, upstream_argv)
     if kevlar.waits_for_servers and "--port" not in [flag for flag, _, _ in found]:

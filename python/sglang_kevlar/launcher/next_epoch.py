@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sglang_kevlar.protocol.launch import LaunchPlan
+from sglang_kevlar.upstream import contract
 
 
 def why_no_next_epoch(plan: LaunchPlan, decided: Any) -> str | None:
@@ -24,6 +25,8 @@ def why_no_next_epoch(plan: LaunchPlan, decided: Any) -> str | None:
         "--enable-hierarchical-cache would take its memory twice": decided.enable_hierarchical_cache,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)
+    if reason is None and not contract.holds_or_warn("warm-standby"):
+        return "this SGLang release has changed what a warm standby needs"
     if reason is None and plan.on_device:  # where no second KV pool has room
         from sglang_kevlar.pool_memory.start import why_not
 

@@ -31,6 +31,7 @@ from sglang_kevlar.launcher import (
     given_flags,
     group_count,
     roles,
+    upstream_check,
     wrong_flags,
 )
 from sglang_kevlar.launcher.checks import LaunchRefused
@@ -52,6 +53,8 @@ from sglang_kevlar.protocol.launch import (
     Paths,
 )
 from sglang_kevlar.support_served import AGAIN, KINDS, Kind, Served
+from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.releases import is_untested
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -131,8 +134,8 @@ def prepare(
         first = partial(_first_server, kevlar, paths, sockets, argv)
         if kevlar.worker_urls:
             first = asking.FirstAnswers(kevlar.worker_urls, key).wait
-    _load_upstream()
-    from sglang_kevlar.upstream import saved_args
+    upstream_check.load()
+    from sglang_kevlar.upstream import contract, saved_args
 
     frontend = None
     if first is not None:
@@ -146,8 +149,7 @@ def prepare(
     frontends, why_fewer = frontend_count.choose(server_args, kevlar) if http else (1, "")
     # The rest of SGLang sees a server with one such process, since each frontend is one.
     server_args.tokenizer_worker_num, server_args.enable_http_worker_reuseport = 1, False
-    # With this flag, --dp-size says how many parts attention has.
-    replicas = 1 if server_args.enable_dp_attention else server_args.dp_size
+    replicas = flags_api.replicas(server_args)
     if replicas != 1:
         kevlar = _with_replicas(kevlar, replicas, "worker_groups" in left_open, join)
         left_open = [name for name in left_open if name != "worker_groups"]
@@ -178,9 +180,12 @@ def prepare(
         logger.info("%s is no folder here. The model hub is asked for it.", server_args.model_path)
     _resolve(server_args)
     _check_supported(server_args, node, resolved=True)
-    checks.attention_parts(_attention_parts(_decided(server_args)), _model_config(server_args))
+    checks.attention_parts(flags_api.attention_parts(_decided(server_args)), _model_config(server_args))
     used, kinds = _served(server_args)
     again = any(row.fate == AGAIN or row.alone for row in used) or any(kind.fate == AGAIN for kind in kinds)
+    if not kevlar.only_routes:
+        upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
+        again = again or not contract.holds_or_warn("kv-reuse")
     if again:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
     room = group_count.HostRoom(_decided(server_args).device)
@@ -275,37 +280,6 @@ def _model_config(server_args: ServerArgs) -> Any:
     return model_config_of(server_args) if _loads_model_config(server_args) else None
 
 
-def _load_upstream() -> None:
-    """Import SGLang with its plug-ins, and make sure that it is a version that we support."""
-    from sglang_cpu import torchvision_shim
-    from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches
-
-    try:
-        patches.install()
-        missing_files.believe_mirrors()
-        known_warnings.silence()
-        torchvision_shim.install()
-        from sglang_kevlar.upstream import plugin
-
-        os.environ[plugin.ENABLE] = "1"
-        from sglang.srt.plugins import load_plugins
-
-        load_plugins()
-        contract.check("prepare")
-        plugin.verify_applied()
-        if contract.is_untested():
-            logger.warning(
-                "No test has run with SGLang %s. All that we rely on is there, and may do something else.",
-                contract.release(),
-            )
-            for patch in patches.left_out():
-                logger.warning("SGLang has changed %s, so this is not mended there: %s.", patch.path, patch.why)
-    except contract.UpstreamMismatch as mismatch:
-        raise LaunchRefused(str(mismatch)) from mismatch
-    except (ImportError, RuntimeError) as error:
-        raise LaunchRefused(f"SGLang could not be loaded: {_describe(error)}") from error
-
-
 def _parse(argv: list[str]) -> ServerArgs:
     from sglang.srt.server_args import prepare_server_args
 
@@ -331,9 +305,6 @@ def _parsed(argv: list[str], resolved: bool) -> ServerArgs:
 
 def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: bool = False) -> None:
     """``resolved``: the arguments are resolved, so check upstream's own decisions as well."""
-    from sglang_kevlar.upstream import differences
-    from sglang_kevlar.upstream.contract import is_untested, tested_version
-
     values, problems = _decided(server_args) if resolved else server_args, []
     if not is_untested():
         new = support_matrix.unknown(type(server_args).__struct_fields__)
@@ -341,8 +312,8 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
     ours = {} if node is None else support_matrix.OF_NODES
     known = _known_fields(server_args)
     problems += support_matrix.refusals(lambda name: ours.get(name, getattr(values, name)), os.environ, known)
-    if values.speculative_algorithm and not differences.SPECULATES[tested_version()]:
-        problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 only")
+    if values.speculative_algorithm and not flags_api.SPECULATES:
+        problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 and later")
     if problems:
         raise LaunchRefused("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
 
@@ -463,20 +434,13 @@ def _plan(
         kevlar=kevlar,
         tp_size=view.tp_size,
         pp_size=view.pp_size,
-        attention_parts=_attention_parts(view),
+        attention_parts=flags_api.attention_parts(view),
         gpu_ids=[[0] * first + ids + [0] * (ranks - first - share) for ids in devices],
         on_device=view.device != "cpu",
         host=server_args.host,
         port=server_args.port,
         server_args_file=paths.server_args,
     )
-
-
-def _attention_parts(view: Any) -> int:
-    """SGLang 0.5.21 has no flag of its own for their number."""
-    if hasattr(view, "attn_dp_size"):
-        return int(view.attn_dp_size)
-    return int(view.dp_size) if view.enable_dp_attention else 1
 
 
 def _for_cluster(plan: LaunchPlan, server_args: ServerArgs, argv: list[str], join: JoinArgs | None) -> LaunchPlan:

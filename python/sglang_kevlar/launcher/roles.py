@@ -13,8 +13,8 @@ from sglang_kevlar import transport
 from sglang_kevlar.launcher.checks import LaunchRefused
 from sglang_kevlar.launcher.given_flags import given
 from sglang_kevlar.protocol.launch import LaunchPlan
-from sglang_kevlar.upstream.contract import tested_version
-from sglang_kevlar.upstream.differences import TRANSFERS
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import flags_api
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,8 @@ def _why_not(plan: LaunchPlan, view: Any) -> str | None:
 
     backend = view.disaggregation_transfer_backend
     reasons = {
-        "it needs SGLang 0.5.23": not TRANSFERS[tested_version()],
+        "it needs SGLang 0.5.23 or later": not flags_api.TRANSFERS_KV,
+        "this SGLang release has changed it": not contract.holds_or_warn("kv-transfer"),
         "it sends nothing": backend == "fake",
         "--pp-size": plan.pp_size > 1,
         "--spare-ranks": plan.kevlar.spare_ranks > 0,

@@ -20,7 +20,7 @@ from sglang_kevlar.flag_table import at_least, port
 from sglang_kevlar.launcher.given_flags import declared_values, options, ours, with_file, with_negations
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.support_table import DROPPED, Dropped
-from sglang_kevlar.upstream.contract import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatch
 
 #: flags whose value is a folder, or a name on a model hub
 _MODELS = ("--model-path", "--model", "--tokenizer-path", "--speculative-draft-model-path")

@@ -118,6 +118,11 @@ def register_wire_types() -> None:
     )
 
 
+def resume_of(message: object) -> ResumeState | None:
+    """What the client has already of the response to this request; None for a new request."""
+    return message.resume if isinstance(message, ResumedGenerateReqInput) else None
+
+
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:
     """Combine ``tokenized`` and ``resume`` in a copy. The input stays unchanged, because the request may move again."""
     return ResumedGenerateReqInput(**dict(zip(_FIELDS, _values(tokenized), strict=True)), resume=resume)

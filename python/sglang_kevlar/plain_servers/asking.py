@@ -92,7 +92,12 @@ def model_names(info: ServerInfo) -> set[str]:
 
 def init_info(info: ServerInfo) -> dict[str, int | str]:
     """What SGLang's frontend reads of the values that its scheduler sends when it is ready."""
-    return {name: info[name] for name in ("status", "max_total_num_tokens", "max_req_input_len") if name in info}
+    names = ("status", "max_total_num_tokens", "max_req_input_len")
+    found: dict[str, Any] = {name: info[name] for name in names if name in info}
+    if "max_req_input_len" in found:
+        # SGLang 0.5 reports only the limit of prompts, which is six tokens lower.
+        found["max_req_len"] = info.get("max_req_len", found["max_req_input_len"] + 6)
+    return found
 
 
 class FirstAnswers:

@@ -13,6 +13,7 @@ from sglang.srt.utils.weight_versions import WeightVersionSpan
 
 from sglang_kevlar.plain_servers.answer import LOGPROBS, Row
 from sglang_kevlar.plain_servers.events import Beam, Meta, Version
+from sglang_kevlar.upstream.adapter import outputs_api
 
 _OPTIONAL = {field.name: None for field in msgspec.structs.fields(BatchStrOutput) if field.required}
 
@@ -26,16 +27,15 @@ def ended(rid: str, status: int, message: str) -> Row:
 
 def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
     """Each answer must be there once: upstream's code appends what comes to what it has."""
+    usage = [(row.meta.prompt_tokens - row.behind, row.meta.cached_tokens, row.meta.num_retractions) for row in rows]
     fields: dict[str, Any] = {
         "rids": [row.rid for row in rows],
         "finished_reasons": [row.reason for row in rows],
         "output_strs": [row.text for row in rows],
-        "output_ids": [row.tokens for row in rows],
-        "prompt_tokens": [row.meta.prompt_tokens - row.behind for row in rows],
+        **outputs_api.token_fields([row.tokens for row in rows]),
+        **outputs_api.usage_fields(usage),
         "completion_tokens": [row.count for row in rows],
         "reasoning_tokens": [row.thought for row in rows],
-        "cached_tokens": [row.meta.cached_tokens for row in rows],
-        "retraction_counts": [row.meta.num_retractions for row in rows],
         "weight_versions": [_versions(row) for row in rows],
     }
     if any(row.logprobs for row in rows):
@@ -96,13 +96,12 @@ def embedding(rid: str, answer: dict[str, Any]) -> BatchEmbeddingOutput:
     """``answer``: what /encode says."""
     meta = answer["meta_info"]
     states = answer.get("pooled_hidden_state")
+    usage = (meta.get("prompt_tokens", 0), meta.get("cached_tokens", 0), meta.get("num_retractions", 0))
     return BatchEmbeddingOutput(
         rids=[rid],
         finished_reasons=[meta.get("finish_reason") or {"type": "stop"}],
         embeddings=[answer["embedding"]],
-        prompt_tokens=[meta.get("prompt_tokens", 0)],
-        cached_tokens=[meta.get("cached_tokens", 0)],
-        retraction_counts=[meta.get("num_retractions", 0)],
+        **outputs_api.usage_fields([usage]),
         placeholder_tokens_idx=None,
         placeholder_tokens_val=None,
         pooled_hidden_states=None if states is None else [states],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
@@ -73,6 +74,8 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         raise NoServer(f"was started with --disaggregation-mode {mode}, which is not known here")
     capacity = info.get("max_total_num_tokens")
     ranks = _ranks(info)
+    # From 1.0 on, SGLang obeys seeds by default, and counts tokens for penalties when it samples them.
+    is_1_0 = re.match(r"[1-9]", str(info.get("version"))) is not None
     flags: dict[str, Any] = {"any_whitespace": not info.get("constrained_json_disable_any_whitespace")}
     return ServerFacts(
         version=str(info.get("version", "unknown")),
@@ -80,8 +83,10 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         same={name: "the model's" if info.get(name) == info["model_path"] else info.get(name) for name in _SAME},
         model_path=info["model_path"],
         served_name=str(info.get("served_model_name") or info["model_path"]),
-        obeys_seeds=bool(info.get("enable_deterministic_inference")),
-        counts_late=not info.get("disable_overlap_schedule"),
+        obeys_seeds=bool(
+            info.get("enable_deterministic_inference") or (is_1_0 and not info.get("speculative_algorithm"))
+        ),
+        counts_late=not (is_1_0 or info.get("disable_overlap_schedule")),
         caches=not info.get("disable_radix_cache"),
         repeats=not info.get("incremental_streaming_output"),
         reads_ebnf=info.get("grammar_backend") in (None, "xgrammar"),

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import httptools
-import orjson
+import msgspec
 
 from sglang_kevlar.plain_servers import tls
 from sglang_kevlar.processes.reaching import NOBODY, leads_to_itself
@@ -201,7 +201,7 @@ class PlainServerHttp:
         A connection is closed if its answer is not wanted to its end. The server then ends the request.
         """
         method = "GET" if body is None else "POST"
-        data = b"" if body is None else orjson.dumps(body, option=orjson.OPT_NON_STR_KEYS)
+        data = b"" if body is None else msgspec.json.encode(body)
         first = f"{method} {self._path}{path} HTTP/1.1\r\n".encode()
         connection, status = await self._asked(
             b"%b%bContent-Length: %d\r\n\r\n%b" % (first, self._head, len(data), data)
@@ -273,8 +273,8 @@ async def _status(connection: ServerConnection, request: bytes) -> int:
 
 def parsed(data: bytes) -> Any:
     try:
-        return orjson.loads(data)
-    except orjson.JSONDecodeError:
+        return msgspec.json.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 
 

@@ -9,22 +9,32 @@ from typing import Any
 
 import numpy as np
 import torch
-from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
-from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
 from torch.overrides import TorchFunctionMode
 
 from sglang_kevlar.pool_memory.memory import PoolMemory
 
-#: pools of which nothing but KV by token is to be kept
-KINDS = (MHATokenToKVPool, MLATokenToKVPool)
 _FACTORIES = (torch.zeros, torch.empty)
 
 #: the least of each number, over all ranks of the group
 Least = Callable[[np.ndarray], np.ndarray]
 
 
+def _plain_pools() -> tuple[type, ...]:
+    # SGLang is imported on use in this module: a release without these classes still serves, and recomputes KV.
+    from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
+
+    return MHATokenToKVPool, MLATokenToKVPool
+
+
+def is_plain_pool(pool: Any) -> bool:
+    """Whether the pool holds nothing but KV by token."""
+    return type(pool) in _plain_pools()
+
+
 def buffers_of(pool: Any) -> list[torch.Tensor]:
     """Those of which each slot has a row."""
+    from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool
+
     if isinstance(pool, MLATokenToKVPool):
         return list(pool.kv_buffer)
     return [*pool.k_buffer, *pool.v_buffer]
@@ -92,7 +102,7 @@ def pools_in(
         return create_buffers
 
     with ExitStack() as stack:
-        for pool in KINDS:
+        for pool in _plain_pools():
             stack.enter_context(_replaced(pool, "_create_buffers", in_memory))
         stack.enter_context(sized_as_before(memory, least, size))
         yield
@@ -101,6 +111,7 @@ def pools_in(
 @contextmanager
 def sized_as_before(memory: PoolMemory, least: Least, size: Size = as_before) -> Iterator[None]:
     """The same for a pool that lies elsewhere: ``memory`` only tells how large the last rank's pool was."""
+    from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 
     def told(profile: Callable[[Any, float], int]) -> Callable[[Any, float], int]:
         def available_bytes(configurator: Any, free_before_load: float) -> int:

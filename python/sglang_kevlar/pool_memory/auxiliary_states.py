@@ -93,8 +93,8 @@ class AuxiliaryStates:
         return len(source.pages)
 
     def shortfall(self, have: int, end: int) -> dict[str, int]:
-        """What has to be evicted before pages ``have`` to ``end`` can be copied, as ``EvictParams``."""
-        return {"num_tokens": max(0, (end - have) * self.page - int(self.allocator.available_size()))}
+        """What has to be evicted before pages ``have`` to ``end`` can be copied, for `kv_api.evict`."""
+        return {"tokens": max(0, (end - have) * self.page - int(self.allocator.available_size()))}
 
     def fetch(self, source: Source, have: int, slots: torch.Tensor) -> dict[str, Any] | None:
         """Copy what the pages need. The tree has the first ``have`` of them, and ``slots`` are for the others.

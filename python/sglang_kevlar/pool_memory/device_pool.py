@@ -24,6 +24,7 @@ from sglang_kevlar.pool_memory.namespaces import Namespace
 from sglang_kevlar.pool_memory.page_hashes import Written
 from sglang_kevlar.pool_memory.page_hashing import goes_on
 from sglang_kevlar.pool_memory.reading import PoolReader
+from sglang_kevlar.upstream.adapter import scheduler_api
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ class DevicePool(KeptPool):
         # Who still reads memory that was there before this must not find the same numbers in it.
         self._given_out = int(self._numbers.max()) or time.time_ns()
         self._tensors = tensors
-        self._stream = scheduler.forward_stream if scheduler.enable_overlap else None
+        self._stream = scheduler.forward_stream if scheduler_api.overlaps(scheduler) else None
         #: Whose KV this is, and how it lies there. Pools of other groups may have more room, or less.
         self.owner = f"{owner} {[(rows.shape[1], rows.dtype) for rows in self.kv]}"
         self._begin(self.owner)

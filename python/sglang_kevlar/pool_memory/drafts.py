@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from sglang_kevlar.pool_memory.allocation import KINDS
+from sglang_kevlar.pool_memory.allocation import is_plain_pool
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -28,9 +28,10 @@ def is_known(args: ServerArgs) -> bool:
 
 def buffers(scheduler: Scheduler, buffers_of: Callable[[Any], Iterable[torch.Tensor]]) -> list[torch.Tensor]:
     """The draft model's KV, if there is any."""
-    worker = getattr(getattr(scheduler, "draft_worker", None), "draft_worker", None)
+    algorithm = scheduler.spec_algorithm
+    worker = None if algorithm.is_none() or algorithm.is_ngram() else scheduler.draft_worker.draft_worker
     pool = None if worker is None else worker.draft_runner.token_to_kv_pool
-    return list(buffers_of(pool)) if type(pool) in KINDS else []
+    return list(buffers_of(pool)) if is_plain_pool(pool) else []
 
 
 def accepted(result: Any, extended: bool) -> list[list[int]]:

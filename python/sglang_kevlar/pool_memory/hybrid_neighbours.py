@@ -11,7 +11,7 @@ from array import array
 
 import numpy as np
 import torch
-from sglang.srt.mem_cache.base_prefix_cache import EvictParams, InsertParams, MatchPrefixParams
+from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.control.shadow_index import Origin
@@ -22,7 +22,7 @@ from sglang_kevlar.pool_memory.neighbours import LEAST_TOKENS, CopyKvReq, Neighb
 from sglang_kevlar.pool_memory.page_hashes import Written, hashes_behind, words_of
 from sglang_kevlar.pool_memory.rank import LastingPool
 from sglang_kevlar.pool_memory.reading import PoolReader
-from sglang_kevlar.upstream.differences import matched_slots
+from sglang_kevlar.upstream.adapter import kv_api
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class HybridNeighbours(Neighbours):
     def copy(self, order: CopyKvReq) -> None:
         tree, page, end = self._tree, self._pool.page, len(order.hashes)
         match = tree.match_prefix(MatchPrefixParams(key=self._pool.key_of(order.tokens, order.namespace)))
-        matched = matched_slots(tree, match)
+        matched = kv_api.matched_slots(tree, match)
         have = len(matched) // page
         if end <= have or match.host_hit_length:
             return
@@ -87,7 +87,7 @@ class HybridNeighbours(Neighbours):
         page, end, auxiliary = self._pool.page, len(order.hashes), self._pool.auxiliary
         missing = auxiliary.shortfall(have, end)
         if any(missing.values()):
-            self._tree.evict(EvictParams(**missing))
+            kv_api.evict(self._tree, **missing)
         slots = auxiliary.allocator.alloc((end - have) * page)
         if slots is None:
             return  # the group's own requests need the room

@@ -10,7 +10,7 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixPara
 from sglang.srt.mem_cache.common import evict_from_tree_cache
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.upstream.differences import matched_slots
+from sglang_kevlar.upstream.adapter import kv_api
 
 
 def insert_copies(
@@ -23,7 +23,7 @@ def insert_copies(
     of them it could.
     """
     match = tree.match_prefix(MatchPrefixParams(key=key))
-    matched = matched_slots(tree, match)
+    matched = kv_api.matched_slots(tree, match)
     have = len(matched)
     wanted = len(key) - have
     # Room for earlier copies of this step may have cost what was there before. What a host tier has is loaded by that.

@@ -23,7 +23,7 @@ from sglang_kevlar.pool_memory.page_hashing import EndedPass, PageHasher
 from sglang_kevlar.pool_memory.paths import PagePaths
 from sglang_kevlar.pool_memory.requests import is_found_by_tokens, tokens_of
 from sglang_kevlar.pool_memory.unplaced import CountedAsEvictable, UnplacedPages
-from sglang_kevlar.upstream.differences import matched_slots
+from sglang_kevlar.upstream.adapter import kv_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -49,7 +49,7 @@ class KeptPool:
         self._tree = scheduler.tree_cache
         #: With EAGLE's drafts, upstream's tree has pairs of tokens as keys, because the draft model's KV of a token
         #: depends on the next one, too. So a hash covers one token more.
-        self.ahead = int(getattr(getattr(self._tree, "tree_core", None), "is_eagle", False))
+        self.ahead = int(kv_api.has_bigram_keys(self._tree))
         self._memory = memory
         #: what prefixes need beside the KV of their pages
         self.auxiliary: AuxiliaryStates = auxiliary(scheduler, memory, lambda pages: self._hashes.proof(pages)[:, :2])
@@ -191,7 +191,7 @@ class KeptPool:
         key = self.key_of(array("q", self._hashes.tokens_of(pages).tobytes()), self._rest_namespaces[namespace])
         if had and self._counted is not None:
             found = self._tree.match_prefix(MatchPrefixParams(key=key[: had * self.page]))
-            if len(matched_slots(self._tree, found)) < had * self.page:
+            if len(kv_api.matched_slots(self._tree, found)) < had * self.page:
                 return had  # the tree has evicted the beginning since, so nobody finds the rest
         return self.auxiliary.insert(pages, had, partial(self._insert, key, pages))
 

@@ -131,7 +131,7 @@ class RecurrentStates(AuxiliaryStates):
 
     def shortfall(self, have: int, end: int) -> dict[str, int]:
         missing = max(0, 1 - int(self._allocator.available_size()))
-        return super().shortfall(have, end) | {"mamba_num": missing}
+        return super().shortfall(have, end) | {"states": missing}
 
     def fetch(self, source: Source, have: int, slots: torch.Tensor) -> dict[str, Any] | None:
         wanted = source.hashes[-1].tobytes()

@@ -9,6 +9,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
 from sglang_kevlar.control.shadow_index import Origin
 from sglang_kevlar.messages.requests import ResumedGenerateReqInput
+from sglang_kevlar.upstream.adapter import kv_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
@@ -45,6 +46,8 @@ def is_found_by_tokens(req: Req) -> bool:
     if req.input_embeds is not None or req.positional_embed_overrides is not None:
         return False
     if req.beam_group is not None or req.skip_radix_cache_insert or req.session is not None:
+        return False
+    if not kv_api.is_keyed_by_tokens(req):
         return False
     custom = req.sampling_params.custom_params
     return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)

@@ -109,7 +109,7 @@ class SlidingWindows(AuxiliaryStates):
     def shortfall(self, have: int, end: int) -> dict[str, int]:
         windows = (end - max(have, end - self._needed)) * self.page
         missing = max(0, windows - int(self._allocator.available_size()))
-        return super().shortfall(have, end) | {"swa_num_tokens": missing}
+        return super().shortfall(have, end) | {"window_tokens": missing}
 
     def fetch(self, source: Source, have: int, slots: torch.Tensor) -> dict[str, Any] | None:
         end = len(source.pages)

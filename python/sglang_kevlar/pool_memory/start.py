@@ -15,7 +15,7 @@ from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.pool_memory import drafts
-from sglang_kevlar.pool_memory.allocation import KINDS, as_before, in_file, pools_in, sized_as_before
+from sglang_kevlar.pool_memory.allocation import as_before, in_file, is_plain_pool, pools_in, sized_as_before
 from sglang_kevlar.pool_memory.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.pool_memory.borrowed import BorrowedTensors, NotNow, RoomForNext
 from sglang_kevlar.pool_memory.device_memory import DeviceTensors
@@ -25,7 +25,7 @@ from sglang_kevlar.pool_memory.memory import PoolMemory
 from sglang_kevlar.pool_memory.neighbours import Neighbours
 from sglang_kevlar.pool_memory.rank import LastingPool
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths, pool_name
-from sglang_kevlar.upstream.contract import tested_version
+from sglang_kevlar.upstream.adapter import flags_api, kv_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -44,11 +44,11 @@ def auxiliary_states_of(scheduler: Scheduler) -> type[AuxiliaryStates] | None:
     """
     allocator = scheduler.token_to_kv_pool_allocator
     pool = allocator.get_kvcache()
-    if getattr(scheduler.spec_algorithm, "name", "") == "FROZEN_KV_MTP":
+    if scheduler.spec_algorithm.name == "FROZEN_KV_MTP":
         return None  # Gemma's drafts use the model's own KV; its arguments say EAGLE or NEXTN
-    if type(pool) in KINDS:
+    if is_plain_pool(pool):
         return AuxiliaryStates
-    if tested_version() == "0.5.21" or not scheduler.spec_algorithm.is_none() or scheduler.enable_hierarchical_cache:
+    if not (flags_api.KEEPS_HYBRID_KV and scheduler.spec_algorithm.is_none()) or scheduler.enable_hierarchical_cache:
         return None
     from sglang.srt.mem_cache.allocator.swa import SWATokenToKVPoolAllocator
     from sglang.srt.mem_cache.memory_pool import HybridLinearKVPool, HybridReqToTokenPool, MambaPool, MHATokenToKVPool
@@ -64,7 +64,7 @@ def auxiliary_states_of(scheduler: Scheduler) -> type[AuxiliaryStates] | None:
     if type(pool) is HybridLinearKVPool and type(requests) is HybridReqToTokenPool:
         states = requests.mamba_pool
         known = type(states) is MambaPool and not states._slot_siblings and states.replayssm_write_pos is None
-        return RecurrentStates if known and type(pool.full_kv_pool) in KINDS else None
+        return RecurrentStates if known and is_plain_pool(pool.full_kv_pool) else None
     return None
 
 
@@ -176,7 +176,7 @@ class PoolStart:
             owner = pool.owner
         else:
             pool = LastingPool(scheduler, self._memory, owner, least_of_part, auxiliary)
-        if not self._neighbours or not hasattr(scheduler.tree_cache, "tree_core"):
+        if not self._neighbours or not kv_api.has_radix_core(scheduler):
             return pool, None
         neighbours = Neighbours
         if not auxiliary.plain:

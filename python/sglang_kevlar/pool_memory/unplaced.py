@@ -8,11 +8,10 @@ from typing import Any
 import numpy as np
 
 from sglang_kevlar.pool_memory.paths import PagePaths, Path
+from sglang_kevlar.upstream.adapter import kv_api
 
 #: In each step, so many paths are placed, or fewer if they have so many pages.
 _PATHS, _PAGES = 8, 4096
-#: upstream's methods that free what the tree has
-_EVICTIONS = ("evict", "evict_for_alloc")
 
 
 class UnplacedPages:
@@ -79,14 +78,14 @@ class CountedAsEvictable:
         size = tree.evictable_size
 
         def placing(evict: Callable[..., Any]) -> Callable[..., Any]:
-            def place_and_evict(params: Any, **more: Any) -> Any:
-                while len(rest) and size() < params.num_tokens:
+            def place_and_evict(amount: Any, *more: Any, **options: Any) -> Any:
+                while len(rest) and size() < kv_api.tokens_asked_for(amount):
                     place_some()
-                return evict(params, **more)
+                return evict(amount, *more, **options)
 
             return place_and_evict
 
-        found = [name for name in _EVICTIONS if hasattr(tree, name)]
+        found = [name for name in kv_api.EVICTIONS if hasattr(tree, name)]
         vars(tree).update({name: placing(getattr(tree, name)) for name in found})
         tree.evictable_size = lambda: size() + int(np.count_nonzero(rest.unplaced)) * page
         self._changed = [*found, "evictable_size"]

@@ -77,6 +77,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     allow_chaos: bool = False
     admin_port: int = 0
     admin_host: str = "127.0.0.1"
+    admin_key_optional: bool = False
     listen: str | None = None
     worker_urls: tuple[str, ...] = ()
     worker_api_key: str | None = None

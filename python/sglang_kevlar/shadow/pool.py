@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool
+from sglang.srt.mem_cache import memory_pool
 
-from sglang_kevlar.pool_memory.allocation import KINDS, buffers_of
+from sglang_kevlar.pool_memory.allocation import buffers_of, is_plain_pool
 from sglang_kevlar.shadow.blocks import by_width
 
 logger = logging.getLogger(__name__)
@@ -42,8 +42,8 @@ class PoolRows:
     def __init__(self, pool: Any, stream: Any = None) -> None:
         """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
         #: whether all tensor-parallel ranks have the same KV
-        self.replicated = type(pool) is MLATokenToKVPool
-        if type(pool) not in KINDS:
+        self.replicated = type(pool) is memory_pool.MLATokenToKVPool
+        if not is_plain_pool(pool):
             # Recurrent states, sliding windows, sparse indices, scales: what they hold besides rows of slots is lost.
             raise ValueError(f"KV in a {type(pool).__name__} is not supported")
         if not self.replicated and pool.kv_cache_layout != "nhd":

@@ -37,6 +37,7 @@ from sglang_kevlar.shadow.shelf import CommonBlocks
 from sglang_kevlar.shadow.sockets import Network, listen
 from sglang_kevlar.shadow.store import ShadowStore
 from sglang_kevlar.transport import TransportError
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -290,7 +291,7 @@ def _make(
     scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: Harm | None
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or KeyProblem with the reason why there cannot be a shadow."""
-    if scheduler.disable_radix_cache or not hasattr(scheduler.tree_cache, "tree_core"):
+    if not kv_api.has_radix_core(scheduler):
         raise ValueError("it needs SGLang's unified radix cache")
     if not scheduler.is_generation:
         raise ValueError("the model does not generate")
@@ -325,7 +326,7 @@ def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
     """None on a CPU."""
     if scheduler.device != "cuda":
         return None
-    return scheduler.forward_stream if scheduler.enable_overlap or pp_size > 1 else scheduler.schedule_stream
+    return scheduler.forward_stream if scheduler_api.overlaps(scheduler) or pp_size > 1 else scheduler.schedule_stream
 
 
 def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:

@@ -1,4 +1,4 @@
-"""Lets SGLang's own commands start our server, in our container images.
+"""Lets SGLang's own commands start our server: by ``--model-type kevlar``, and in our container images.
 
 ``python3 -m sglang.launch_server ...`` and ``sglang serve ...`` start SGLang's server there, as everywhere else. With
 the environment variable ``SGLANG_KEVLAR_REPLACE=1``, they start ours instead. That is for users who can set a
@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import PurePath
+from typing import Any
 
 REPLACE = "SGLANG_KEVLAR_REPLACE"
 #: The same as `protocol.launch.EXIT_CONFIG`. It is not imported, because every Python of the image loads this module.
@@ -34,6 +35,21 @@ def flags(argv: Sequence[str], original: Sequence[str]) -> list[str] | None:
     return list(argv[2:])
 
 
+def serve_backend() -> object:
+    """The backend behind ``sglang serve MODEL --model-type kevlar`` (entry point group ``sglang.serve_backends``)."""
+    from sglang.cli.serve_backends import ServeBackend
+
+    def run(request: Any) -> None:
+        _serve(request.argv[1:] if request.model_path_is_positional else request.argv)
+
+    return ServeBackend(api_version=1, run=run, requires_model_path=False)
+
+
+def _serve(arguments: Sequence[str]) -> None:
+    """Become ``sglang-kevlar serve``. The launcher must not have imported SGLang, so it needs a fresh process."""
+    os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar", "serve", *arguments])
+
+
 def replace() -> None:
     """Run our server in place of this process, if it was to be SGLang's server and the environment variable is set."""
     wanted = os.environ.get(REPLACE, "")
@@ -47,7 +63,9 @@ def replace() -> None:
             raise ValueError(
                 f"{REPLACE} is 1 (upstream's commands start SGLang-Kevlar), 0 or not set, and not {wanted!r}"
             )
-        os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.launch_server", *given])
+        if sys.argv[0] == "-m":
+            os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.launch_server", *given])
+        _serve(sys.argv[2:])
     except (OSError, ValueError) as error:
         # Python only prints an error that a .pth file raises, and goes on. So SGLang's server would start after all.
         print(f"sglang-kevlar: error: {error}", file=sys.stderr, flush=True)

@@ -1,39 +1,53 @@
-"""Checks, when a process starts, that SGLang still has everything that we rely on.
+"""Checks that SGLang still has everything that we rely on.
 
-Each thing that we import, call, override or read is a *seam*, and is declared in the table of an SGLang version:
-``seams_0_5_21.txt`` has all, says how to write them, and ``seams_0_5_23.txt`` has the differences to it. If a seam has
-changed, the process does not start, and says which. ``scripts/check_upstream.py`` checks the same declarations against
-the source of a release that is not installed.
+Each thing that we import, call, override or read is a *seam*. ``v1_0/seams_1_0_1.txt`` lists them all, and says how to
+write them; the tables of older releases are differences to it. If an essential seam has moved, a process does not start
+(`check`). If an optional one has, its feature is switched off (`holds`), so a new release serves on its first day.
+``scripts/check_upstream.py`` checks the same tables against the source of a release that is not installed.
 """
 
 from __future__ import annotations
 
+import dis
 import importlib
 import inspect
+import logging
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Literal, Protocol
 
 import msgspec
 
-#: the versions of SGLang that are tested, each of which has a table of seams
-SUPPORTED = ("0.5.21", "0.5.23")
+from sglang_kevlar.upstream.releases import (
+    UpstreamMismatch,
+    base_of,
+    how_to_install,
+    release,
+    table_text,
+    tested_version,
+)
 
-#: Later versions of SGLang have tables that are differences to those of an earlier one.
-_BASES = {"0.5.23": "0.5.21"}
-#: the files in ``patches``, of which none may be missing in an installation
-_PATCHES = {
-    "0.5.21": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
-    "0.5.23": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
+logger = logging.getLogger(__name__)
+
+#: The optional features, each with what it means for the operator when the feature is off.
+OPTIONAL = {
+    "kv-reuse": "KV cache persistence and replication are off, and resumed requests are recomputed",
+    "warm-standby": "No warm standby is prepared, so a crashed worker group takes longer to restart",
+    "kv-transfer": "SGLang's KV transfer is not used between prefill and decode groups",
+    "exact-speculation": "With speculative decoding, a seeded request may get other tokens after a failover",
+    "sampling-guard": "A request without any possible token crashes its worker group",
+    "logit-processor-guard": "An exception in a custom logit processor crashes its worker group",
+    "slow-grammar-guard": "A request with a very slow grammar is not ended",
+    "profiler-guard": "A profile that fails crashes its worker group",
+    "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
+    "stream-fast-path": "Text-only streams go through SGLang's endpoints, which takes more CPU time per token",
+    "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",
+    "schema-cache": "The schemas of tools are validated again for every request",
+    "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
+    "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
-
-
-class UpstreamMismatch(Exception):
-    """The installed SGLang lacks something that we rely on, or has changed it. The message names what."""
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -56,96 +70,60 @@ class Source(Protocol):
 
 
 @cache
-def declarations(upstream_version: str) -> tuple[Seam, ...]:
-    """The seams of one supported version."""
-    table = _table(upstream_version)
-    if (base := base_of(upstream_version)) is None:
-        return tuple(table.seams)
-    return revised(declarations(base), signatures=table.signatures, fields=table.renamed, added=table.seams)
+def declarations(supported: str) -> tuple[Seam, ...]:
+    """The seams of one supported release."""
+    table = parse_table(table_text("seams", supported))
+    base = base_of(supported)
+    return (*(() if base is None else without(declarations(base), table.absent)), *table.seams)
 
 
-def declared_patches(upstream_version: str) -> tuple[str, ...]:
-    """The file names of the patches that one supported version needs."""
-    return _PATCHES[upstream_version]
-
-
-def base_of(upstream_version: str) -> str | None:
-    """The version to which the declarations of this one are a difference, or None."""
-    return _BASES.get(upstream_version)
-
-
-def revised(
-    older: Iterable[Seam],
-    *,
-    signatures: Mapping[str, tuple[str, ...]],
-    fields: Mapping[str, Mapping[str, str]],
-    added: Iterable[Seam] = (),
-) -> tuple[Seam, ...]:
-    """``older`` with other signatures, with renamed fields, and with more seams.
-
-    ``signatures`` and ``fields`` name the seams to change by their targets. Raises ValueError if one of them does not
-    exist.
-    """
+def without(seams: Iterable[Seam], absent: set[str]) -> tuple[Seam, ...]:
+    """``seams`` without these targets and attributes. Raises ValueError if one of ``absent`` is not among them."""
     met: set[str] = set()
-    result = []
-    for seam in older:
-        renames = fields.get(seam.target, {})
-        if seam.signature is not None and seam.target in signatures:
+    kept = []
+    for seam in seams:
+        gone = {name for name in seam.fields if f"{seam.target}.{name}" in absent}
+        met |= {f"{seam.target}.{name}" for name in gone}
+        if seam.target in absent:
             met.add(seam.target)
-            seam = msgspec.structs.replace(seam, signature=signatures[seam.target])
-        if changed := renames.keys() & set(seam.fields):
-            met |= {f"{seam.target}.{name}" for name in changed}
-            names = dict.fromkeys(renames.get(name, name) for name in seam.fields)
-            seam = msgspec.structs.replace(seam, fields=tuple(names))
-        result.append(seam)
-    wanted = signatures.keys() | {f"{target}.{name}" for target, renames in fields.items() for name in renames}
-    if idle := sorted(wanted - met):
-        raise ValueError(f"differences to seams that are not declared: {', '.join(idle)}")
-    return (*result, *added)
-
-
-def release() -> str:
-    """The version of SGLang. Raises ``UpstreamMismatch`` if SGLang is not installed."""
-    try:
-        return version("sglang")
-    except PackageNotFoundError:
-        raise UpstreamMismatch(f"SGLang is not installed (needed: {', '.join(SUPPORTED)})") from None
-
-
-def tested_version() -> str:
-    """The one of `SUPPORTED` whose tables count for the installed SGLang.
-
-    For a later release than all of them these are the newest. Whether they still hold is for `check` to say. Raises
-    ``UpstreamMismatch`` if SGLang is not installed, or is of another version.
-    """
-    found = release()
-    if found in SUPPORTED:
-        return found
-    if _numbers(found) >= _numbers(SUPPORTED[-1]):
-        return SUPPORTED[-1]
-    known = f"{', '.join(SUPPORTED)} and later ones"
-    raise UpstreamMismatch(f"SGLang {found} is installed, but this version supports {known}")
-
-
-def _numbers(release: str) -> list[int]:
-    """Without what stands behind them, as in 0.5.24.dev1."""
-    return [int(number) for number in re.findall(r"\d+", release)[:3]]
-
-
-def is_untested() -> bool:
-    """Whether the installed SGLang is a later release than those that are tested."""
-    return release() != tested_version()
+        elif not gone or len(gone) < len(seam.fields):
+            kept.append(msgspec.structs.replace(seam, fields=tuple(name for name in seam.fields if name not in gone)))
+    if unknown := sorted(absent - met):
+        raise ValueError(f"absent seams that are not declared: {', '.join(unknown)}")
+    return tuple(kept)
 
 
 def check(role: Role) -> None:
-    """Check all seams that this kind of process uses. Raises ``UpstreamMismatch``, which names all that have changed.
+    """Check the essential seams of this kind of process. Raises `UpstreamMismatch`, which names all that have moved.
 
     This imports SGLang's modules.
     """
-    wanted = declarations(tested_version())
-    problems = [problem for seam in wanted if role in seam.roles for problem in judge(seam, InstalledSource())]
-    if problems:
-        raise UpstreamMismatch(f"SGLang {release()} does not match what we rely on:\n  " + "\n  ".join(problems))
+    if problems := _problems(seam for seam in declarations(tested_version()) if role in seam.roles):
+        heading = f"SGLang {release()} has changed what failover depends on:"
+        raise UpstreamMismatch("\n  ".join([heading, *problems]) + f"\n{how_to_install()}")
+
+
+@cache
+def moved(feature: str) -> tuple[str, ...]:
+    """What has changed about the seams of an optional feature. This imports SGLang's modules."""
+    assert feature in OPTIONAL, feature
+    return _problems(seam for seam in declarations(tested_version()) if seam.feature == feature)
+
+
+def holds(feature: str) -> bool:
+    """Whether an optional feature can be used. Every process of a server comes to the same answer."""
+    return not moved(feature)
+
+
+def holds_or_warn(feature: str) -> bool:
+    """`holds`, for the one process that tells the operator about this feature."""
+    if problems := moved(feature):
+        logger.warning("%s, because SGLang %s has changed: %s.", OPTIONAL[feature], release(), "; ".join(problems))
+    return not problems
+
+
+def _problems(seams: Iterable[Seam]) -> tuple[str, ...]:
+    return tuple(problem for seam in seams for problem in judge(seam, InstalledSource()))
 
 
 def judge(seam: Seam, source: Source) -> Iterator[str]:
@@ -178,8 +156,7 @@ def _listed(names: Iterable[str]) -> str:
 class InstalledSource:
     """Looks SGLang up in the installed package, and imports it.
 
-    An object may get attributes only at run time. So every name that the methods of its class use counts as an
-    attribute.
+    The attributes of a class are its members, and those that its methods assign.
     """
 
     def shape(self, module: str, name: str) -> Shape:
@@ -195,12 +172,23 @@ class InstalledSource:
         if isinstance(value, (staticmethod, classmethod)):
             value = value.__func__
         if inspect.isclass(value):
-            return _class_shape(value)
+            return _class_shape(value)  # type: ignore[arg-type]  # a class is hashable
         if isinstance(value, FunctionType) or callable(value):
             return _function_shape(value)
         return Shape(value=value if isinstance(value, (str, int)) else None)
 
 
+def assigned_attributes(code: CodeType) -> set[str]:
+    """The attributes that a function assigns, of whatever object. `dis` itself would take seconds for a scheduler."""
+    names, high = set(), 0
+    for operation, argument in zip(code.co_code[::2], code.co_code[1::2], strict=True):
+        if operation == dis.opmap["STORE_ATTR"]:
+            names.add(code.co_names[high | argument])
+        high = (high | argument) << 8 if operation == dis.EXTENDED_ARG else 0
+    return names
+
+
+@cache
 def _class_shape(cls: type) -> Shape:
     fields: set[str] = set()
     for base in cls.__mro__[:-1]:
@@ -209,7 +197,7 @@ def _class_shape(cls: type) -> Shape:
             function = getattr(member, "__func__", member)
             function = getattr(function, "fget", None) or inspect.unwrap(function)
             if isinstance(function, FunctionType):
-                fields |= set(function.__code__.co_names)
+                fields |= assigned_attributes(function.__code__)
     fields |= set(getattr(cls, "__struct_fields__", ()))
     call = _function_shape(cls)
     return Shape(parameters=call.parameters, open_ended=call.open_ended, fields=frozenset(fields))
@@ -227,12 +215,13 @@ def _function_shape(function: Any) -> Shape:
 # --- the tables
 
 #: The kind of process that uses a seam. The check is made only there, because it imports the seam's module. ``prepare``
-#: is the process that resolves the flags, and ``cpu`` is a rank on a CPU.
-Role = Literal["prepare", "frontend", "gateway", "rank", "detokenizer", "cpu"]
+#: is the process that resolves the flags, ``cpu`` is a rank on a CPU, and ``client`` a program of the
+#: user's: one in SGLang's frontend language, or ``sglang serve``.
+Role = Literal["prepare", "frontend", "gateway", "rank", "detokenizer", "cpu", "client"]
 
 #: a line that begins a part of the table, or an entry with the indented lines that belong to it
 _ENTRY = re.compile(r"^\[(?P<part>.*)\]|^(?P<module>[\w.]+)(?::(?P<cls>\w+))?(?P<items>.*(?:\n[ ]+.*)*)", re.MULTILINE)
-_ITEM = re.compile(r"(?P<ours>def )?(?P<name>[\w.]+)(?:\((?P<parameters>[^)]*)\)| = (?P<value>\w+)| -> (?P<new>\w+))?")
+_ITEM = re.compile(r"(?P<ours>def )?(?P<name>[\w.]+)(?:\((?P<parameters>[^)]*)\)| = (?P<value>\w+))?")
 
 
 class Seam(msgspec.Struct, frozen=True, kw_only=True):
@@ -240,7 +229,10 @@ class Seam(msgspec.Struct, frozen=True, kw_only=True):
 
     #: ``package.module:Qualified.name``
     target: str
-    roles: tuple[Role, ...]
+    #: the processes that do not start without the seam
+    roles: tuple[Role, ...] = ()
+    #: the optional feature that needs the seam, a key of `OPTIONAL`
+    feature: str | None = None
     #: The exact names of all parameters, in order. Declared for functions that we override or replace, since SGLang
     #: calls ours.
     signature: tuple[str, ...] | None = None
@@ -262,42 +254,40 @@ class Seam(msgspec.Struct, frozen=True, kw_only=True):
 
 class Table(msgspec.Struct, frozen=True):
     seams: list[Seam] = []
-    #: by the targets of seams of an older version: the parameters that they have in this one
-    signatures: dict[str, tuple[str, ...]] = {}
-    #: the same for the names of attributes: old and new
-    renamed: dict[str, dict[str, str]] = {}
-
-
-def _table(upstream_version: str) -> Table:
-    path = Path(__file__).with_name(f"seams_{upstream_version.replace('.', '_')}.txt")
-    return parse_table(path.read_text(encoding="utf-8"))
+    #: the targets and attributes of the next newer release that this one lacks, or has in another form
+    absent: set[str] = set()
 
 
 def parse_table(text: str) -> Table:
-    table, roles = Table(), ""
+    """Raises ValueError for a role or feature that does not exist."""
+    table, part = Table(), ""
     for entry in _ENTRY.finditer(re.sub(r"^ *#.*\n", "", text, flags=re.MULTILINE)):
         if entry["part"] is not None:
-            roles = entry["part"]
+            part = entry["part"]
             continue
         owner = f"sglang.{entry['module']}:{entry['cls'] or ''}"
         names = []
         for item in _ITEM.finditer(entry["items"]):
             target = f"{owner}.{item['name']}" if entry["cls"] else owner + item["name"]
             parameters = tuple((item["parameters"] or "").split())
-            if item["new"]:
-                table.renamed.setdefault(owner, {})[item["name"]] = item["new"]
-            elif roles == "changed":
-                table.signatures[target] = parameters
+            if part == "absent":
+                table.absent.add(target)
             elif item["parameters"] is None and item["value"] is None and entry["cls"]:
                 names.append(item["name"])
             else:
                 ours = {"signature": parameters} if item["ours"] else {"passes": parameters}
                 value = item["value"] and int(item["value"])
-                table.seams.append(_seam(target, roles, equals=value, **ours))
-        if names or not entry["items"].strip():
-            table.seams.append(_seam(owner, roles, fields=names))
+                table.seams.append(_seam(target, part, equals=value, **ours))
+        if part == "absent" and not entry["items"].strip():
+            table.absent.add(owner)
+        elif names or not entry["items"].strip():
+            table.seams.append(_seam(owner, part, fields=names))
     return table
 
 
-def _seam(target: str, roles: str, **expected: object) -> Seam:
-    return msgspec.convert({"target": target, "roles": roles.split(), **expected}, Seam)
+def _seam(target: str, part: str, **expected: object) -> Seam:
+    kind, _, feature = part.partition(" ")
+    if kind == "optional" and feature not in OPTIONAL:
+        raise ValueError(f"there is no optional feature {feature!r}")
+    use = {"feature": feature} if kind == "optional" else {"roles": part.split()}
+    return msgspec.convert({"target": target, **use, **expected}, Seam)

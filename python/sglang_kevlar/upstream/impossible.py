@@ -8,7 +8,7 @@ Here such a row gets a token that does not matter, and the sampled one is replac
 travels with the tokens, so all ranks and stages find it in the same place, where each of them ends the request.
 
 Nothing here waits for a GPU. Each step has a few more operations there, the largest of which read the logits once and
-write them once.
+write them once. The hooks that differ between release lines are in each line's ``hooks_api``.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING, Any
 import torch
 from sglang.srt.managers.schedule_batch import FINISH_ABORT
 
+from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.logit_processors import error_of, refuse_unreadable
 from sglang_kevlar.upstream.slow_requests import grammar_of
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
-    from sglang.srt.sampling.sampling_batch_info import SamplingBatchInfo
     from sglang.srt.sampling.sampling_params import SamplingParams
 
 #: stands for the token that a request could not get
 IMPOSSIBLE = -1
 #: These logits decide against or for a token, whatever the model says. They are finite, so that a token that is
 #: forbidden by one of them is still possible if everything else has minus infinity.
-_UNLIKELY, _CERTAIN = -1e29, 1e29
+UNLIKELY, CERTAIN = -1e29, 1e29
 #: A row without a smaller logit than this, in absolute terms, is impossible. SGLANG_SANITIZE_NAN_LOGITS=1 puts 1e30
 #: where there was no finite number.
 _LIMIT = 5e29
@@ -47,27 +47,19 @@ _OWN = ("input_embeds", "lora_id")
 # --- in the logits
 
 
-def allow_the_end(_: None, penalizer: Any) -> None:
-    """The hook that runs after ``BatchedMinNewTokensPenalizer._prepare``.
-
-    The tokens that end a text are forbidden until it has ``min_new_tokens``. A grammar may then allow nothing else,
-    because its text is complete. So they are made unlikely and not impossible, and the text ends.
-    """
-    penalizer.stop_token_penalties.clamp_(min=_UNLIKELY)
-
-
 def tame(params: SamplingParams) -> None:
     """Replace values with which ordinary logits would overflow."""
     params.temperature = min(params.temperature, _HOTTEST)
     params.repetition_penalty = max(params.repetition_penalty, _LEAST_PENALTY)
     if params.logit_bias:
-        params.logit_bias = {token: min(bias, _CERTAIN) for token, bias in params.logit_bias.items()}
+        params.logit_bias = {token: min(bias, CERTAIN) for token, bias in params.logit_bias.items()}
 
 
 def check_parameters(req: Req) -> None:
     """To be called before the request is queued."""
     tame(req.sampling_params)
-    refuse_unreadable(req)
+    if contract.holds("logit-processor-guard"):
+        refuse_unreadable(req)
 
 
 def guard(logits: torch.Tensor) -> torch.Tensor | None:
@@ -83,43 +75,19 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
     return impossible
 
 
-def guard_sampler(result: torch.Tensor, sampler: Any, logits: torch.Tensor, sampling_info: SamplingBatchInfo) -> None:
-    """The hook that runs after ``Sampler._preprocess_logits``, behind which nothing changes the logits."""
-    if sampling_info.has_custom_logit_processor:
-        result.clamp_(max=_CERTAIN)
-    impossible = guard(result)
-    if impossible is not None:
-        sampler.__dict__.setdefault("kevlar_impossible", impossible)
-
-
-def sample(original: Callable[..., Any], sampler: Any, logits_output: Any, *args: Any, **options: Any) -> Any:
-    """The hook that runs in place of ``Sampler.forward``."""
-    sampler.__dict__.pop("kevlar_impossible", None)
-    tokens = original(sampler, logits_output, *args, **options)
-    logits_output.kevlar_impossible = sampler.__dict__.pop("kevlar_impossible", None)
-    return tokens
-
-
 # --- in the result
 
 
-def mark_results(model_worker: Any) -> None:
-    """Let the results of ``model_worker`` have `IMPOSSIBLE` where no token was possible."""
+def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any], None]], None]) -> None:
+    """Let the results of ``model_worker`` have `IMPOSSIBLE` where no token was possible.
+
+    ``when_sampled`` is the function of `scheduler_api`.
+    """
     forward = model_worker.forward_batch_generation
 
     def forward_and_mark(*args: Any, **options: Any) -> Any:
         result = forward(*args, **options)
-        delayed = result.delay_sample_func
-        if delayed is None:
-            _mark(result)
-            return result
-
-        def sample_and_mark() -> Any:
-            sampled = delayed()
-            _mark(sampled)
-            return sampled
-
-        result.delay_sample_func = sample_and_mark
+        when_sampled(result, _mark)
         return result
 
     model_worker.forward_batch_generation = forward_and_mark
@@ -184,21 +152,10 @@ def _reason(req: Req, length: int) -> tuple[str, HTTPStatus, str]:
     return message, HTTPStatus.INTERNAL_SERVER_ERROR, "InternalServerError"
 
 
-def accept_possible(original: Callable[..., list[int]], processor: Any, req: Req, tokens: int | list[int]) -> list[int]:
-    """The hook that runs in place of ``SchedulerBatchResultProcessor._accept_grammar_tokens``.
+def possible_part(tokens: int | list[int]) -> list[int] | None:
+    """The tokens before the first `IMPOSSIBLE`; None if there is no such token.
 
-    A grammar refuses `IMPOSSIBLE`, and upstream would end the request for that, with another reason.
+    A grammar would refuse that token, and SGLang would then end the request with another reason.
     """
     listed = [tokens] if isinstance(tokens, int) else tokens
-    if IMPOSSIBLE not in listed:
-        return original(processor, req, tokens)
-    end = listed.index(IMPOSSIBLE)
-    accepted = original(processor, req, listed[:end])
-    return accepted if len(accepted) < end or req.grammar.is_terminated() else [*accepted, IMPOSSIBLE]
-
-
-def accept_first(original: Callable[..., None], processor: Any, *, req: Req, next_token_id: int, **more: bool) -> None:
-    """The hook that runs in place of ``SchedulerBatchResultProcessor._apply_prefill_grammar``, for the same reason."""
-    if next_token_id == IMPOSSIBLE:
-        more["already_advanced"] = True
-    original(processor, req=req, next_token_id=next_token_id, **more)
+    return listed[: listed.index(IMPOSSIBLE)] if IMPOSSIBLE in listed else None

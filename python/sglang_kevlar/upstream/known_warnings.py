@@ -14,7 +14,7 @@ _WARNINGS = (
 #: for each logger, how such lines begin
 _LINES = {
     # The launcher has raised this limit as far as it may.
-    "sglang.srt.utils.common": ("Fail to set RLIMIT_NOFILE",),
+    "sglang.srt.utils.process": ("Fail to set RLIMIT_NOFILE",),
     # The launcher has said that it shuts down, and this would be said of each request that comes later.
     "sglang.srt.managers.tokenizer_manager": ("SIGTERM received. signum=None",),
     "sglang.srt.entrypoints.http_server": ("[http_server] Error: this server is shutting down",),
@@ -30,6 +30,8 @@ _LINES_ON_CPU = {
     "sglang.srt.distributed.parallel_state": ("Setup Custom allreduce failed with ",),
     "sglang.srt.model_executor.model_runner_components.cuda_graph_setup": ("Disable prefill CUDA graph because ",),
 }
+#: The loggers above that have another name in SGLang 0.5.
+_OLD_NAMES = {"sglang.srt.utils.process": "sglang.srt.utils.common"}
 #: On a CPU these loggers warn only of missing kernels.
 _LOGGERS_ON_CPU = ("sglang.kernels.jit.utils.arch",)
 
@@ -51,6 +53,7 @@ def silence() -> None:
     for message in _WARNINGS + (_WARNINGS_ON_CPU if on_cpu else ()):
         warnings.filterwarnings("ignore", message)
     for name, beginnings in (_LINES | (_LINES_ON_CPU if on_cpu else {})).items():
-        logging.getLogger(name).addFilter(_Without(beginnings))
+        for each in {name, _OLD_NAMES.get(name, name)}:
+            logging.getLogger(each).addFilter(_Without(beginnings))
     for name in _LOGGERS_ON_CPU if on_cpu else ():
         logging.getLogger(name).setLevel(logging.ERROR)

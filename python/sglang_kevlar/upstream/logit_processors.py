@@ -6,17 +6,14 @@ requests can also cause it together: upstream's own `DisallowedTokensLogitsProce
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
-from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor
 
 if TYPE_CHECKING:
-    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
-    from sglang.srt.sampling.sampling_batch_info import SamplingBatchInfo
+    from sglang.srt.managers.schedule_batch import Req
 
 logger = logging.getLogger(__name__)
 
@@ -25,16 +22,12 @@ _errors: dict[int, str] = {}
 _KEPT = 100
 
 
-def guard_processors(_: None, info: SamplingBatchInfo, _batch: ScheduleBatch, _vocab_size: int) -> None:
-    """The hook that runs after ``SamplingBatchInfo.adjusted_from_schedule_batch``."""
-    for key, entry in (info.custom_logit_processor or {}).items():
-        info.custom_logit_processor[key] = dataclasses.replace(entry, processor=_GuardedProcessor(key, entry.processor))
-
-
 def refuse_unreadable(req: Req) -> None:
     """End the request if its processor cannot be read. To be called before the request is queued."""
     if req.custom_logit_processor is None:
         return
+    from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor
+
     try:
         CustomLogitProcessor.from_str(req.custom_logit_processor)
     except Exception as error:
@@ -47,11 +40,15 @@ def error_of(req: Req) -> str | None:
     return _errors.pop(hash(req.custom_logit_processor), None)
 
 
-class _GuardedProcessor:
+class GuardedProcessor:
     """Where upstream's processor raises an error, no token is possible (`upstream.impossible`)."""
 
     def __init__(self, key: int, processor: Callable[..., torch.Tensor]) -> None:
+        """``key``: the hash of the serialized processor."""
         self._key, self._processor = key, processor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._processor, name)  # SGLang asks a processor what it supports
 
     def __call__(self, logits: torch.Tensor, params: list[Any]) -> torch.Tensor:
         if len(params) > 1:

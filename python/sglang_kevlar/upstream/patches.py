@@ -28,7 +28,7 @@ from types import CodeType, ModuleType
 
 import msgspec
 
-from sglang_kevlar.upstream.contract import UpstreamMismatch, declared_patches, is_untested, tested_version
+from sglang_kevlar.upstream.releases import PATCHES, UpstreamMismatch, is_untested, tested_version
 
 _HUNK = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
 
@@ -195,7 +195,7 @@ def _declared() -> list[FilePatch]:
 
 def _known() -> list[FilePatch]:
     version = tested_version()
-    return load(default_directory(), version, declared_patches(version))
+    return load(default_directory(), version, PATCHES[version])
 
 
 def _counts(patch: FilePatch) -> bool:

@@ -4,61 +4,32 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING
 
-from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+from sglang.srt.plugins.hook_registry import HookRegistry
 
 import sglang_cpu
-from sglang_kevlar.upstream import patches
-from sglang_kevlar.upstream.contract import UpstreamMismatch
+from sglang_kevlar.upstream import contract, patches
+from sglang_kevlar.upstream.releases import UpstreamMismatch, how_to_install
+
+if TYPE_CHECKING:
+    from sglang_kevlar.upstream.hooks import Hook
 
 #: Our launcher sets this environment variable to "1" for its processes. Without it, the plug-in changes nothing, so
 #: that `python -m sglang.launch_server` in the same environment behaves as if we were not installed.
 ENABLE = "SGLANG_KEVLAR"
 
 
-class Hook(NamedTuple):
-    """A function of ours that runs after, or in place of, the function of SGLang that ``target`` names."""
-
-    target: str
-    function: Callable[..., Any]
-    kind: HookType
-
-
 def hooks() -> list[Hook]:
-    """All hooks. This imports the modules of SGLang that they need."""
-    from sglang_kevlar.upstream import (
-        impossible,
-        logit_processors,
-        penalties,
-        slow_requests,
-        stop_beginnings,
-    )
+    """The hooks of this process, without those of optional features whose seams have moved. A router has none.
 
-    managers, after, around = "sglang.srt.managers", HookType.AFTER, HookType.AROUND
-    req, batch = f"{managers}.schedule_batch.Req", f"{managers}.schedule_batch.ScheduleBatch"
-    results = f"{managers}.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
-    built = "sglang.srt.sampling.sampling_batch_info.SamplingBatchInfo.adjusted_from_schedule_batch"
-    shortest = "sglang.srt.sampling.penaltylib.BatchedMinNewTokensPenalizer"
-    grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
-    return [
-        Hook(built, penalties.after_build, after),
-        Hook(built, logit_processors.guard_processors, after),
-        Hook(f"{batch}.cumulate_penalty_output_tokens", penalties.skip_host_count, around),
-        Hook(f"{shortest}._prepare", impossible.allow_the_end, after),
-        Hook("sglang.srt.layers.sampler.Sampler._preprocess_logits", impossible.guard_sampler, after),
-        Hook("sglang.srt.layers.sampler.Sampler.forward", impossible.sample, around),
-        Hook(f"{managers}.scheduler.Scheduler._relay_forward_payload", impossible.relay, around),
-        Hook(f"{req}._check_vocab_boundary_finish", impossible.end_impossible, around),
-        Hook(f"{results}._accept_grammar_tokens", impossible.accept_possible, around),
-        Hook(f"{results}._apply_prefill_grammar", impossible.accept_first, around),
-        Hook(f"{results}._accept_grammar_tokens", slow_requests.end_slow_grammar, after),
-        Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, around),
-        Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, around),
-        Hook(f"{req}._check_str_based_finish", slow_requests.check_stop_regex, around),
-        Hook(f"{req}.check_match_stop_str_prefix", stop_beginnings.may_be_cut_off, around),
-    ]
+    This imports the modules of SGLang that the hooks need.
+    """
+    if sglang_cpu.loads_no_model():
+        return []
+    from sglang_kevlar.upstream.adapter import hooks_api
+
+    return [hook for hook in hooks_api.hooks() if hook.feature is None or contract.holds(hook.feature)]
 
 
 def enabled() -> bool:
@@ -87,7 +58,8 @@ def verify_applied() -> None:
     """
     missing = [hook.target for hook in hooks() if not is_applied(hook)]
     if missing:
-        raise UpstreamMismatch(f"SGLang hooks that were not applied (see the log above): {', '.join(missing)}")
+        names = ", ".join(missing)
+        raise UpstreamMismatch(f"SGLang hooks that were not applied (see the log above): {names}\n{how_to_install()}")
     patches.verify()
 
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from sglang_kevlar.upstream.adapter import flags_api
+
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
@@ -38,12 +40,15 @@ def flags_of(server_args: ServerArgs) -> list[str]:
     parser = _Parser(add_help=False)
     kind.add_cli_args(parser)
     flags = [flag for action in parser._actions for flag in _flags(action, server_args)]
+    flags = flags_api.translate(given := flags, {}).argv
     made = kind.from_cli_args(parser.parse_args(flags))
+    translated = {action.dest for action in parser._actions for flag in {*given} ^ {*flags} if _is_of(flag, action)}
     different = [
         field.name
         for field in msgspec.structs.fields(kind)
         # Fields that begin with an underscore only say how the arguments were made.
         if not field.name.startswith("_")
+        and field.name not in translated
         and _comparable(field.name, getattr(made, field.name))
         != _comparable(field.name, getattr(server_args, field.name))
     ]
@@ -71,6 +76,7 @@ def flags_of_keywords(arguments: Mapping[str, Any]) -> tuple[list[str], dict[str
     """The flags for these arguments of SGLang's ``Engine``, and the arguments for which it has none."""
     from sglang.srt.server_args import ServerArgs
 
+    arguments = flags_api.current_keywords(arguments)
     flags, unknown = flags_for(ServerArgs, arguments)
     parser = _Parser(add_help=False)
     ServerArgs.add_cli_args(parser)
@@ -78,14 +84,19 @@ def flags_of_keywords(arguments: Mapping[str, Any]) -> tuple[list[str], dict[str
     return flags, unknown
 
 
+def _is_of(flag: str, action: argparse.Action) -> bool:
+    return flag.partition("=")[0] in action.option_strings
+
+
 def _flags(action: argparse.Action, server_args: ServerArgs | SimpleNamespace) -> Iterator[str]:
     value = getattr(server_args, action.dest, None)
-    if value is None or value == action.default:
+    is_old_name = action.default is argparse.SUPPRESS  # of a field that has another flag now
+    if value is None or value == action.default or is_old_name:
         return
     option = next(option for option in action.option_strings if option.startswith("--"))
     if isinstance(action, argparse.BooleanOptionalAction):
         yield option if value else f"--no-{option.removeprefix('--')}"
-    elif action.nargs == 0:
+    elif action.nargs == 0 or (action.nargs == "?" and isinstance(value, bool)):
         if value:
             yield option
     elif action.nargs in ("+", "*"):

@@ -28,6 +28,7 @@ from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
 from sglang_kevlar.processes.status import StatusWriter
 from sglang_kevlar.protocol.files import read_json
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, instance_id, process_name
+from sglang_kevlar.upstream.releases import UpstreamMismatch
 from sglang_kevlar.worker.orders import Order, OrderReader
 
 if TYPE_CHECKING:
@@ -135,12 +136,13 @@ def port_args(channel: Callable[[str], str], port: int, instance: str) -> PortAr
     """``channel``: returns the address of the socket with this name. ``port``: where ranks meet."""
     from sglang.srt.server_args import PortArgs
 
+    from sglang_kevlar.upstream.adapter import flags_api
+
     return PortArgs(
+        **{field: channel(name) for field, name in flags_api.SCHEDULER_INPUTS.items()},
         tokenizer_ipc_name=channel("tokenizer"),
-        scheduler_input_ipc_name=channel("scheduler"),
         detokenizer_ipc_name=channel("detokenizer"),
         nccl_port=port,
-        rpc_ipc_name=channel("rpc"),
         metrics_ipc_name=channel("metrics"),
         tokenizer_worker_ipc_name=None,
         decoupled_spec_ipc_config=None,
@@ -274,9 +276,13 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
     status = 1
     try:
         status = 0 if body() else 1
+    except UpstreamMismatch as mismatch:
+        print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
+        status = EXIT_CONFIG  # the supervisor does not try again, since the installed SGLang will not change
+        membership.status.send({"status": "error", "error": describe(mismatch)})
     except BaseException as error:
         traceback.print_exc()
-        status = _status_of(error)
+        status = error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else 1
         membership.status.send({"status": "error", "error": describe(error)})
     finally:
         sys.stdout.flush()
@@ -298,15 +304,6 @@ def more_expendable() -> Iterator[None]:
     yield
     with contextlib.suppress(OSError):
         _SCORE.write_text(before)
-
-
-def _status_of(error: BaseException) -> int:
-    if isinstance(error, SystemExit) and isinstance(error.code, int):
-        return error.code
-    contract = sys.modules.get("sglang_kevlar.upstream.contract")
-    mismatch = getattr(contract, "UpstreamMismatch", None)
-    # This status tells the supervisor not to try again, since the installed SGLang will not change.
-    return EXIT_CONFIG if mismatch is not None and isinstance(error, mismatch) else 1
 
 
 def describe(error: BaseException) -> str:

@@ -12,7 +12,6 @@ import copy
 import logging
 import time
 from array import array
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -30,6 +29,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang_kevlar.messages.requests import as_resumed
 from sglang_kevlar.pool_memory.start import least
 from sglang_kevlar.protocol.resume import CULPRIT, ResumeState
+from sglang_kevlar.upstream.adapter import scheduler_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.worker.scheduler import KevlarScheduler
@@ -184,10 +184,8 @@ def in_silence(scheduler: KevlarScheduler) -> Iterator[None]:
 def forget_requests(scheduler: KevlarScheduler) -> None:
     """Leave out all requests that the scheduler knows."""
     scheduler.running_batch = ScheduleBatch(reqs=[], batch_is_full=False)
-    scheduler.last_batch = scheduler.chunked_req = None
-    scheduler.result_queue = deque()  # a trial may have been cut behind a pass
-    scheduler.waiting_queue = []
-    scheduler.grammar_manager.grammar_queue.clear()
+    scheduler.last_batch = None
+    scheduler_api.forget_all_requests(scheduler)
     pool = scheduler.req_to_token_pool
     # Requests that were left out never give back their rows.
     pool.free_slots = list(range(1, pool.size + 1))

@@ -44,6 +44,8 @@ class TurningSocket(zmq.Socket[bytes]):
 
 def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
     """A detokenizer that writes a heartbeat when it begins to work on a batch, and while it waits for the next one."""
+    from sglang.srt.managers.io_struct import BaseBatchReq
+
     from sglang_kevlar.messages.requests import register_wire_types
     from sglang_kevlar.worker.owners import ToOwners, further_frontends
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
@@ -61,7 +63,7 @@ def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
             owners = None if further is None else ToOwners(self.send_to_tokenizer, further)
 
             def watched(message: Any) -> Any:
-                heartbeat.detokenize(len(getattr(message, "rids", None) or ()))
+                heartbeat.detokenize(len(message.rids or ()) if isinstance(message, BaseBatchReq) else 0)
                 output = dispatch(message)
                 if output is None or owners is None:
                     return output

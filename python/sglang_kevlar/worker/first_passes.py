@@ -17,7 +17,7 @@ from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.pool_memory.allocation import KINDS
+from sglang_kevlar.pool_memory.allocation import is_plain_pool
 from sglang_kevlar.worker.culprit import Trial, TrialOver, forget_requests, in_silence, made_up_request
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ def compute_first_passes(scheduler: KevlarScheduler, loop: Callable[[], None]) -
     # Ranks of a pipeline, and of data-parallel attention, do not compute the same requests at the same time. Other
     # pools have more than slots, and drafts are written elsewhere, too.
     alike = parallel.pp_size == 1 and parallel.attn_dp_size == 1
-    plain = type(scheduler.token_to_kv_pool_allocator.get_kvcache()) in KINDS and scheduler.spec_algorithm.is_none()
+    plain = is_plain_pool(scheduler.token_to_kv_pool_allocator.get_kvcache()) and scheduler.spec_algorithm.is_none()
     if not (alike and plain and scheduler.is_generation):
         return
     if scheduler.device == "cuda":
@@ -76,8 +76,8 @@ def _in_first_slot(allocator: Any) -> Iterator[None]:
     def alloc(size: int, **_: Any) -> torch.Tensor:
         return torch.zeros(size, dtype=torch.int64, device=allocator.device)
 
-    def alloc_extend(*args: Any, **_: Any) -> torch.Tensor:
-        return alloc(args[-1])  # the last one is the number of tokens
+    def alloc_extend(*args: Any, **options: Any) -> torch.Tensor:
+        return alloc(options.get("extend_num_tokens") or args[-1])
 
     def alloc_decode(seq_lens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         return alloc(len(seq_lens))

@@ -18,7 +18,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
-from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+
+from sglang_kevlar.upstream.adapter import scheduler_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -49,6 +50,7 @@ class ForcedDecode:
         self._pending: torch.Tensor | None = None
         self._forward: Callable[..., Any] = model_worker.forward_batch_generation
         model_worker.forward_batch_generation = self._forward_and_force
+        scheduler_api.before_tokens_are_counted(model_worker, lambda tokens: _put(tokens, self._pending))
 
     def begin(self, req: Req, kept: int) -> None:
         """Let ``req`` keep only the first ``kept`` delivered tokens. To be called before it is queued."""
@@ -81,19 +83,8 @@ class ForcedDecode:
 
     def _forward_and_force(self, *args: Any, **kwargs: Any) -> Any:
         result = self._forward(*args, **kwargs)
-        if (known := self._pending) is None:
-            return result
-        sample = result.delay_sample_func
-        if sample is not None:
-
-            def sample_and_force() -> Any:
-                sampled = sample()
-                _put(sampled.next_token_ids, known)
-                return sampled
-
-            result.delay_sample_func = sample_and_force
-        elif result.next_token_ids is not None:  # None on all stages of a pipeline but the last
-            _put(result.next_token_ids, known)
+        if (known := self._pending) is not None:
+            scheduler_api.when_sampled(result, lambda sampled: _put(sampled.next_token_ids, known))
         return result
 
     def check(self, batch: ScheduleBatch) -> None:
@@ -120,23 +111,21 @@ class ForcedDecode:
         self._forced.discard(req)
 
 
-def _put(sampled: torch.Tensor, known: torch.Tensor) -> None:
-    """Replace tokens. To be called on the CUDA stream that samples them."""
+def _put(sampled: torch.Tensor | None, known: torch.Tensor | None) -> None:
+    """Replace tokens. To be called on the CUDA stream that samples them. Only the last stage of a pipeline samples."""
+    if sampled is None or known is None:
+        return
     rows, tokens = known.to(sampled.device, non_blocking=True)
     sampled[rows] = tokens.to(sampled.dtype)
 
 
-class ForcedOutputStreamer(SchedulerOutputStreamer):  # type: ignore[misc]
+class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
     """Upstream's output streamer. It sends nothing for requests that decode known tokens again."""
 
     def stream_output(self, reqs: list[Req], return_logprob: bool, skip_req: Req | None = None) -> None:
         shown = [req for req in reqs if not _hidden(req)]
-        for req in shown:
-            if req.finished_len is not None:
-                # Upstream also counts accepted drafts behind the end of the answer.
-                req.reasoning_tokens = min(req.reasoning_tokens, req.finished_len)
         if shown or not reqs:
-            SchedulerOutputStreamer.stream_output(self, shown, return_logprob, skip_req)
+            super().stream_output(shown, return_logprob, skip_req)
 
 
 def _hidden(req: Req) -> bool:

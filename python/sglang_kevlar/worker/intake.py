@@ -27,6 +27,7 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.messages.requests import REQUESTS, RefusedReqOutput
 from sglang_kevlar.messages.weights import MEMORY, UPDATES, FetchWeightsReq
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.culprit import harmless
 
 if TYPE_CHECKING:
@@ -140,7 +141,7 @@ class GuardedIntake:
         """Raise NotBegun where upstream's scheduler would end although it has changed nothing."""
         scheduler: Any = self._scheduler
         if isinstance(message, ReleaseMemoryOccupationReqInput):
-            if not scheduler.is_fully_idle(ignore_waiting=scheduler._engine_paused):
+            if not scheduler.is_fully_idle(ignore_waiting=scheduler_api.is_paused(scheduler)):
                 raise NotBegun("requests still run")
         elif isinstance(message, ResumeMemoryOccupationReqInput):
             released = scheduler.weight_updater.offload_tags
@@ -170,7 +171,7 @@ class GuardedIntake:
     def _forget(self, rid: str | None) -> None:
         """Take the request out of the queues, in case the exception came after it was put there."""
         for queue in (self._scheduler.waiting_queue, self._scheduler.grammar_manager.grammar_queue):
-            queue[:] = [req for req in queue if req.rid != rid]
+            scheduler_api.set_queue(queue, [req for req in queue if req.rid != rid])
 
 
 def guard_profiler(scheduler: KevlarScheduler, make_profiler: Callable[[], None]) -> None:

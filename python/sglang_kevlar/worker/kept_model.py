@@ -20,6 +20,7 @@ from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
 
 from sglang_kevlar.messages.weights import MAY_CHANGE_WEIGHTS
+from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.worker import communicators, weight_cache
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ def why_not(server_args: ServerArgs) -> str | None:
 
     args = resolving_view(server_args)
     reasons = {
-        "--enable-dp-attention": args.enable_dp_attention,
+        "data-parallel attention": flags_api.attention_parts(args) > 1,
         "--dp-size": args.dp_size > 1,
         "--ep-size": args.ep_size > 1,
         "--enable-lora changes the model's modules": bool(args.enable_lora),
@@ -156,7 +157,7 @@ def why_not(server_args: ServerArgs) -> str | None:
         "--cpu-offload-gb": args.cpu_offload_gb > 0,
         "--enable-torch-compile": args.enable_torch_compile,
         "--disaggregation-mode": args.disaggregation_mode != "null",
-        "--enable-pdmux": args.enable_pdmux,
+        "--enable-pdmux": flags_api.multiplexes(args),
         "an elastic EP backend": args.elastic_ep_backend is not None,
         "--kv-events-config and --enable-forward-pass-metrics have sockets that only end with the process": (
             args.kv_events_config is not None or args.enable_forward_pass_metrics
@@ -173,7 +174,6 @@ def _why_not_with_nccl(args: Any) -> dict[str, bool]:
     from sglang.srt.environ import envs
 
     alone = args.tp_size * args.pp_size == 1
-    sized_after_graphs = getattr(envs, "SGLANG_ENABLE_POST_CAPTURE_KV_SIZING", None)  # 0.5.21 has none
     between_ranks = {
         "kernels of custom all-reduce wait for a dead rank for ever (--disable-custom-all-reduce)": (
             not args.disable_custom_all_reduce
@@ -200,7 +200,7 @@ def _why_not_with_nccl(args: Any) -> dict[str, bool]:
             "tc_piecewise" in (args.cuda_graph_config.prefill.backend, args.cuda_graph_config.decode.backend)
         ),
         "with SGLANG_ENABLE_POST_CAPTURE_KV_SIZING, the memory of a KV pool is freed only when its process ends": (
-            sized_after_graphs is not None and sized_after_graphs.get()
+            flags_api.sizes_pool_after_capture()
         ),
         **({} if alone else between_ranks),
     }

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 import zmq
-from sglang.srt.managers.io_struct import sock_send, unwrap_from_pickle, wrap_as_pickle
+from sglang.srt.managers.io_struct import BaseBatchReq, sock_send
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
 
 from sglang_kevlar.cluster.batches import UnknownShape, cut
 from sglang_kevlar.control.journal import frontend_of
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths
+from sglang_kevlar.upstream.adapter import outputs_api
 
 
 class FurtherFrontends(NamedTuple):
@@ -38,9 +39,7 @@ class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
     tokens."""
 
     def send_output(self, output: Any, recv_obj: object = None) -> None:
-        times = getattr(output, "time_stats", None)
-        if isinstance(times, list) and not any(each.enable_metrics or each.has_timing_data for each in times):
-            output.time_stats = None
+        outputs_api.drop_empty_timings(output)
         super().send_output(output, recv_obj)
 
 
@@ -58,11 +57,10 @@ class ToOwners(SenderWrapper):  # type: ignore[misc]
             self._sockets.append(socket)
 
     def send_output(self, output: Any, recv_obj: object = None) -> None:
-        rids = getattr(output, "rids", None)
-        if rids is None:
+        if not isinstance(output, BaseBatchReq):
             sock_send(self._sockets[frontend_of(output.rid)], output)
             return
-        for frontend, part in parts_of(output, [frontend_of(rid) for rid in rids]).items():
+        for frontend, part in parts_of(output, [frontend_of(rid) for rid in output.rids]).items():
             sock_send(self._sockets[frontend], part)
 
 
@@ -71,13 +69,12 @@ def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
     different = set(owners)
     if len(different) < 2:
         return {owner: batch for owner in different or {0}}
-    # Each request has an object with times, and all of them are in one pickle.
-    batch = msgspec.structs.replace(batch, time_stats=unwrap_from_pickle(batch.time_stats))
-    try:
-        parts = cut(batch, owners)
-    except UnknownShape:
-        # A frontend ignores what is not for its own requests.
-        parts = {owner: msgspec.structs.replace(batch) for owner in different}
-    for part in parts.values():
-        part.time_stats = wrap_as_pickle(part.time_stats)
-    return parts
+
+    def split(whole: Any) -> dict[int, Any]:
+        try:
+            return cut(whole, owners)
+        except UnknownShape:
+            # A frontend ignores what is not for its own requests.
+            return {owner: msgspec.structs.replace(whole) for owner in different}
+
+    return outputs_api.split_with_timings(batch, split)

@@ -14,12 +14,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import kv_events_publisher, load_publisher
 from sglang.srt.runtime_context import get_context, get_parallel
 
 from sglang_kevlar.protocol.launch import Paths
-from sglang_kevlar.upstream.differences import REPLICA_COUNT
+from sglang_kevlar.upstream.adapter import scheduler_api
 
 
 def port_offset(attn_dp_size: int, attn_dp_rank: int, dp_rank: int | None) -> int:
@@ -31,7 +30,7 @@ for _module in (kv_events_publisher, load_publisher):
     _module.select_kv_publisher_dp_rank = port_offset
 
 
-class ReplicaScheduler(Scheduler):  # type: ignore[misc]
+class ReplicaScheduler(scheduler_api.Scheduler):
     """Upstream's scheduler, whose publishers know which replica it is."""
 
     #: the number of this worker group, and how many there are
@@ -52,7 +51,7 @@ class ReplicaScheduler(Scheduler):  # type: ignore[misc]
     @contextmanager
     def _numbered(self) -> Iterator[None]:
         number, count = self.replica
-        with get_parallel().override(**{"dp_rank": number, REPLICA_COUNT: count}):
+        with get_parallel().override(**{"dp_rank": number, scheduler_api.REPLICA_COUNT: count}):
             yield
 
 

@@ -23,8 +23,10 @@ from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOu
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.control.fates import why_left_behind
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput
+from sglang_kevlar.messages.requests import ResumedGenerateReqInput, resume_of
 from sglang_kevlar.protocol.resume import MOVED, ResumeState
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 from sglang_kevlar.upstream.impossible import check_parameters
 from sglang_kevlar.worker.culprit import Trial
 from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, first_forced
@@ -36,7 +38,6 @@ logger = logging.getLogger(__name__)
 class ResumingScheduler(GuardedRequestsScheduler):
     """Keeps with each request the message of which it was made."""
 
-    waiting_queue: list[Req]
     _forced: ForcedDecode
     #: the message of which upstream is just making a request
     _arriving: Any = None
@@ -69,7 +70,7 @@ class ResumingScheduler(GuardedRequestsScheduler):
             self._arriving = None
         # If the request's grammar is still being compiled, upstream calls `_add_request_to_queue` later.
         for req in self.grammar_manager.grammar_queue[queued_for_grammar:]:
-            req.kevlar_message, req.kevlar_resume = _to_try_again(message), getattr(message, "resume", None)
+            req.kevlar_message, req.kevlar_resume = _to_try_again(message), resume_of(message)
 
     def _refuse_resume(self, recv_req: ResumedGenerateReqInput, reason: str) -> None:
         message = f"Request {recv_req.rid} cannot be continued after the loss of its worker group: {reason}."
@@ -83,7 +84,7 @@ class ResumingScheduler(GuardedRequestsScheduler):
         check_parameters(req)
         resume = req.__dict__.pop("kevlar_resume", None)
         if self._arriving is not None:
-            req.kevlar_message, resume = _to_try_again(self._arriving), getattr(self._arriving, "resume", None)
+            req.kevlar_message, resume = _to_try_again(self._arriving), resume_of(self._arriving)
         if self.trial is not None:
             self.trial.begin(req)
         if resume is None:
@@ -107,9 +108,9 @@ class ResumingScheduler(GuardedRequestsScheduler):
 
     def _move_to_front(self, req: Req) -> None:
         """Queue the request before all new ones, because its client has a part of the answer already."""
-        self.waiting_queue.pop()
-        position = next((i for i, queued in enumerate(self.waiting_queue) if not queued.retracted_stain), None)
-        self.waiting_queue.insert(len(self.waiting_queue) if position is None else position, req)
+        others = self.waiting_queue[:-1]
+        position = next((i for i, queued in enumerate(others) if not queued.retracted_stain), len(others))
+        scheduler_api.set_queue(self.waiting_queue, [*others[:position], req, *others[position:]])
 
     def _abort_on_queued_limit(self, recv_req: Req) -> bool:
         # --max-queued-requests limits new requests. One that a group has accepted before is never turned away, and no
@@ -117,11 +118,11 @@ class ResumingScheduler(GuardedRequestsScheduler):
         if self.max_queued_requests is None or _was_accepted(recv_req):
             return False
         accepted = [req for req in self.waiting_queue if _was_accepted(req)]
-        self.waiting_queue = [req for req in self.waiting_queue if not _was_accepted(req)]
+        scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if not _was_accepted(req)])
         try:
             return bool(super()._abort_on_queued_limit(recv_req))
         finally:
-            self.waiting_queue = accepted + self.waiting_queue
+            scheduler_api.set_queue(self.waiting_queue, [*accepted, *self.waiting_queue])
 
     # --- decoding the last delivered tokens again
 
@@ -133,7 +134,7 @@ class ResumingScheduler(GuardedRequestsScheduler):
         # In float32, prefill and decode lead to the same tokens, and a prefill is faster.
         if self.model_config.dtype == torch.float32 or not self.spec_algorithm.is_none():
             return
-        if self.disable_radix_cache or not hasattr(self.tree_cache, "tree_core"):
+        if not contract.holds("kv-reuse") or not kv_api.has_radix_core(self) or not kv_api.is_keyed_by_tokens(req):
             return
         if self.use_ngram_embedding:  # the model looks at the tokens that were sampled, not at those in their places
             return
@@ -171,6 +172,8 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: ResumingScheduler) ->
     output_ids = array("q", resume.output_ids)
     _check(req, output_ids, resume, scheduler)
     req.output_ids = output_ids
+    if req.sampling_params.ignore_eos:
+        req._check_token_based_finish(output_ids)  # notes the first ignored stop token, which the finish reason names
     if _is_complete(req):
         raise ResumeError("the delivered tokens already end the request")
     req.kevlar_resumed_context = len(req.origin_input_ids) + len(output_ids)
@@ -190,7 +193,7 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: ResumingScheduler) ->
     req.spec_num_correct_drafts = sum(right * steps for right, steps in enumerate(resume.correct_drafts))
 
     # The frontend gets only new token ids. The detokenizer of this group does not know the request yet, so it gets all
-    # ids (`send_decode_id_offset` stays 0) and sends the text from the beginning.
+    # ids and sends the text from the beginning.
     req.send_token_offset = len(output_ids)
     if req.return_logprob:
         _skip_delivered_logprobs(req, len(output_ids))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from typing import TYPE_CHECKING, Any
 
 import prometheus_client
 import sglang.srt.managers.scheduler as upstream
 
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker import communicators
 
 if TYPE_CHECKING:
@@ -21,11 +23,17 @@ class _Watched:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = weakref.ref(scheduler)
 
-    def __getattr__(self, name: str) -> Any:
+    def _current(self, name: str) -> Any:
         scheduler = self._scheduler()
         if scheduler is None:
             raise SystemExit  # ends the watchdog's thread, and logs nothing
         return getattr(scheduler, name)
+
+    def __getattr__(self, name: str) -> Any:
+        value = self._current(name)
+        if inspect.ismethod(value):  # the watchdog keeps a callback, and a bound method would keep the scheduler
+            return lambda *args, **options: self._current(name)(*args, **options)
+        return value
 
 
 def prepare() -> None:
@@ -62,8 +70,7 @@ def retire(scheduler: KevlarScheduler, chaos: OrderTaker | None) -> None:
         scheduler.load_snapshot_writer.close()
     channels = scheduler.ipc_channels
     sockets = [
-        channels.recv_from_tokenizer,
-        channels.recv_from_rpc,
+        *scheduler_api.input_sockets(scheduler),
         channels.send_to_tokenizer.socket,
         channels.send_to_detokenizer.socket,
         channels.send_metrics_from_scheduler,

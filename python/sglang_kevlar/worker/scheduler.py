@@ -10,8 +10,7 @@ import dataclasses
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -19,7 +18,6 @@ from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.server_args import PortArgs
-from sglang.utils import TypeBasedDispatcher
 
 from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
 from sglang_kevlar.messages.requests import (
@@ -39,9 +37,9 @@ from sglang_kevlar.shadow.export import Exporter
 from sglang_kevlar.shadow.lookup import PromoteReq
 from sglang_kevlar.shadow.promote import Promoter
 from sglang_kevlar.shadow.rank import RankShadow
-from sglang_kevlar.upstream.differences import cached_prefix
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
 from sglang_kevlar.upstream.impossible import mark_results
-from sglang_kevlar.upstream.penalties import count_inputs
 from sglang_kevlar.worker.attention_parts import AttentionParts
 from sglang_kevlar.worker.culprit import CulpritSearch
 from sglang_kevlar.worker.first_passes import compute_first_passes
@@ -92,10 +90,6 @@ class KevlarScheduler(ResumingScheduler):
     pool: KeptPool | None = None
     #: what copies KV from other groups on this host, if anything does
     neighbours: Neighbours | None = None
-    #: how many tokens of each request a decode step computes
-    _step_tokens = 1
-    #: what counts accepted drafts for penalties, with speculative decoding
-    _count_accepted: Callable[[ScheduleBatch], None] | None = None
     #: whether this rank belongs to a later stage of a pipeline, which gets its work from the stage before
     _later_stage = False
     #: how many parts the group has, each with requests of its own
@@ -120,7 +114,8 @@ class KevlarScheduler(ResumingScheduler):
         self._in_flight: deque[int] = deque(maxlen=depth)
         self._later_stage = parallel.pp_rank > 0
         self._parts = parallel.attn_dp_size
-        mark_results(self.model_worker)
+        if contract.holds("sampling-guard"):
+            mark_results(self.model_worker, scheduler_api.when_sampled)
         self._forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         self.wait_for_turn()
@@ -154,7 +149,10 @@ class KevlarScheduler(ResumingScheduler):
         return said if self.shadow is None else {**said, SHADOW_ENDPOINT: self.shadow.endpoint}
 
     def init_profiler(self) -> None:
-        guard_profiler(self, super().init_profiler)
+        if contract.holds("profiler-guard"):
+            guard_profiler(self, super().init_profiler)
+        else:
+            super().init_profiler()
 
     # --- messages, and the first report of a request
 
@@ -163,7 +161,7 @@ class KevlarScheduler(ResumingScheduler):
         dispatch: Any = self._request_dispatcher
         # These parts are made later. A rank gets such a message only if it has the part: the first rank has inserted it
         # then, and so all ranks have one, or a frontend has sent it.
-        dispatch += TypeBasedDispatcher(
+        dispatch += scheduler_api.TypeBasedDispatcher(
             [
                 (ResumedGenerateReqInput, self.handle_resumed_request),
                 (CloseSessionsReq, self.close_sessions),
@@ -187,7 +185,7 @@ class KevlarScheduler(ResumingScheduler):
             if "kevlar_started" not in req.__dict__:
                 req.kevlar_started = True
                 context = req.__dict__.pop("kevlar_resumed_context", None)
-                recomputed = 0 if context is None else context - cached_prefix(req)
+                recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
                 report = StartedReqOutput(rid=req.rid, recomputed_tokens=recomputed)
                 self.ipc_channels.send_to_tokenizer.send_output(report, req)
                 if self._exporter is not None:
@@ -200,13 +198,8 @@ class KevlarScheduler(ResumingScheduler):
         # Only the first rank receives messages. Where attention is data-parallel, upstream lets the first rank of each
         # part do that, and they would take messages from each other.
         alone = f".part{get_parallel().attn_dp_rank}" if get_parallel().attn_dp_rank else ""
-        super().init_ipc_channels(
-            dataclasses.replace(
-                port_args,
-                scheduler_input_ipc_name=port_args.scheduler_input_ipc_name + alone,
-                rpc_ipc_name=port_args.rpc_ipc_name + alone,
-            )
-        )
+        inputs = {field: getattr(port_args, field) + alone for field in flags_api.SCHEDULER_INPUTS}
+        super().init_ipc_channels(dataclasses.replace(port_args, **inputs))
         channels: Any = self.ipc_channels  # type: ignore[has-type]
         to_detokenizer = ToDetokenizer(channels.send_to_detokenizer.socket)
         self.ipc_channels = channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
@@ -256,7 +249,7 @@ class KevlarScheduler(ResumingScheduler):
 
         That is so while nothing runs or waits, and the KV pool exists. A paused engine may have released it.
         """
-        return not self._engine_paused and not self.weight_updater.offload_tags and bool(self.is_fully_idle())
+        return not (scheduler_api.is_paused(self) or self.weight_updater.offload_tags) and bool(self.is_fully_idle())
 
     def _follow_shadow_plan(self, plan: ShadowPlanReq) -> None:
         if self.pool is not None:
@@ -268,21 +261,17 @@ class KevlarScheduler(ResumingScheduler):
         if self.shadow is not None:
             self.shadow.follow(plan)
 
-    def flush_cache(self, empty_cache: bool = True) -> bool:
-        flushed = bool(super().flush_cache(empty_cache))
+    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
+        flushed = bool(super().flush_cache(empty_cache, **options))
         if flushed and self.pool is not None:
             self.pool.clear()
         if flushed and self.shadow is not None:
             self.shadow.flushed()
         return flushed
 
-    def is_disable_overlap_for_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> bool:
-        """Whether the last result is processed before the next pass is launched.
-
-        On a CPU nothing runs beside a pass, so the next one would only hold up the first tokens of the last one.
-        """
-        first_tokens = self.device == "cpu" and self._parts == 1 and self._extended and len(self.result_queue) > 0
-        return first_tokens or bool(super().is_disable_overlap_for_batch(batch, *args, **kwargs))
+    def wants_result_early(self) -> bool:
+        # On a CPU nothing runs beside a pass, so the next one would only hold up the first tokens of the last one.
+        return bool(self.device == "cpu" and self._parts == 1 and self._extended)
 
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
         if self.pool is not None or self.shadow is not None or self._promoter is not None:
@@ -308,26 +297,6 @@ class KevlarScheduler(ResumingScheduler):
             result.copy_done.synchronize()
         elif self.device == "cuda" and get_parallel().pp_size == 1:  # the loop of a pipeline has waited
             torch.cuda.current_stream().synchronize()
-
-    # --- penalties under the overlap schedule, and of drafts
-
-    def maybe_init_draft_worker(self) -> None:
-        if not self.spec_algorithm.is_none():
-            from sglang_kevlar.upstream import verification  # only newer versions of SGLang have what it imports
-
-            verification.install()
-            self._count_accepted = verification.count_accepted
-            self._step_tokens = verification.drafts_of_a_step()
-        super().maybe_init_draft_worker()
-
-    @contextmanager
-    def _forward_isolation(self, batch: ScheduleBatch, *, overlap: bool) -> Iterator[None]:
-        if self._count_accepted is not None:
-            self._count_accepted(batch)
-        elif overlap:
-            count_inputs(batch)
-        with super()._forward_isolation(batch, overlap=overlap):
-            yield
 
     # --- heartbeat
 
@@ -355,7 +324,7 @@ class KevlarScheduler(ResumingScheduler):
         if self._parts > 1 and batch.global_num_tokens:
             return int(sum(batch.global_num_tokens))
         extend = batch.forward_mode.is_extend() and batch.extend_num_tokens
-        return int(extend or self._step_tokens * len(batch.reqs))
+        return int(extend or self.step_tokens * len(batch.reqs))
 
     # A later stage of a pipeline waits for the stage before it, which may be busy with something that this rank does
     # not know of. So it says that it waits, and has no deadline then. The first stage waits for the last one, and its

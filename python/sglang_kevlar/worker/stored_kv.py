@@ -30,6 +30,7 @@ from sglang.srt.runtime_context import get_memory, get_parallel
 from sglang_kevlar.messages.requests import ShadowPlanReq
 from sglang_kevlar.messages.weights import MAY_CHANGE_WEIGHTS, FetchWeightsReq
 from sglang_kevlar.pool_memory.start import least
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.stages import StageScheduler
 
 logger = logging.getLogger(__name__)
@@ -141,9 +142,9 @@ class StoredKvScheduler(StageScheduler):
             self._cached_of = _UNKNOWN
         return super().run_batch(*args, **kwargs)
 
-    def flush_cache(self, empty_cache: bool = True) -> bool:
+    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
         self._let_kv_arrive()
-        flushed = bool(super().flush_cache(empty_cache))
+        flushed = bool(super().flush_cache(empty_cache, **options))
         if flushed and self._changing:
             self._cached_of = None
         return flushed
@@ -161,7 +162,8 @@ class StoredKvScheduler(StageScheduler):
             ways = [tree.ongoing_write_through, tree.ongoing_load_back]
             if tree.enable_storage:
                 ways.append(tree.ongoing_backup)
-            if not any(ways) or not self.is_fully_idle(for_health_check=True, ignore_waiting=self._engine_paused):
+            paused = scheduler_api.is_paused(self)
+            if not any(ways) or not self.is_fully_idle(for_health_check=True, ignore_waiting=paused):
                 return
             time.sleep(_ARRIVAL_STEP)
             tree.check_hicache_events()

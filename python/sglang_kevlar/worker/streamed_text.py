@@ -12,35 +12,17 @@ step that completes it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from tokenizers.decoders import ByteLevel
 
-if TYPE_CHECKING:
-    from sglang.srt.managers.io_struct import BatchTokenIDOutput
+from sglang_kevlar.upstream.adapter import detokenizer_api
 
 #: Decoders put this for bytes that are no character, and for the bytes of an incomplete one.
 _NO_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 
 
-@dataclass(slots=True)
-class UnsentTokens:
-    """The tokens of an answer whose text was not sent yet, and a few tokens before them."""
-
-    #: At its beginning are tokens whose text was sent, or tokens of the prompt. They are decoded again with the new
-    #: ones, because some decoders treat the first token in a special way.
-    tokens: list[int]
-    #: how many tokens at the beginning of ``tokens`` belong to text that was sent
-    sent: int
-
-    def all_sent(self) -> None:
-        del self.tokens[: self.sent]
-        self.sent = len(self.tokens)
-
-
-class TextDetokenizer(DetokenizerManager):  # type: ignore[misc]
+class TextDetokenizer(detokenizer_api.Detokenizer):
     """Upstream's detokenizer, with a text that does not depend on the steps."""
 
     def init_tokenizer(self, server_args: Any) -> None:
@@ -52,59 +34,43 @@ class TextDetokenizer(DetokenizerManager):  # type: ignore[misc]
         self._open = open_tokens(self.tokenizer)
         self._texts = TextsOfTokens(self.tokenizer) if TextsOfTokens.add_up(self.tokenizer) else None
 
-    def _decode_batch_token_id_output(self, recv_obj: BatchTokenIDOutput) -> list[str]:
-        texts = [""] * len(recv_obj.rids)
-        reasons, answers, due = recv_obj.finished_reasons, {}, []
+    def new_texts(self, states: Sequence[Any], reasons: Sequence[Any]) -> list[str]:
+        texts, due = [""] * len(states), []
         known = {} if self._texts is None else self._texts.known
-        for row, (rid, new) in enumerate(zip(recv_obj.rids, recv_obj.decode_ids, strict=True)):
-            answer, reason = self.decode_status.get(rid), reasons[row]
-            if (
-                len(new) == 1
-                and reason is None
-                and answer is not None
-                and answer.sent == len(answer.tokens)
-                and (text := known.get(new[0])) is not None
-            ):  # nearly all tokens
-                answer.tokens, answer.sent, texts[row] = [new[0]], 1, text
+        for row, state in enumerate(states):
+            if state is None:
                 continue
-            answer = answers[row] = self._take(recv_obj, row)
-            unsent = answer.tokens[answer.sent :]
-            if reason is None and self._texts is not None and (text := self._texts.of(unsent)) is not None:
-                answer.all_sent()
+            unsent = state.decode_ids[state.read_offset :]
+            if reasons[row] is not None:
+                due.append(row)
+            elif len(unsent) == 1 and (text := known.get(unsent[0])) is not None:  # nearly all tokens
+                state.decode_ids, state.read_offset, texts[row] = unsent, 1, text
+            elif self._texts is not None and (text := self._texts.of(unsent)) is not None:
+                _mark_sent(state)
                 texts[row] = text
-            elif reason is not None or (unsent and unsent[-1] not in self._open):
+            elif unsent and unsent[-1] not in self._open:
                 due.append(row)
         if not due:
             return texts
-        skip = [recv_obj.skip_special_tokens[row] for row in due]
-        spaces = [recv_obj.spaces_between_special_tokens[row] for row in due]
-        sent = self._decode([answers[row].tokens[: answers[row].sent] for row in due], skip, spaces)
+        skip = [states[row].header.skip_special_tokens for row in due]
+        spaces = [states[row].header.spaces_between_special_tokens for row in due]
+        sent = self._decode([states[row].decode_ids[: states[row].read_offset] for row in due], skip, spaces)
         with_new = self._decode(
-            [self.trim_matched_stop(answers[row].tokens, reasons[row], recv_obj.no_stop_trim[row]) for row in due],
-            skip,
-            spaces,
+            [self._trimmed(states[row].decode_ids, states[row], reasons[row]) for row in due], skip, spaces
         )
         for row, before, text in zip(due, sent, with_new, strict=True):
             new = text[len(before) :]
             if reasons[row] is not None:
-                del self.decode_status[recv_obj.rids[row]]
                 # The scheduler holds back what may become a stop string, so the whole stop string is in the new text.
-                texts[row] = self.trim_matched_stop(new, reasons[row], recv_obj.no_stop_trim[row])
+                texts[row] = self._trimmed(new, states[row], reasons[row])
             elif new and not new.endswith(_NO_CHARACTER):
-                answers[row].all_sent()
+                _mark_sent(states[row])
                 texts[row] = new
         return texts
 
-    def _take(self, recv_obj: BatchTokenIDOutput, row: int) -> UnsentTokens:
-        """Add the new tokens in ``row`` to their answer, and return the answer."""
-        rid = recv_obj.rids[row]
-        tokens = self._clamp_decode_ids(recv_obj.decode_ids[row], self.vocab_size)
-        answer: UnsentTokens | None = self.decode_status.get(rid)
-        if answer is None:
-            answer = self.decode_status[rid] = UnsentTokens(tokens, recv_obj.read_offsets[row])
-        else:
-            answer.tokens.extend(tokens)
-        return answer
+    def _trimmed(self, output: Any, state: Any, reason: Any) -> Any:
+        """Text or tokens, without the stop string or stop token that has ended the request."""
+        return self.trim_matched_stop(output, reason, state.header.no_stop_trim)
 
     def _decode(self, rows: list[list[int]], skip: list[bool], spaces: list[bool]) -> list[str]:
         if not self.disable_tokenizer_batch_decode:
@@ -114,6 +80,12 @@ class TextDetokenizer(DetokenizerManager):  # type: ignore[misc]
             self.tokenizer.decode(row, skip_special_tokens=skipped, spaces_between_special_tokens=spaced)
             for row, skipped, spaced in zip(rows, skip, spaces, strict=True)
         ]
+
+
+def _mark_sent(state: Any) -> None:
+    """The tokens whose text was just sent stay as context, because some decoders treat the first token specially."""
+    del state.decode_ids[: state.read_offset]
+    state.read_offset = len(state.decode_ids)
 
 
 class TextsOfTokens:

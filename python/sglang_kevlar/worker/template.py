@@ -167,7 +167,7 @@ def _import_the_rest() -> None:
     from sglang.srt.managers import detokenizer_manager, scheduler  # noqa: F401
     from sglang.srt.models import registry  # noqa: F401  (every model class)
 
-    from sglang_kevlar.upstream.contract import UpstreamMismatch
+    from sglang_kevlar.upstream.releases import UpstreamMismatch
     from sglang_kevlar.worker.bootstrap import check_upstream
 
     for module in (*MEMBERS, "sglang_kevlar.worker.rank_scheduler"):

@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-from sglang.utils import TypeBasedDispatcher
-
 from sglang_kevlar.messages.requests import TransferKvReq
 from sglang_kevlar.protocol.group import KV_SOURCE
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.replicas import ReplicaScheduler
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ class TransferScheduler(ReplicaScheduler):
     def init_request_dispatcher(self) -> None:
         super().init_request_dispatcher()
         dispatch: Any = self._request_dispatcher
-        dispatch += TypeBasedDispatcher([(TransferKvReq, self._transfer_kv)])
+        dispatch += scheduler_api.TypeBasedDispatcher([(TransferKvReq, self._transfer_kv)])
 
     def _transfer_kv(self, order: TransferKvReq) -> None:
         assert self.transfers is not None, "the group has said that it can"

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from sglang.srt.platforms import current_platform
-from sglang.srt.weight_cache.ipc_loader import IpcModelLoader
 from sglang.srt.weight_cache.protocol import get_socket_path, recv_msg, send_msg
 
 from sglang_kevlar.protocol.launch import EXIT_WEIGHTS_GONE
+from sglang_kevlar.upstream.adapter import kv_api
 
 logger = logging.getLogger(__name__)
 
@@ -45,9 +45,10 @@ def prepare(mapped_once: Path) -> None:
     limit.) Upstream would load the weights from disk if no daemon answers. But a daemon that restarts answers only when
     it has loaded the weights, too. So the device would hold them twice.
     """
-    fetch = IpcModelLoader._fetch_from_cache
+    loader_class = kv_api.weight_cache_loader()
+    fetch = loader_class._fetch_from_cache
 
-    def fetch_again(loader: IpcModelLoader, model_config: Any, device_config: Any) -> dict[str, Any] | None:
+    def fetch_again(loader: Any, model_config: Any, device_config: Any) -> dict[str, Any] | None:
         while True:
             waits = mapped_once.exists()
             if waits:
@@ -56,12 +57,13 @@ def prepare(mapped_once: Path) -> None:
             if found is not None or not waits:
                 return found
 
-    def end_with_daemon(loader: IpcModelLoader, daemon: int | None) -> None:
-        _end_with(loader.socket_path, daemon)
+    def end_with_daemon(loader: Any, daemon: int | None, *, fatal: bool = True) -> None:
+        if fatal:  # otherwise the mapped weights outlive the daemon (--weight-cache-transport vmm_fd)
+            _end_with(loader.socket_path, daemon)
         mapped_once.touch()
 
-    IpcModelLoader._fetch_from_cache = fetch_again
-    IpcModelLoader._start_daemon_liveness_watchdog = end_with_daemon
+    loader_class._fetch_from_cache = fetch_again
+    loader_class._start_daemon_liveness_watchdog = end_with_daemon
 
 
 def holds(loaded: Any) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 if __name__ == "__main__":
     folder = Path(__file__).parents[1]
-    sys.path[:0] = [str(folder), str(folder.with_name("gpu"))]
+    sys.path[:0] = [str(folder), str(folder.with_name("gpu")), str(folder.parent)]
     module = sys.argv.pop(1)
     import simulated_sglang
 

@@ -10,11 +10,12 @@ from sglang_kevlar.launcher import engine_environment
 engine_environment.prepare([])
 print(os.environ["CUDA_HOME"])
 import torch
-from sglang.kernels.jit.utils.arch import override_jit_cuda_arch
 from sglang.kernels.ops.communication import all_reduce
 from sglang.kernels.ops.layernorm.norm import _jit_rmsnorm_module
 
-with override_jit_cuda_arch(9, 0):
+from sglang_kevlar.upstream.adapter import flags_api
+
+with flags_api.compiling_for(9, 0):
     print(_jit_rmsnorm_module(4096, torch.bfloat16))
     # This kernel is linked with the driver's library, which cannot be loaded without a GPU.
     try:

@@ -1,5 +1,5 @@
 """Prints the supported SGLang version that this environment is checked against."""
 
-from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream import releases
 
-print(contract.tested_version())
+print(releases.tested_version())

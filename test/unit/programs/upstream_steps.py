@@ -46,9 +46,9 @@ def set_metrics_directory() -> None:
 
 
 def remove_hook_target() -> None:
-    from sglang.srt.sampling.sampling_batch_info import SamplingBatchInfo
+    from sglang.srt.managers.schedule_batch import Req
 
-    del SamplingBatchInfo.adjusted_from_schedule_batch
+    del Req.check_match_stop_str_prefix
 
 
 def verify() -> None:
@@ -124,6 +124,11 @@ def print_tool_calls() -> None:
         calls = [call for piece in pieces for call in parser.parse_stream_chunk(piece)[1]]
         return joined(calls + parser.parse_stream_end()[1])
 
+    def parse(array, piece):
+        if hasattr(array, "parse_streaming_segments"):  # as SGLang 1.0's endpoints do
+            return array.parse_streaming_segments(piece, tools)
+        return [array.parse_streaming_increment(piece, tools)]
+
     found = {}
     for name in FunctionCallParser.ToolCallParserEnum:
         try:
@@ -138,7 +143,7 @@ def print_tool_calls() -> None:
     text = "[" + ", ".join(f'{{"name": "{name}", "parameters": {arguments}}}' for name in ("one", "two")) + "]"
     for pieces in ([text], list(text)):
         array = JsonArrayParser()
-        calls = [call for piece in pieces for call in array.parse_streaming_increment(piece, tools).calls]
+        calls = [call for piece in pieces for result in parse(array, piece) for call in result.calls]
         calls += array.finish(tools).calls
         found[f"array in {len(pieces)}"] = joined(calls)
     print(json.dumps(found))
@@ -150,7 +155,7 @@ def print_endless_parser_error() -> None:
     from sglang.srt.function_call.function_call_parser import FunctionCallParser
 
     tools = [Tool(type="function", function=Function(name="one"))]
-    parser = FunctionCallParser(tools=tools, tool_call_parser="qwen25")
+    parser = FunctionCallParser(tools=tools, tool_call_parser="qwen")
     again = StreamingParseResult(calls=[ToolCallItem(tool_index=0, name="one", parameters="")])
     parser.detector.parse_streaming_increment = lambda *_: again
     try:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
-import orjson
+import msgspec
 from starlette.types import Scope
 from yarl import URL
 
@@ -155,7 +155,7 @@ class RelayTargets:
             raise Refused(400, "n: the halves of a pair wait for each other then, unless the router reads the request")
         try:
             async with self._pairs.prompt(server.server.life, request, waits, path_of(scope)) as prompt:
-                yield orjson.dumps({**request, **prompt.meeting})
+                yield msgspec.json.encode({**request, **prompt.meeting})
         except (Busy, Alone) as full:
             raise NotReached(str(full)) from full
         except PromptFailed as error:

@@ -15,12 +15,14 @@ from starlette.types import Scope
 from sglang_kevlar.observability.metrics import Unprotected
 from sglang_kevlar.plain_servers.facts import Fields
 from sglang_kevlar.protocol.launch import Unread
+from sglang_kevlar.upstream.adapter import http_api
 
 #: Upstream's endpoints are known by the names of their functions, because settings can change the paths.
 _CHAT = """
     openai_v1_chat_completions v1_responses_request anthropic_v1_messages anthropic_v1_count_tokens ollama_chat
-    sagemaker_chat_completions v1_decisions_request systemone_decisions openai_v1_tokenize
+    v1_decisions_request systemone_decisions openai_v1_tokenize
 """.split()  # noqa: SIM905 - a list of that would be longer
+_CHAT_ENDPOINTS = (*_CHAT, http_api.SAGEMAKER_ENDPOINT)
 #: These say something of the servers. None of them would say of a frontend what its users want to know.
 _OF_SERVERS = """
     server_info get_server_info model_info get_model_info available_models retrieve_model ollama_tags ollama_show
@@ -81,7 +83,7 @@ class Ways:
             match, child = route.matches(scope)
             if match is Match.FULL:
                 function = child.get("endpoint")
-                found = Endpoint(function, getattr(function, "_auth_level", AuthLevel.NORMAL))
+                found = Endpoint(function, http_api.auth_level(route))
                 if getattr(route, "path", None) == scope["path"]:  # there are as many of these as routes
                     self._found[asked] = found
                 return found
@@ -102,7 +104,7 @@ class Ways:
             return Decision(Way.ONE)
         if self.unread.all:
             return Decision(Way.ONE, "files")
-        if self.unread.chat and name in _CHAT:
+        if self.unread.chat and name in _CHAT_ENDPOINTS:
             return Decision(Way.ONE, "chat")
         return HERE
 
@@ -117,7 +119,7 @@ class Ways:
         if endpoint is None:
             return {}
         telling: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
-        if self.unread.tools and endpoint.name in _CHAT:
+        if self.unread.tools and endpoint.name in _CHAT_ENDPOINTS:
             telling["tools"] = "tools"
         return telling
 

@@ -24,6 +24,7 @@ from sglang_kevlar.frontend.outcome import Failure, Refused
 from sglang_kevlar.frontend.peers.forward import Unreachable, again, pieces, relay
 from sglang_kevlar.frontend.shared_port.others import OtherFrontends
 from sglang_kevlar.frontend.shared_port.ports import PASSED_ON, address_of
+from sglang_kevlar.upstream.adapter import http_api
 
 #: "here": whoever gets it. "first": the first frontend. "all": every one. "any": another one if this one cannot. The
 #: others are of all, put together.
@@ -119,7 +120,7 @@ class Ways:
         self._ways: dict[str, Way] = {}
         self._patterns: list[re.Pattern[str]] = []
         for route in routes:
-            level = getattr(getattr(route, "endpoint", None), "_auth_level", AuthLevel.NORMAL)
+            level = http_api.auth_level(route)
             if level == AuthLevel.NORMAL:
                 continue
             if "{" in route.path:

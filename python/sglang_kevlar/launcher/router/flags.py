@@ -13,6 +13,7 @@ from sglang_kevlar.launcher.given_flags import given, value
 from sglang_kevlar.plain_servers.asking import NoServer, ServerInfo, model_names
 from sglang_kevlar.protocol.launch import Unread
 from sglang_kevlar.support_matrix import option
+from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.server_args_flags import flags_for
 
 if TYPE_CHECKING:
@@ -28,7 +29,8 @@ OF_MODEL = """
     enable_return_hidden_states enable_return_routed_experts enable_priority_scheduling default_priority_value
     enable_lora lora_paths max_lora_rank lora_target_modules mm_process_config limit_mm_data_per_request
     image_processor_backend disable_fast_image_processor allowed_media_domains media_url_max_file_size_mb
-    enable_deterministic_inference
+    enable_deterministic_inference disable_multimodal enable_token_space_processor media_url_timeout
+    allow_local_media_files allowed_local_media_paths allow_private_media_hosts
 """.split()  # noqa: SIM905 - a list of that would be a page long
 OF_CHAT = """
     chat_template hf_chat_template_name reasoning_parser default_chat_template_kwargs enable_strict_thinking
@@ -71,7 +73,7 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
     """
     own = given(argv)
     values: dict[str, Any] = {
-        name: info[name]
+        name: flags_api.current_value(name, info[name])
         for name in [*OF_MODEL, *OF_CHAT, *OF_TOOLS]
         if info.get(name) not in (None, [], {}, "") and option(name) not in own
     }

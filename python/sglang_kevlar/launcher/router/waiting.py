@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fastapi import FastAPI, Request, Response
-from sglang.srt.utils.auth import add_api_key_middleware
 
 from sglang_kevlar.control.membership import Event, GroupReady
 from sglang_kevlar.control.plain_servers import PlainServer
@@ -27,6 +26,7 @@ from sglang_kevlar.plain_servers.coming import ComingServers
 from sglang_kevlar.plain_servers.pods import watches_of
 from sglang_kevlar.plain_servers.watch import PlainServers
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ def application(servers: ComingServers, key: str | None, admin_key: str | None) 
     app.add_api_route(FRONTEND_READY, alive, methods=["GET"])
     app.add_api_route("/{path:path}", nobody, methods=["GET", "POST", "PUT", "DELETE"])
     if key or admin_key:
-        add_api_key_middleware(app, api_key=key, admin_api_key=admin_key)
+        http_api.check_keys(app, key, admin_key)
     probe_paths.install(app, only_routes=True)  # frameworks ask for /health before they add a server
     return app
 

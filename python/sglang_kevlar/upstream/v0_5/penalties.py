@@ -9,7 +9,7 @@ causes:
 * With the overlap schedule, upstream reads the next token to count before the last step was processed. So its counts
   are one step late whenever batches overlap, and it counts the last token of the prompt as output. `count_inputs`
   counts the tokens that the forward pass reads, on the device, and `skip_host_count` turns upstream's counting off.
-  With speculative decoding, `upstream.verification` counts.
+  With speculative decoding, `verification` counts.
 * Upstream keeps the kinds of penalties in a set, whose order differs from process to process. Without the overlap
   schedule, it applies them in that order, and results differ. `fix_order` sorts them.
 """

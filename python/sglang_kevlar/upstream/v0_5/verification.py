@@ -20,12 +20,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
-from sglang.srt.layers import sampler
-from sglang.srt.runtime_context import get_parallel, get_spec, max_speculative_num_draft_tokens
+from sglang.srt.runtime_context import get_spec, max_speculative_num_draft_tokens
 from sglang.srt.sampling.penaltylib.repetition_penalty import apply_scaling_penalties
 
+from sglang_kevlar.upstream.draft_sampling import first_columns, leave_only, on_accepted_paths, sample_behind_nodes
 from sglang_kevlar.upstream.impossible import guard
-from sglang_kevlar.upstream.penalties import BY_TOKEN, count_mixed_in, count_tokens, counts_on_device
+from sglang_kevlar.upstream.v0_5.penalties import BY_TOKEN, count_mixed_in, count_tokens, counts_on_device
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import ScheduleBatch
@@ -108,10 +108,7 @@ class _Guarded:
 
     def on_paths(self, accepted: torch.Tensor, counts: torch.Tensor) -> torch.Tensor | None:
         """Which tokens of each accepted path were not possible: (requests, the longest path)."""
-        if self._impossible is None:
-            return None
-        impossible = self._impossible.view(-1)[accepted.clamp(min=0).long()]
-        return impossible & _first(counts, accepted.shape[1])
+        return on_accepted_paths(self._impossible, accepted, counts)
 
 
 def _is_sampled_here(info: SamplingBatchInfo) -> bool:
@@ -129,42 +126,19 @@ class _Sampled:
     """
 
     def __init__(self, guarded: _Guarded, info: SamplingBatchInfo, drafts: Any) -> None:
-        self._guarded, self._info = guarded, info
-        self._nodes, self._positions = drafts.draft_token_num, drafts.positions
+        self._guarded, self._info, self._drafts = guarded, info, drafts
         #: those that the tokens were sampled from
         self.logits: torch.Tensor | None = None
 
     def apply(self, logits: torch.Tensor) -> None:
         self._guarded.apply(logits)
         self.logits = logits.clone()
-        tokens = self._sample(torch.softmax(logits / self._each(self._info.temperatures), dim=-1)).long()
-        parallel = get_parallel()
-        group = parallel.attn_tp_group if parallel.attn_dp_size > 1 else parallel.tp_group
-        if group.world_size > 1:  # as upstream does, since ranks may round differently
-            group.broadcast(tokens, src=0)
-        logits.fill_(float("-inf")).scatter_(1, tokens.unsqueeze(1), 0.0)
-
-    def _each(self, values: torch.Tensor) -> torch.Tensor:
-        return values.repeat_interleave(self._nodes, dim=0)
-
-    def _sample(self, probs: torch.Tensor) -> torch.Tensor:
-        """As upstream's `Sampler` does it for a batch that decodes."""
         info = self._info
-        seed = None if info.sampling_seed is None else self._each(info.sampling_seed)
-        tokens: torch.Tensor
-        if not (info.need_top_p_sampling or info.need_top_k_sampling or info.need_min_p_sampling):
-            tokens = sampler.sampling_from_probs_torch(probs, sampling_seed=seed, positions=self._positions)
-        else:
-            tokens = sampler.top_k_top_p_min_p_sampling_from_probs_torch(
-                probs,
-                self._each(info.top_ks),
-                self._each(info.top_ps),
-                self._each(info.min_ps),
-                info.need_min_p_sampling,
-                seed,
-                self._positions,
-            )
-        return tokens
+        truncates = info.need_top_p_sampling or info.need_top_k_sampling or info.need_min_p_sampling
+        tokens = sample_behind_nodes(
+            logits, info, self._drafts, info.sampling_seed, truncates, info.need_min_p_sampling
+        )
+        leave_only(tokens, logits)
 
 
 # --- penalties
@@ -212,14 +186,10 @@ def count_accepted(batch: ScheduleBatch) -> None:
         orchestrator = info.penalizer_orchestrator
         if batch.forward_mode.is_decode():
             paths.penalties = orchestrator
-        accepted = _first(paths.counts[rows], paths.tokens.shape[1])
+        accepted = first_columns(paths.counts[rows], paths.tokens.shape[1])
         count_tokens(orchestrator.penalizers, paths.tokens[rows].where(accepted, -1))
         count_mixed_in(orchestrator, batch)
     paths.counts[rows] = 0
-
-
-def _first(counts: torch.Tensor, width: int) -> torch.Tensor:
-    return torch.arange(width, device=counts.device) < counts.unsqueeze(1)
 
 
 def _penalize(logits: torch.Tensor, orchestrator: Any, drafts: Any) -> None:

@@ -1,0 +1,40 @@
+"""The hooks that are the same in every release line. Each line's ``hooks_api`` adds its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from sglang.srt.plugins.hook_registry import HookType
+
+from sglang_kevlar.upstream import impossible, slow_requests, stop_beginnings
+
+AFTER, AROUND = HookType.AFTER, HookType.AROUND
+RESULTS = "sglang.srt.managers.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
+SAMPLER = "sglang.srt.layers.sampler.Sampler"
+SAMPLING_INFO = "sglang.srt.sampling.sampling_batch_info.SamplingBatchInfo"
+
+
+class Hook(NamedTuple):
+    """A function of ours that runs after, or in place of, the function of SGLang that ``target`` names."""
+
+    target: str
+    function: Callable[..., Any]
+    kind: HookType
+    #: the optional feature that the hook belongs to (`contract.OPTIONAL`); None if no server starts without the hook
+    feature: str | None = None
+
+
+def common_hooks(req: str) -> list[Hook]:
+    """``req``: the dotted path of SGLang's class ``Req``."""
+    scheduler = "sglang.srt.managers.scheduler.Scheduler"
+    grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
+    return [
+        Hook(f"{scheduler}._relay_forward_payload", impossible.relay, AROUND, "sampling-guard"),
+        Hook(f"{req}._check_vocab_boundary_finish", impossible.end_impossible, AROUND, "sampling-guard"),
+        Hook(f"{RESULTS}._accept_grammar_tokens", slow_requests.end_slow_grammar, AFTER, "slow-grammar-guard"),
+        Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
+        Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
+        Hook(f"{req}._check_str_based_finish", slow_requests.check_stop_regex, AROUND),
+        Hook(f"{req}.check_match_stop_str_prefix", stop_beginnings.may_be_cut_off, AROUND),
+    ]

@@ -1,0 +1,78 @@
+"""The supported SGLang releases, and which of them stands for the installed one. Nothing here imports SGLang."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+
+#: The releases that are tested, oldest first. The tables of each are differences to those of the next newer one.
+SUPPORTED = ("0.5.21", "0.5.23", "1.0.1")
+
+#: the files in ``patches`` that each release needs; an installation that lacks one is broken
+PATCHES = {
+    "0.5.21": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
+    "0.5.23": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
+    "1.0.1": ("0001-ollama-last-text.patch",),
+}
+
+
+class UpstreamMismatch(Exception):
+    """The installed SGLang lacks something that we rely on, or has changed it. The message names what."""
+
+
+def release() -> str:
+    """The installed release. Raises `UpstreamMismatch` if SGLang is not installed."""
+    try:
+        return version("sglang")
+    except PackageNotFoundError:
+        raise UpstreamMismatch(f"SGLang is not installed.\n{how_to_install()}") from None
+
+
+def tested_version() -> str:
+    """The one of `SUPPORTED` whose adapter and tables apply to the installed release.
+
+    An untested release gets the newest supported one of its major version, or the newest of all. `contract.check` says
+    whether those tables still hold. Raises `UpstreamMismatch` if SGLang is not installed, or is too old.
+    """
+    found = release()
+    if found in SUPPORTED:
+        return found
+    major = _numbers(found)[0]
+    nearest = [each for each in SUPPORTED if _numbers(each)[0] <= major][-1]
+    if major == 0 and _numbers(found) < _numbers(nearest):
+        raise UpstreamMismatch(f"SGLang {found} is installed, which is not supported.\n{how_to_install()}")
+    return nearest
+
+
+def is_untested() -> bool:
+    """Whether no test has run with the installed release."""
+    return release() != tested_version()
+
+
+def how_to_install() -> str:
+    """The last line of every message about an unusable SGLang."""
+    command = f"{sys.executable} -m sglang_kevlar install-engine --sglang {SUPPORTED[-1]}"
+    return f"Supported SGLang releases are {', '.join(SUPPORTED)}. To install one: {command}"
+
+
+def line_of(supported: str) -> str:
+    """The name of the package with the adapter of a supported release, such as ``v1_0``."""
+    return "v" + "_".join(supported.split(".")[:2])
+
+
+def base_of(supported: str) -> str | None:
+    """The release to whose tables those of ``supported`` are differences; None for the newest."""
+    return next(iter(SUPPORTED[SUPPORTED.index(supported) + 1 :]), None)
+
+
+def table_text(kind: str, supported: str) -> str:
+    """One table of a supported release. ``kind`` is ``seams``, ``flags`` or ``state``."""
+    name = f"{kind}_{supported.replace('.', '_')}.txt"
+    return Path(__file__).with_name(line_of(supported)).joinpath(name).read_text(encoding="utf-8")
+
+
+def _numbers(name: str) -> list[int]:
+    """Without a suffix, as in 1.0.2.dev1."""
+    return [int(number) for number in re.findall(r"\d+", name)[:3]]

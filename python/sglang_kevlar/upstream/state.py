@@ -1,0 +1,87 @@
+"""Says what becomes of each piece of SGLang's per-request state, each message type and each route at a failover.
+
+``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. Whatever is not listed
+fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, NamedTuple
+
+from sglang_kevlar.upstream.releases import base_of, table_text, tested_version
+
+#: the kinds of names that a table lists, each with the fates that its names can have
+FATES = {
+    "fields": ("carried", "internal", "not resumed"),
+    "attributes": ("from the request", "restored", "rebuilt", "local", "not resumed"),
+    "messages": ("request", "output", "control", "internal", "refused"),
+    "routes": ("served", "refused"),
+}
+_UNLISTED = "it is new in this SGLang release, and nobody has checked that it keeps all worker groups alike"
+_SECTION = re.compile(r"^\[(?P<kind>\w+): (?P<fate>[\w ]+?)(?:: (?P<reason>[^]]*))?\]$(?P<names>[^[]*)", re.MULTILINE)
+
+
+class Listed(NamedTuple):
+    fate: str
+    #: why a message or route is refused
+    reason: str | None
+
+
+@cache
+def table(supported: str) -> dict[str, dict[str, Listed]]:
+    """For each kind of `FATES`, the names that one supported release may have."""
+    base = base_of(supported)
+    found = {kind: {} if base is None else dict(table(base)[kind]) for kind in FATES}
+    for section in _SECTION.finditer(re.sub(r"^#.*\n", "", table_text("state", supported), flags=re.MULTILINE)):
+        if section["fate"] not in FATES[section["kind"]]:
+            raise ValueError(f"{section['kind']} cannot be {section['fate']!r}")
+        found[section["kind"]] |= dict.fromkeys(section["names"].split(), Listed(section["fate"], section["reason"]))
+    return found
+
+
+def unlisted(kind: str, names: Iterable[str], supported: str | None = None) -> list[str]:
+    """Those of ``names`` that the table lacks. ``supported``: whose table; None for that of the installed release."""
+    return sorted(set(names) - table(supported or tested_version())[kind].keys())
+
+
+def why_refused(kind: str, name: str) -> str | None:
+    """Why a message type or admin route must not reach the worker groups; None if it may."""
+    listed = table(tested_version())[kind].get(name)
+    return _UNLISTED if listed is None else listed.reason
+
+
+def unlisted_fields_in_use(request: Any) -> list[str]:
+    """The unlisted fields of a tokenized request and its sampling parameters that do not have their default value."""
+    return [
+        name
+        for record in (request, request.sampling_params)
+        for name, default in _unlisted_defaults(record.__class__)
+        if getattr(record, name) != default
+    ]
+
+
+@cache
+def _unlisted_defaults(kind: type) -> list[tuple[str, Any]]:
+    import msgspec
+
+    if not issubclass(kind, msgspec.Struct):
+        return []
+    new = unlisted("fields", kind.__struct_fields__)
+    return [
+        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        for field in msgspec.structs.fields(kind)
+        if field.name in new
+    ]
+
+
+@cache
+def unlisted_attributes() -> list[str]:
+    """The attributes that the installed SGLang gives each request, and that nobody has checked for a resume."""
+    from sglang.srt.managers.schedule_batch import Req
+
+    from sglang_kevlar.upstream.contract import assigned_attributes
+
+    return unlisted("attributes", assigned_attributes(Req.__init__.__code__))

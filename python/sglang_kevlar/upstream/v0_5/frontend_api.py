@@ -1,0 +1,53 @@
+"""See `v1_0.frontend_api`."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from sglang.srt.entrypoints import engine
+from sglang.srt.entrypoints.openai.protocol import ResponsesRequest
+from sglang.srt.managers import tokenizer_manager
+
+tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = None
+
+
+class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc]
+    def collect_token_metrics(self, state: Any, output: Any) -> None:
+        self.collect_metrics(state, output, 0)
+
+
+class Engine(engine.Engine):  # type: ignore[misc]
+    def tensor_readers(self, tp_size: int, pp_size: int) -> int:
+        return tp_size
+
+    def serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
+        return list(super()._serialize_tensors_per_rank(tensors, load_format))
+
+    def _serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
+        return self.serialize_tensors_per_rank(tensors, load_format)
+
+
+def guard_endpoints() -> None:
+    # SGLang subtracts two from ``max_output_tokens`` of the Responses API, and then refuses a negative result.
+    plain = ResponsesRequest.to_sampling_params
+    if hasattr(plain, "__wrapped__"):
+        return
+
+    @functools.wraps(plain)
+    def to_sampling_params(self: ResponsesRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        if self.max_output_tokens is not None and self.max_output_tokens < 1:
+            raise ValueError(f"max_output_tokens must be at least 1, got {self.max_output_tokens}")
+        params: dict[str, Any] = plain(self, *args, **kwargs)
+        if params["max_new_tokens"] is not None:
+            params["max_new_tokens"] = max(0, params["max_new_tokens"])
+        return params
+
+    ResponsesRequest.to_sampling_params = to_sampling_params
+
+
+def why_too_long(manager: Any, tokens: int, at_least: str) -> str | None:
+    tokens, limit = tokens + manager.num_reserved_tokens, manager.model_config.context_len
+    if tokens < limit:
+        return None
+    return f"The input ({at_least}{tokens} tokens) is longer than the model's context length ({limit} tokens)."

@@ -1,0 +1,32 @@
+"""See `v1_0.http_api`. SGLang 0.5 notes the auth level on the endpoint function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sglang.srt.utils import auth
+from sglang.srt.utils.auth import AuthLevel
+
+from sglang_kevlar.upstream.v0_5.flags_api import IS_0_5_21
+
+SERVER_INFO_MODULE = "sglang.srt.entrypoints.http_server" if IS_0_5_21 else "sglang.srt.utils.common"
+SAGEMAKER_ENDPOINT = "sagemaker_chat_completions"
+
+
+def auth_level(route: Any) -> AuthLevel:
+    return getattr(getattr(route, "endpoint", None), "_auth_level", AuthLevel.NORMAL)
+
+
+def add_admin_route(
+    app: Any, path: str, endpoint: Callable[..., Any], *, changes_weights: bool = False, **options: Any
+) -> None:
+    app.add_api_route(path, auth.auth_level(AuthLevel.ADMIN_OPTIONAL)(endpoint), **options)
+
+
+def set_admin_key_rule(required: bool, refusal: str) -> bool:
+    return False
+
+
+def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
+    auth.add_api_key_middleware(app, api_key=api_key, admin_api_key=admin_api_key)

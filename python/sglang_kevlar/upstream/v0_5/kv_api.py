@@ -1,0 +1,50 @@
+"""See `v1_0.kv_api`. In SGLang 0.5.21 a request and a match hold the slots of their prefix."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from sglang_kevlar.upstream.v0_5.flags_api import IS_0_5_21
+
+if TYPE_CHECKING:
+    import torch
+
+EVICTIONS = ("evict", "evict_for_alloc")
+
+
+def cached_prefix(req: Any) -> int:
+    return len(req.prefix_indices) if IS_0_5_21 else int(req.prefix_len)
+
+
+def matched_slots(tree: Any, match: Any) -> torch.Tensor:
+    if IS_0_5_21:
+        return match.device_indices
+    return tree.path_device_indices(match.last_device_node)[: match.device_prefix_len]
+
+
+def has_radix_core(scheduler: Any) -> bool:
+    return not scheduler.disable_radix_cache and hasattr(scheduler.tree_cache, "tree_core")
+
+
+def has_bigram_keys(tree: Any) -> bool:
+    return bool(getattr(getattr(tree, "tree_core", None), "is_eagle", False))
+
+
+def evict(tree: Any, tokens: int = 0, window_tokens: int = 0, states: int = 0) -> None:
+    from sglang.srt.mem_cache.base_prefix_cache import EvictParams
+
+    tree.evict(EvictParams(num_tokens=tokens, swa_num_tokens=window_tokens, mamba_num=states))
+
+
+def tokens_asked_for(amount: Any) -> int:
+    return int(amount.num_tokens)
+
+
+def is_keyed_by_tokens(req: Any) -> bool:
+    return True
+
+
+def weight_cache_loader() -> Any:
+    from sglang.srt.weight_cache.ipc_loader import IpcModelLoader
+
+    return IpcModelLoader

@@ -1,0 +1,45 @@
+"""The base class of the detokenizer, which keeps the tokens of each request and leaves decoding to its subclass."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from sglang.srt.managers.detokenizer_manager import DetokenizerManager
+
+from sglang_kevlar.upstream.v1_0.outputs_api import tokens
+
+
+class Detokenizer(DetokenizerManager):  # type: ignore[misc]
+    def new_texts(self, states: Sequence[Any], reasons: Sequence[Any]) -> list[str]:
+        """The new text of each row of a batch. ``reasons`` has why each request has finished, or None.
+
+        A state is None if SGLang has evicted it. Otherwise it has
+
+        * ``decode_ids``: the token ids whose text is unsent, the new ones included, behind a few ids of context,
+        * ``read_offset``: how many of these ids are context,
+        * ``header``: the request's ``skip_special_tokens``, ``spaces_between_special_tokens`` and ``no_stop_trim``.
+
+        The method may change the first two. The text of a resumed request begins at its first output token.
+        """
+        raise NotImplementedError
+
+    def _update_detokenize_states(self, recv_obj: Any) -> list[Any]:
+        # SGLang puts the delivered tokens of a resumed request into the header as context. But the frontend compares
+        # their text with what the client has, and the text of the last ones may not have been complete.
+        for row, header in enumerate(recv_obj.detokenize_headers or ()):
+            if header is None or (recv_obj.beam_search_output and recv_obj.beam_search_output[row] is not None):
+                continue
+            if (delivered := recv_obj.completion_tokens[row] - len(tokens(recv_obj, row))) > 0:
+                rid = recv_obj.rids[row]
+                state = self.detokenize_state_table.start(rid=rid, header=header, vocab_size=self.vocab_size)
+                state.read_offset -= delivered
+                state.num_received_ids = delivered
+                recv_obj.detokenize_headers[row] = None
+        return super()._update_detokenize_states(recv_obj)
+
+    def _decode_batch_token_id_output(self, recv_obj: Any, states: list[Any]) -> list[str]:
+        for rid, reason in zip(recv_obj.rids, recv_obj.finished_reasons, strict=True):
+            if reason is not None:
+                self.detokenize_state_table.release(rid)
+        return self.new_texts(states, recv_obj.finished_reasons)

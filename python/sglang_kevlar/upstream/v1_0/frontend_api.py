@@ -1,0 +1,50 @@
+"""The base classes of the frontend: SGLang's tokenizer manager and engine."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any
+
+from sglang.srt.entrypoints import engine
+from sglang.srt.managers import tokenizer_manager
+from sglang.srt.managers.utils import get_input_length_error
+
+# SGLang wakes every waiting request every few seconds to ask whether its client has left, and ten thousand requests
+# would wake in one loop iteration. `OutcomeMiddleware` ends the request of a client that leaves. A hundred days:
+tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = 8_640_000
+
+
+class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc]
+    """SGLang's tokenizer manager, without its polling for clients that have left."""
+
+    def collect_token_metrics(self, state: Any, output: Any) -> None:
+        """Count the only row of ``output``, which does not end the request, in SGLang's metrics."""
+        self.collect_metrics(state, output, 0, state.request_stats)
+
+    async def _send_with_disconnect_monitor(self, send: Awaitable[None], obj: Any, request: Any) -> None:
+        await send  # SGLang's method would cost a task and a timer for each request
+
+    def _wait_one_response(self, obj: Any, request: Any = None, *, state: Any = None) -> Any:
+        # With an HTTP request, each wait costs a timer. Beside the polling, only the request log reads the request.
+        return super()._wait_one_response(obj, request if self.request_logger.log_requests else None, state=state)
+
+    def _reads_input_ids_late(self) -> bool:
+        return True  # a request with media goes to the next external worker as its client gave it
+
+
+class Engine(engine.Engine):  # type: ignore[misc]
+    """SGLang's offline engine. A subclass may override ``serialize_tensors_per_rank``."""
+
+    def tensor_readers(self, tp_size: int, pp_size: int) -> int:
+        """How many payloads ``serialize_tensors_per_rank`` returns."""
+        return tp_size * pp_size
+
+
+def guard_endpoints() -> None:
+    """Fix faults of this release line in its HTTP endpoints. A second call does nothing."""
+
+
+def why_too_long(manager: Any, tokens: int, at_least: str) -> str | None:
+    """SGLang's refusal of a text prompt of this length, or None if it fits. ``at_least`` goes before the number."""
+    refusal: str | None = get_input_length_error(tokens, manager.max_req_input_len, is_multimodal=False)
+    return refusal and refusal.replace("(", f"({at_least}", 1)

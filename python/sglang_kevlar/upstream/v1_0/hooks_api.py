@@ -1,0 +1,80 @@
+"""The hooks that `upstream.plugin` registers in processes that compute."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sglang_kevlar.upstream import impossible
+from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
+from sglang_kevlar.upstream.impossible import IMPOSSIBLE
+from sglang_kevlar.upstream.logit_processors import GuardedProcessor
+
+_REQ = "sglang.srt.managers.req.Req"
+_PENALTIES = "sglang.srt.sampling.penalties.PenaltyRows"
+
+
+def hooks() -> list[Hook]:
+    """All hooks, in the order in which they wrap their targets."""
+    return [
+        Hook(f"{SAMPLING_INFO}.set_launch_state", _guard_processors, AFTER, "logit-processor-guard"),
+        Hook(f"{_PENALTIES}._build_logit_penalties", _allow_the_end, AFTER, "sampling-guard"),
+        Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard"),
+        Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
+        Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
+        Hook(f"{_REQ}.bind_multimodal_cache_namespace", _key_media_by_tokens, AROUND, "kv-reuse"),
+        *common_hooks(_REQ),
+    ]
+
+
+def _guard_processors(_: None, info: Any, reqs: list[Any], *_args: Any, **_options: Any) -> None:
+    for entry in info.custom_logit_processors or ():
+        entry.processor = GuardedProcessor(hash(reqs[entry.rows_host[0]].custom_logit_processor), entry.processor)
+
+
+def _allow_the_end(penalties: tuple[Any, Any], _rows: Any) -> None:
+    """``min_new_tokens`` forbids the stop tokens, but a grammar whose text is complete allows nothing else. So the stop
+    tokens become unlikely instead of impossible, and the text ends."""
+    additive, _ = penalties
+    if additive is not None:
+        additive.clamp_(min=impossible.UNLIKELY)
+
+
+def _guard_and_sample(
+    original: Callable[..., Any], sampler: Any, logits_output: Any, info: Any, *args: Any, **options: Any
+) -> Any:
+    """The logits have passed every stage of the sampling pipeline by now."""
+    logits = logits_output.next_token_logits
+    if info.facts.custom_logit_processor:
+        logits.clamp_(max=impossible.CERTAIN)
+    logits_output.kevlar_impossible = impossible.guard(logits)
+    return original(sampler, logits_output, info, *args, **options)
+
+
+def _accept_possible(original: Callable[..., Any], processor: Any, req: Any, tokens: int | list[int]) -> Any:
+    if (possible := impossible.possible_part(tokens)) is None:
+        return original(processor, req, tokens)
+    accepted, rejected = original(processor, req, possible)
+    ends_before = len(accepted) < len(possible) or req.grammar.is_terminated()
+    return (accepted if ends_before else [*accepted, IMPOSSIBLE]), rejected
+
+
+def _accept_first(
+    original: Callable[..., None], processor: Any, *, req: Any, next_token_id: int, advance: bool
+) -> None:
+    original(processor, req=req, next_token_id=next_token_id, advance=advance and next_token_id != IMPOSSIBLE)
+
+
+def _key_media_by_tokens(original: Callable[..., None], req: Any, *, cache_page_size: int = 0) -> None:
+    """Give a request with images, video or audio a radix key that KV persistence and replication can rebuild.
+
+    SGLang has three ways to tell apart the KV of different images, and two of them add to the radix key what our page
+    hashes and the shadow do not carry. Nearly always, though, the placeholder tokens of each item spell out its
+    digest. Tokens then identify the KV, and prompts share the same prefixes, so the request gets the plain key.
+    """
+    from sglang.srt.managers.req_types import media_kv_namespace_identities
+
+    media = req.multimodal_inputs
+    if media and media_kv_namespace_identities(input_ids=req.origin_input_ids, mm_items=media.mm_items) is None:
+        req.media_prefix_enabled, cache_page_size = False, 0
+    original(req, cache_page_size=cache_page_size)

@@ -1,0 +1,55 @@
+"""Who may call which route of SGLang's HTTP application.
+
+SGLang keeps the auth level of each route in a table of paths. A path that is missing there is open to every client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sglang.srt.utils import auth
+from sglang.srt.utils.auth import AuthLevel
+
+#: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
+SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
+#: the name of the endpoint function of ``/invocations``
+SAGEMAKER_ENDPOINT = "sagemaker_invocations"
+
+_strict_paths: set[str] = set()
+
+
+def auth_level(route: Any) -> AuthLevel:
+    """The auth level of a route of the application. An included router has no path, and counts as a client's."""
+    return auth.AUTH_LEVELS.get(getattr(route, "path", ""), AuthLevel.NORMAL)
+
+
+def add_admin_route(
+    app: Any, path: str, endpoint: Callable[..., Any], *, changes_weights: bool = False, **options: Any
+) -> None:
+    """Add a route that needs the admin key if there is one.
+
+    ``changes_weights``: the route follows SGLang's rule for weight updates, see `set_admin_key_rule`. ``options`` are
+    those of FastAPI's ``add_api_route``.
+    """
+    auth.AUTH_LEVELS[path] = AuthLevel.ADMIN_FORCE if changes_weights else AuthLevel.ADMIN_OPTIONAL
+    app.add_api_route(path, endpoint, **options)
+
+
+def set_admin_key_rule(required: bool, refusal: str) -> bool:
+    """Decide whether weight updates, pause and the like are refused while the server has no admin key.
+
+    To be called when the application has all its routes. ``refusal`` is the text of the 403. Returns whether the rule
+    is in force; SGLang 0.5 has none.
+    """
+    _strict_paths.update(path for path, level in auth.AUTH_LEVELS.items() if level is AuthLevel.ADMIN_FORCE)
+    auth.AUTH_LEVELS.update(
+        dict.fromkeys(_strict_paths, AuthLevel.ADMIN_FORCE if required else AuthLevel.ADMIN_OPTIONAL)
+    )
+    auth.ADMIN_API_KEY_MISSING_MESSAGE = refusal
+    return required
+
+
+def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
+    """Add SGLang's key check to an application that is not SGLang's own."""
+    auth.add_api_key_middleware(app, get_keys=lambda: (api_key, admin_api_key))

@@ -1,0 +1,61 @@
+"""The prefix cache: its slots, its eviction, and what identifies the KV of a request."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+
+#: the methods of the tree that evict; the first argument of each says how much
+EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until", "reclaim_jointly")
+
+
+def cached_prefix(req: Any) -> int:
+    """How many tokens of a request that is about to run have their KV in the pool already."""
+    return int(req.prefix_len)
+
+
+def matched_slots(tree: Any, match: Any) -> torch.Tensor:
+    """The slots of the prefix that ``tree.match_prefix`` has found, valid until the next allocation or eviction."""
+    return tree.path_device_indices(match.last_device_node)[: match.device_prefix_len]
+
+
+def has_radix_core(scheduler: Any) -> bool:
+    """Whether the prefix cache is SGLang's own radix tree. Flags and plug-ins can choose other caches."""
+    return not scheduler.disable_radix_cache and hasattr(scheduler.tree_cache, "tree_core")
+
+
+def has_bigram_keys(tree: Any) -> bool:
+    """Whether the keys are pairs of tokens. With EAGLE, the draft model's KV of a token depends on the next one."""
+    return hasattr(tree, "tree_core") and bool(tree.tree_core.is_eagle)
+
+
+def evict(tree: Any, tokens: int = 0, window_tokens: int = 0, states: int = 0) -> None:
+    """Free at least so many slots of full attention, slots of sliding-window attention, and recurrent states."""
+    from sglang.srt.mem_cache.base_prefix_cache import EvictParams
+
+    windows = dict.fromkeys(tree._window_sub_pools_by_slot().values(), window_tokens) if window_tokens else {}
+    tree.evict(EvictParams(num_tokens=tokens, window_num_tokens=windows, mamba_num=states))
+
+
+def tokens_asked_for(amount: Any) -> int:
+    """The slots of full attention in the first argument of one of `EVICTIONS`."""
+    from sglang.srt.mem_cache.kv.alloc.demand import KVDemand
+
+    return int(amount.full_tokens if isinstance(amount, KVDemand) else amount.num_tokens)
+
+
+def is_keyed_by_tokens(req: Any) -> bool:
+    """Whether the request's tokens, ``extra_key`` and ``cache_salt`` are all that the radix tree compares.
+
+    A bidirectional prefix is computed whole, so its KV is never taken from a cache.
+    """
+    return req.mm_cache_proof is None and not req.media_prefix_identity.boundaries and req.bidir_prefix_len < 0
+
+
+def weight_cache_loader() -> Any:
+    """The class that maps weights from SGLang's weight cache daemon."""
+    from sglang.srt.weight_cache.ipc_loader import WeightCacheModelLoader
+
+    return WeightCacheModelLoader

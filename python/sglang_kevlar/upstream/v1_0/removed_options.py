@@ -1,0 +1,184 @@
+"""Translates the flags, values and environment variables that SGLang 1.0 has removed, so that old commands still work.
+
+Everything here is pure. SGLang's own lists are ``REMOVED_FLAGS``, ``REMOVED_CHOICES`` and ``REMOVED_ENVS``; a test
+compares them with these tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from sglang_kevlar.upstream.translation import CannotTranslateError, Translation
+
+#: flags without a value, and the arguments in their place
+SWITCHES: dict[str, tuple[str, ...]] = {
+    "--disable-cuda-graph": ("--disable-decode-cuda-graph", "--disable-prefill-cuda-graph"),
+    "--disable-fast-image-processor": ("--image-processor-backend", "pil"),
+    "--enable-flashinfer-allreduce-fusion": ("--flashinfer-allreduce-fusion-backend", "auto"),
+    "--enable-dp-attention": (),  # and --dp-size becomes --attn-dp-size
+    "--disable-outlines-disk-cache": (),
+    "--show-time-cost": (),
+    "--triton-attention-reduce-in-fp32": (),
+}
+#: flags that mean nothing without another one, which cannot be translated
+_DROPPED_WITH_VALUE = ("--pdmux-config-path", "--sm-group-num", "--smg-http-sidecar-port", "--grpc-http-sidecar-port")
+#: flags that chose a feature which SGLang 1.0 lacks
+GONE = ("--enable-pdmux", "--smg-grpc-mode")
+#: a flag each of whose values has become a flag
+MONOKERNEL = "--monokernel-backend"
+_MONOKERNELS = {"amd": ("--enable-amd-monokernel",), "msa": ("--enable-nvidia-megakernel",), "none": ()}
+
+# None: the successor needs other flags too, or there is none.
+_ATTENTION = {"compressed": "dsv4", "nsa": "dsa", "tokenspeed_mla": None}
+_ALL_TO_ALL = {"flashinfer": "flashinfer_nvlink_one_sided", "ascend_tp": None}
+#: for each flag its removed values, and the value in the place of each
+VALUES: dict[str, dict[str, str | None]] = {
+    "--attention-backend": _ATTENTION,
+    "--decode-attention-backend": _ATTENTION,
+    "--prefill-attention-backend": _ATTENTION,
+    "--speculative-draft-attention-backend": _ATTENTION,
+    "--moe-a2a-backend": _ALL_TO_ALL,
+    "--speculative-moe-a2a-backend": _ALL_TO_ALL,
+    "--moe-runner-backend": {"triton_kernel": None},
+    "--speculative-moe-runner-backend": {"triton_kernel": None},
+    "--schedule-policy": {"priority": None},
+    "--tool-call-parser": {"qwen25": "qwen", "glm45": "glm"},
+}
+
+#: fields of ``ServerArgs``, and their new names; SGLang itself still accepts the old flags
+RENAMED_KEYWORDS = {
+    "lora_eviction_policy": "device_lora_eviction_policy",
+    "max_loaded_loras": "max_host_loras",
+    "max_loras_per_batch": "max_device_loras",
+}
+
+#: environment variables, and their new names
+RENAMED_VARIABLES = {
+    "SGLANG_AITER_MLA_DCP_DECODE_BACKEND": "SGLANG_AITER_MLA_DECODE_BACKEND",
+    "SGLANG_DISABLE_CONSECUTIVE_PREFILL_OVERLAP": "SGLANG_DISABLE_OVERLAP_AFTER_PREFILL",
+    "SGLANG_EPLB_ROCM_P2P_BATCH_CHUNK_SIZE": "SGLANG_EPLB_P2P_BATCH_CHUNK_SIZE",
+    "SGLANG_K31_DECODE_MOE": "SGLANG_USE_CUDA_MXFP4_DECODE_MOE",
+    "SGLANG_K3_FLYDSL_SOURCE": "SGLANG_USE_HIP_K3_FLYDSL_SOURCE",
+    "SGLANG_OPT_SWA_RELEASE_LEAF_LOCK_AFTER_WINDOW": "SGLANG_OPT_RELEASE_PREFILL_SWA",
+    "SGLANG_Q35MF_BK_VEC_COPY": "SGLANG_OPT_SMALL_FIELD_COPY_VECTORIZED",
+    "SGLANG_Q35MF_EDGE_CHAIN_TREE": "SGLANG_OPT_TRTLLM_MHA_CHAIN_VERIFY",
+    "SGLANG_Q35MF_EDGE_MULTIHOST_TCP": "SGLANG_OPT_SCHEDULER_SHM_SYNC_LEADER_TCP",
+    "SGLANG_Q35MF_EDGE_PACKED_VERIFY_BCAST": "SGLANG_OPT_SPEC_PACKED_VERIFY_BCAST",
+    "SGLANG_Q35MF_EDGE_SHM_SYNC": "SGLANG_OPT_SCHEDULER_SHM_SYNC",
+    "SGLANG_Q35MF_EDGE_SHM_SYNC_MULTIHOST": "SGLANG_OPT_SCHEDULER_SHM_SYNC_MULTIHOST",
+    "SGLANG_Q35MF_EDGE_SPARSE_VERIFY_SAMPLING": "SGLANG_OPT_SPEC_COMPACT_VERIFY_SAMPLING",
+    "SGLANG_Q35MF_MKH_N3B": "SGLANG_OPT_SPEC_VERIFY_REUSE_STAGED_INPUTS",
+    "SGLANG_Q35MF_MKH_N3C": "SGLANG_OPT_SPEC_POST_VERIFY_ONE_LAUNCH_LOAD",
+    "SGLANG_ROCM_K3_KDA_FUSED_BACKEND": "SGLANG_USE_HIP_K3_KDA_FUSED_BACKEND",
+    "SGLANG_USE_TRITON_ROUTER_SUM": "SGLANG_USE_CUSTOM_ROUTER_SUM",
+    "SYNC_TOKEN_IDS_ACROSS_TP": "SGLANG_SYNC_TOKEN_IDS_ACROSS_TP",
+}
+#: variables that switch something on, and the arguments in their place
+SWITCH_VARIABLES: dict[str, tuple[str, ...]] = {
+    "SGLANG_FLASHINFER_MNNVL_CUTEDSL_AR_FUSION": ("--flashinfer-allreduce-fusion-backend", "cutedsl"),
+    "SGLANG_ROCM_OPT_DSPARK_FP8_LM_HEAD": ("--speculative-dspark-lm-head-dtype", "fp8"),
+    "SGLANG_SCHEDULER_DECREASE_PREFILL_IDLE": ("--enable-prefill-delayer",),
+    "SGLANG_USE_CUDA_IPC_TRANSPORT": ("--mm-feature-transport", "cuda_ipc"),
+}
+#: variables whose value has become that of a flag
+VALUE_VARIABLES = {
+    "SGLANG_PREFILL_DELAYER_MAX_DELAY_PASSES": "--prefill-delayer-max-delay-passes",
+    "SGLANG_PREFILL_DELAYER_TOKEN_USAGE_LOW_WATERMARK": "--prefill-delayer-token-usage-low-watermark",
+}
+#: variables that change nothing any more, or only matter with PD disaggregation flags that are refused anyway
+DROPPED_VARIABLES = (
+    "SGLANG_DISAGGREGATION_SAMPLING_MASK_MAX_TOKENS",
+    "SGLANG_DSPARK_FAST_SAMPLING",
+    "SGLANG_DSPARK_FOLDED_SAMPLING",
+    "SGLANG_ENABLE_CP_V2",
+    "SGLANG_OPT_SM120_MTP_ROUTER_TOP22",
+    "SGLANG_TRACE_QWEN35_FINAL_NORM",
+    "SGLANG_USE_SGL_XPU",
+)
+#: variables that together have become one JSON value
+ENGRAM_VARIABLES = (
+    "SGLANG_DSV41_ENGRAM_HOST_TABLE_LAYOUT",
+    "SGLANG_ENABLE_DSV41_ENGRAM_HOST_TABLE",
+    "SGLANG_OPT_DSV41_ENGRAM_PEER_SHARDS",
+)
+
+_OFF = ("", "0", "false", "no", "n")
+_DP_SIZE = ("--dp-size", "--data-parallel-size", "--dp")
+_WAY_OUT = "To keep it, stay on SGLang 0.5.23: SGLANG_VERSION=0.5.23, or sglang-kevlar install-engine --sglang 0.5.23"
+
+
+def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translation:
+    """The arguments and variables that mean on this release what the given ones meant on 0.5.
+
+    Options in ``argv`` have their full names. Raises `CannotTranslateError`.
+    """
+    result = Translation()
+    _translate_variables(environment, result)  # first, because the user's own flags count more
+    names = {token.partition("=")[0] for token in argv}
+    splits_attention = "--enable-dp-attention" in names and "--attn-dp-size" not in names
+    rest = list(argv)
+    while rest:
+        token = rest.pop(0)
+        name, equals, value = token.partition("=")
+        if name in GONE:
+            raise CannotTranslateError(f"{name} was removed in SGLang 1.0, without a successor. {_WAY_OUT}")
+        if name in SWITCHES:
+            result.replace(name, SWITCHES[name])
+        elif name in _DP_SIZE and splits_attention:
+            size = value if equals else "".join(rest[:1])
+            rest = rest if equals else rest[1:]
+            result.replace(f"{name} {size}", ("--attn-dp-size", size))
+        elif name in (MONOKERNEL, *_DROPPED_WITH_VALUE, *VALUES) and (equals or rest):
+            given = [token] if equals else [token, rest.pop(0)]
+            new = _with_value(name, value if equals else given[1])
+            if new is None:
+                result.argv += given
+            else:
+                result.replace(" ".join(given), new)
+        else:
+            result.argv.append(token)
+    return result
+
+
+def current_value(field: str, value: Any) -> Any:
+    """What this release calls a value that an SGLang 0.5 server reports for a field of ``ServerArgs``."""
+    renamed = VALUES.get("--" + field.replace("_", "-"), {})
+    return (isinstance(value, str) and renamed.get(value)) or value
+
+
+def current_keywords(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The keyword arguments of an ``Engine``, with the names and values that this release has for them."""
+    return {RENAMED_KEYWORDS.get(name, name): current_value(name, value) for name, value in arguments.items()}
+
+
+def _with_value(name: str, value: str) -> tuple[str, ...] | None:
+    """The arguments in the place of a flag and its value; None if both stay."""
+    if name == MONOKERNEL:
+        return _MONOKERNELS.get(value)
+    if name in _DROPPED_WITH_VALUE:
+        return ()
+    if value not in VALUES[name]:
+        return None
+    if (new := VALUES[name][value]) is None:
+        raise CannotTranslateError(f"{name} {value} was removed in SGLang 1.0; choose another value. {_WAY_OUT}")
+    return name, new
+
+
+def _translate_variables(environment: Mapping[str, str], result: Translation) -> None:
+    for given, value in environment.items():
+        # SGLang 0.5 read SGL_X as SGLANG_X.
+        name = given.replace("SGL_", "SGLANG_", 1) if given.startswith("SGL_") else given
+        is_on = value.lower() not in _OFF
+        if name in ENGRAM_VARIABLES and is_on:
+            raise CannotTranslateError(f"{given} was removed in SGLang 1.0; use --engram-config. {_WAY_OUT}")
+        if name in (*SWITCH_VARIABLES, *DROPPED_VARIABLES, *ENGRAM_VARIABLES):
+            result.replace(given, SWITCH_VARIABLES.get(name, ()) if is_on else ())
+        elif name in VALUE_VARIABLES:
+            result.replace(given, (VALUE_VARIABLES[name], value))
+        elif (new := RENAMED_VARIABLES.get(name, name)) != given:
+            result.variables[new] = environment.get(new, value)
+            result.changes.append(f"{given} -> {new}")
+        else:
+            continue
+        result.variables[given] = None

@@ -1,0 +1,145 @@
+"""The base class of our scheduler, and what it needs of the model worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from sglang.srt.managers import scheduler
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer as OutputStreamer
+from sglang.srt.runtime_context import get_schedule, max_speculative_num_draft_tokens
+from sglang.srt.utils.common import TypeBasedDispatcher
+
+from sglang_kevlar.upstream import contract
+
+if TYPE_CHECKING:
+    import torch
+
+__all__ = [
+    "REPLICA_COUNT",
+    "OutputStreamer",
+    "Scheduler",
+    "TypeBasedDispatcher",
+    "before_tokens_are_counted",
+    "forget_all_requests",
+    "guard_sessions",
+    "input_sockets",
+    "is_paused",
+    "overlaps",
+    "set_queue",
+    "when_sampled",
+]
+
+#: the name under which SGLang's parallel context has the number of data-parallel replicas
+REPLICA_COUNT = "num_dp_ranks"
+
+
+class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
+    """SGLang's scheduler, whose sampling depends on nothing but the tokens of a request."""
+
+    #: how many tokens of each request a decode step computes at most
+    step_tokens = 1
+    #: the messages that arrived in this step of a pipeline, and whether the next stage has them already
+    _received: list[Any]
+    _relayed = False
+
+    def wants_result_early(self) -> bool:
+        """Whether the overlap schedule should process the pending result before it launches the next batch."""
+        return False
+
+    def should_process_last_batch_early(self, last_batch: Any) -> bool:
+        if last_batch is not None and len(self.inflight_steps) and self.wants_result_early():
+            return True
+        return bool(super().should_process_last_batch_early(last_batch))
+
+    def maybe_init_draft_worker(self) -> None:
+        if not self.spec_algorithm.is_none():
+            self.step_tokens = max_speculative_num_draft_tokens() or 1
+            if contract.holds("exact-speculation"):
+                from sglang_kevlar.upstream.v1_0 import verification
+
+                verification.install()
+        super().maybe_init_draft_worker()
+
+    # --- pipeline parallelism
+
+    def relay_messages_now(self, messages: list[Any]) -> None:
+        """Send this step's messages to the next stage before they are dispatched, instead of afterwards.
+
+        ``messages`` are about to be dispatched. They differ from those that arrived while a pause is held back.
+        """
+        self._pp_commit_comm_work(self.send_req_work)  # type: ignore[has-type]
+        self.send_req_work = self._pp_send_reqs_to_next_stage(self._received)
+        self._relayed = True
+
+    def init_pp_loop_state(self) -> None:
+        super().init_pp_loop_state()
+        pause, flush = self.pause_state, self.flush_wrapper
+
+        def take_inputs(received: list[Any], **options: Any) -> list[Any]:
+            self._received = received
+            return type(pause).take_inputs(pause, received, **options)
+
+        def prepare_pp_probe(vote: Any) -> bool:
+            # The probe for a flush travels with a step's messages. If those have left, it waits for the next step.
+            return not self._relayed and type(flush).prepare_pp_probe(flush, vote)
+
+        pause.take_inputs, flush.prepare_pp_probe = take_inputs, prepare_pp_probe
+
+    def _pp_send_reqs_to_next_stage(self, recv_reqs: list[Any]) -> list[Any]:
+        if self._relayed:
+            self._relayed = False
+            return []
+        return super()._pp_send_reqs_to_next_stage(recv_reqs)
+
+
+def overlaps(running: Any) -> bool:
+    """Whether the scheduler launches a batch before it has processed the result of the last one."""
+    return bool(get_schedule().launches_before_result)
+
+
+def is_paused(running: Any) -> bool:
+    return bool(running.pause_state.paused)
+
+
+def input_sockets(running: Any) -> list[Any]:
+    """The sockets at which the scheduler receives messages. Only the first rank has them; the others have None."""
+    return [running.ipc_channels.recv_from_tokenizer]
+
+
+def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
+    """Let one of the scheduler's queues hold these requests, in this order. None of them may be in another queue."""
+    reqs = list(reqs)
+    kept = set(reqs)
+    queue._leave([req for req in queue if req not in kept])
+    queue._join([req for req in reqs if req not in queue])
+    queue.reorder(reqs)
+
+
+def forget_all_requests(running: Any) -> None:
+    """Take all requests out of the scheduler's queues, and drop pending results, without freeing anything."""
+    for queue in running.request_lists().values():
+        queue._leave(list(queue))
+    while len(running.inflight_steps):
+        running.inflight_steps.popleft()
+
+
+def when_sampled(result: Any, action: Callable[[Any], None]) -> None:
+    """Call ``action`` with the result of a forward pass, as soon as the result has its tokens."""
+    action(result)
+
+
+def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> None:
+    """Let ``action`` change sampled tokens before penalties and watermarks count them, if that happens in the pass."""
+    sampler = getattr(model_worker, "target_worker", model_worker).model_runner.sampler
+
+    def forward(*args: Any, **options: Any) -> torch.Tensor:
+        tokens = type(sampler).forward(sampler, *args, **options)
+        action(tokens)
+        return tokens
+
+    sampler.forward = forward
+
+
+def guard_sessions() -> None:
+    """Fix faults of this release line in client sessions. To be called before a scheduler is made."""

@@ -1,0 +1,73 @@
+"""``sglang-kevlar serve`` starts what ``sglang serve`` would, and is one of its backends."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from release_lines import only_on
+from sglang_kevlar import serve_command
+from sglang_kevlar.upstream.adapter import flags_api
+
+on_1_0 = only_on("v1_0", "SGLang 0.5 has no cookbook and no serve backends")
+
+
+@pytest.fixture
+def dry_run(monkeypatch, capsys):
+    monkeypatch.setattr(serve_command.signals, "end_at_once", lambda: None)
+    monkeypatch.setattr(os, "environ", dict(os.environ, MINE="kept"))
+    recipe = (["--model-path", "org/model", "--tp", "8"], {"NEW": "1", "MINE": "theirs"})
+    monkeypatch.setattr(flags_api, "cookbook_command", lambda model: recipe if model == "org/model" else None)
+
+    def run(*argv):
+        assert serve_command.run([*argv, "--dry-run"]) == 0
+        return capsys.readouterr()
+
+    return run
+
+
+def test_a_model_alone_gets_the_flags_of_the_cookbook(dry_run):
+    printed = dry_run("org/model")
+    assert printed.out == "sglang-kevlar serve --model-path org/model --tp 8\n"
+    assert "NEW=1 MINE=kept --model-path org/model --tp 8" in printed.err
+    assert (os.environ["NEW"], os.environ["MINE"]) == ("1", "kept")
+
+
+@pytest.mark.parametrize("argv", [["org/model", "--port", "1"], ["--model-path", "org/model"], ["other/model"]])
+def test_any_other_command_gets_none(dry_run, argv):
+    printed = dry_run(*argv)
+    assert shlex.split(printed.out)[2:] == serve_command.launch_flags(argv) and not printed.err
+
+
+@on_1_0
+def test_the_cookbook_is_read_for_simulated_gpus(monkeypatch, capsys):
+    from sglang.cli import interactive
+
+    from sglang_kevlar.upstream.v1_0 import cookbook
+
+    recipes = Path(find_spec("sglang").origin).parent / "cli/_commands"
+    model = next(
+        file.stem.replace("--", "/") for file in sorted(recipes.glob("*--*.json")) if "h200" in file.read_text()
+    )
+    gpus = next(recipe["gpus"] for recipe in interactive._load_recipes(model) if recipe["hw"] == "h200")
+    monkeypatch.setattr(interactive, "_detect_gpus", lambda: ("NVIDIA H200", gpus))
+    cookbook._print_command(model)
+    ours = json.loads(capsys.readouterr().out.splitlines()[-1])
+    interactive.run_guide(model, interactive.recipes_for_this_machine(model), dry_run=True)
+    theirs = shlex.split("".join(capsys.readouterr()).replace("\\\n", " ").rpartition("sglang serve")[2])
+    assert ours["argv"] and ours["argv"] == theirs[: len(ours["argv"])]
+    assert cookbook.command_for("nobody/has-a-recipe") is None
+
+
+@on_1_0
+def test_sglang_serve_hands_over_to_our_backend():
+    command = [Path(sys.executable).with_name("sglang"), "serve", "org/model", "--model-type", "kevlar", "--version"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0 and "kevlar" in done.stdout.lower(), done.stderr[-2000:]
