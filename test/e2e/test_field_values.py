@@ -55,7 +55,8 @@ def send(server: Server, request: FieldValue) -> None:
 GREEDY = {"temperature": 0, "max_new_tokens": 2}
 #: Nothing can be sampled for them, or it takes minutes to see whether they end. With each comes the cause.
 IMPOSSIBLE: list[tuple[str, dict[str, Any]]] = [
-    ("grammar (json_schema)", {"json_schema": '{"$ref": "#"}', "top_p": 0.9}),
+    # The xgrammar of SGLang 1.0 does not compile this schema.
+    ("grammar (json_schema)" if IS_0_5 else "json grammar", {"json_schema": '{"$ref": "#"}', "top_p": 0.9}),
     ("grammar (ebnf)", {"ebnf": "root ::= root"}),
     ("grammar (ebnf)", {"ebnf": 'root ::= "a" rest\nrest ::= rest', "temperature": 0}),
     ("logit_bias", {"regex": "a", "logit_bias": {str(token): -1e39 for token in range(VOCABULARY)}}),

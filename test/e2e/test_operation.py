@@ -263,7 +263,7 @@ def test_bad_requests_during_a_failover(server: Server) -> None:
     server.wait_ready()
     failovers = len(server.status()["failovers"])
     expected = CASE.run(server.url)
-    large = "top_k" if IS_0_5 else "min_new_tokens"  # later releases clamp top_k
+    fatal = "top_k" if IS_0_5 else "regex"  # later releases clamp top_k
     with ThreadPoolExecutor(8) as pool:
         running = [pool.submit(CASE.run, server.url) for _ in range(4)]
         server.kill(server.serving_group())
@@ -273,8 +273,8 @@ def test_bad_requests_during_a_failover(server: Server) -> None:
             post(server, "/generate", sampling_params={}),
             # Each of these would end every scheduler it reaches, or this frontend.
             post(server, "/generate", text=PROMPT, sampling_params={"regex": 5}),
-            post(server, "/generate", text=PROMPT, sampling_params={large: 2**40}, stream=True),
-            post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={large: 10**30}),
+            post(server, "/generate", text=PROMPT, sampling_params={fatal: 2**40}, stream=True),
+            post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={fatal: 10**30}),
             post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 5.5, "n": 2}),
             post(server, "/generate", text=PROMPT, rid="HEALTH_CHECK_mine"),
             post(server, "/v1/completions", model="m", prompt=PROMPT, max_tokens="many"),

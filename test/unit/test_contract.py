@@ -145,6 +145,7 @@ def test_the_installed_version_has_every_optional_feature():
 def test_a_moved_optional_seam_switches_off_its_feature_alone(monkeypatch, request, caplog):
     gone = Seam(target="sglang.srt.server_args:Gone", feature="schema-cache")
     monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
+    caplog.set_level("WARNING", contract.logger.name)
     contract.moved.cache_clear()
     request.addfinalizer(contract.moved.cache_clear)
     contract.check("frontend")

@@ -126,7 +126,7 @@ def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
             turns += 1
             await asyncio.sleep(0.001)
         assert turns > 50  # on the loop there is none
-        with pytest.raises(ValueError, match=r"The input \(\d{7} tokens\) is longer"):
+        with pytest.raises(ValueError, match=r"\(\d{7} tokens\) (is longer|exceeds)"):
             client.task.result()
 
     run(manager, test)
