@@ -226,9 +226,9 @@ _COMPUTING: tuple[Served, ...] = (
     Served(
         "dllm_algorithm", "A diffusion model does not append tokens, so none can be continued from.", ERROR, alone=True
     ),
-    Served("enable_watermark", "The mark goes on behind the delivered tokens."),
+    Served("enable_watermark", "The watermark continues after the delivered tokens."),
     Served("watermark_config", "The same for all groups."),
-    Served("watermark_algorithm", "The mark goes on behind the delivered tokens."),
+    Served("watermark_algorithm", "The watermark continues after the delivered tokens."),
     Served("mamba_backend"),
     Served("training_free_loop"),
     Served(

@@ -2,7 +2,7 @@
 
 SGLang 1.0 refuses these routes unless the server has an admin key. That protects a server that others can reach. A
 server on loopback keeps the rule of SGLang 0.5, where a key is needed only if the server has one, so that local
-trainers and scripts go on working.
+trainers and scripts keep working.
 """
 
 from __future__ import annotations
