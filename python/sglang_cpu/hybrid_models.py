@@ -64,7 +64,8 @@ def apply(replace: Replace) -> None:
     from sglang.kernels.ops.attention.fla.fused_norm_gate import FusedRMSNormGated
     from sglang.kernels.ops.attention.fla.layernorm_gated import RMSNorm
 
-    FusedRMSNormGated.forward = RMSNorm.forward = recurrent.norm_before_gate
+    FusedRMSNormGated.forward = recurrent.gated_norm
+    RMSNorm.forward = recurrent.norm_before_gate
 
     # Upstream gives this module a convolution only for devices that it knows.
     from sglang.srt.layers.attention.mamba import mamba

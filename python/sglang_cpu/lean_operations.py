@@ -128,16 +128,16 @@ def make_linear(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _is_whole(layer: Any) -> bool:
     """Whether the layer has all of its weights on this rank, and they are not quantised."""
+    from sglang.srt.layers.linear import RowParallelLinear
     from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod
+    from sglang.srt.utils import use_intel_amx_backend
 
-    split = [getattr(layer, f"{side}_size_per_partition", None) for side in ("input", "output")]
-    return (
-        type(layer.quant_method) is UnquantizedLinearMethod
-        and all(size in (None, whole) for size, whole in zip(split, (layer.input_size, layer.output_size), strict=True))
-        and not layer.skip_bias_add
-        and not getattr(layer, "use_intel_amx_backend", False)
-        and not getattr(layer, "use_decode_attn_tp", False)
-    )
+    if isinstance(layer, RowParallelLinear):
+        is_split = layer.input_size_per_partition != layer.input_size or layer.use_decode_attn_tp
+    else:
+        is_split = layer.output_size_per_partition != layer.output_size
+    is_plain = type(layer.quant_method) is UnquantizedLinearMethod and not use_intel_amx_backend(layer)
+    return is_plain and not is_split and not layer.skip_bias_add
 
 
 def make_call(original: Callable[..., Any]) -> Callable[..., Any]:

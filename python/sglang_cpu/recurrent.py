@@ -110,9 +110,14 @@ def _convolved(inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | 
 
 
 def norm_before_gate(self: Any, x: torch.Tensor, z: torch.Tensor | None = None) -> torch.Tensor:
-    """Replaces ``forward`` of SGLang's ``RMSNorm`` and ``FusedRMSNormGated`` for linear attention."""
-    if getattr(self, "group_size", None) is not None or not getattr(self, "norm_before_gate", True):
+    """Replaces ``forward`` of SGLang's ``RMSNorm`` for linear attention."""
+    if self.group_size is not None or not self.norm_before_gate:
         raise NotImplementedError("a norm in groups or behind its gate has no version for CPUs")
+    return gated_norm(self, x, z)
+
+
+def gated_norm(self: Any, x: torch.Tensor, z: torch.Tensor | None = None) -> torch.Tensor:
+    """Replaces ``forward`` of SGLang's ``FusedRMSNormGated``."""
     normed = x.float()
     normed = normed * torch.rsqrt(normed.pow(2).mean(-1, keepdim=True) + self.eps) * self.weight.float()
     if z is not None:

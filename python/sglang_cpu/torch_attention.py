@@ -156,7 +156,8 @@ def _computes_prefix(batch: Batch) -> bool:
 
 def _cap(backend: Any) -> float:
     """What no score of the layer exceeds, as in Gemma 2, or 0."""
-    return getattr(getattr(backend, "sglang_cpu_layer", None), "logit_cap", None) or 0.0
+    layer = getattr(backend, "sglang_cpu_layer", None)
+    return 0.0 if layer is None else layer.logit_cap or 0.0
 
 
 def _attend(backend: Any, batch: Batch, slots: torch.Tensor, part: slice, tree: torch.Tensor | None) -> None:

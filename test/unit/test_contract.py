@@ -347,28 +347,34 @@ def test_every_override_takes_the_parameters_of_sglangs_method(tree):
     assert lacking == []
 
 
-#: attributes of our own objects, and of those of Python, Starlette, uvicorn, torch and transformers
+#: Attributes of our own objects, and of those of Python, Starlette, uvicorn, torch and transformers. An entry in angle
+#: brackets is the expression for an object whose attribute is named by a variable.
 NOT_OF_SGLANG = {
-    *("loader", "fget", "keywords", "seconds", "group", "long_prompts", "rolling", "resume", "_multiprocess"),
-    *("name", "path", "headers", "detail", "_json", "chunked_encoding", "itemsize", "torch_dtype"),
-    *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "quantization_config"),
-    "use_intel_amx_backend",  # SGLang sets it from outside the class, and only on CPUs with AMX
+    *("loader", "fget", "keywords", "argv", "seconds", "group", "session", "long_prompts", "rolling", "_multiprocess"),
+    *("name", "path", "endpoint", "headers", "detail", "_json", "chunked_encoding", "itemsize", "dtype", "torch_dtype"),
+    *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "chat_template"),
+    *("quantization_config", "<torch>", "<type(owner)>"),
 }
 
 
-def test_every_attribute_that_is_read_with_a_default_is_declared():
+def reads_with_default(files):
+    """(file name, attribute) of every `getattr` with a default."""
+    for file in files:
+        for call in ast.walk(ast.parse(file.read_text())):
+            if isinstance(call, ast.Call) and ast.unparse(call.func) == "getattr" and len(call.args) == 3:
+                owner, name, _ = call.args
+                yield file.name, name.value if isinstance(name, ast.Constant) else f"<{ast.unparse(owner)}>"
+
+
+def test_only_adapters_read_sglangs_attributes_with_a_default():
     """Otherwise SGLang could rename the attribute, and we would silently read the default."""
+    reads = reads_with_default(file for file in FILES if file.parent.name not in ADAPTERS)
+    ours = ("__", "kevlar_", "sglang_cpu_")
+    assert [(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)] == []
+
+
+def test_what_the_newest_adapter_reads_with_a_default_is_a_declared_seam():
     seams = contract.declarations(SUPPORTED[-1])
     declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
-    calls = [
-        node for file in FILES if file.parent.name not in ADAPTERS for node in ast.walk(ast.parse(file.read_text()))
-    ]
-    read = {
-        call.args[1].value
-        for call in calls
-        if isinstance(call, ast.Call) and ast.unparse(call.func) == "getattr" and len(call.args) == 3
-        if isinstance(call.args[1], ast.Constant)
-    }
-    assert {
-        name for name in read - declared - NOT_OF_SGLANG if not name.startswith(("__", "kevlar_", "sglang_cpu_"))
-    } == set()
+    reads = reads_with_default(file for file in FILES if file.parent.name == releases.line_of(SUPPORTED[-1]))
+    assert [(file, name) for file, name in reads if name not in declared | NOT_OF_SGLANG] == []

@@ -32,6 +32,7 @@ from sglang_kevlar.messages.weights import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
+from sglang_kevlar.upstream.adapter import messages_api
 
 #: Control requests that only read, so that any frontend may send them; each with the type of its answer.
 READS: dict[type, type] = {
@@ -107,10 +108,6 @@ _FROM_GROUP: tuple[type, ...] = (
     FetchWeightsReqOutput,
 )
 
-#: Upstream pickles this field. It is left out: a scheduler makes its own, and a frontend then reports no times.
-_DROPPED = "time_stats"
-#: Upstream pickles these fields, too, and a message that needs one is refused.
-_REFUSED = ("customized_info",)
 #: codes of upstream's extension types that hold values, and no handles of one host
 _ARRAY, _TENSOR, _NUMPY = 1, 2, 3
 
@@ -135,14 +132,14 @@ def encode(message: Any) -> bytes:
     kind = type(message)
     if kind not in _TO_GROUP and kind not in _FROM_GROUP:
         raise NotForNetwork(f"{kind.__name__} is not sent to groups on other hosts")
-    for field in _REFUSED:
-        if getattr(message, field, None) is not None:
-            raise NotForNetwork(f"{kind.__name__}.{field} is not sent to other hosts")
-    if getattr(message, _DROPPED, None) is not None or hasattr(message, "sampling_params"):
+    # SGLang pickles `customized_info` and `time_stats`, and no pickle crosses a network.
+    if messages_api.has_customized_info(message):
+        raise NotForNetwork(f"{kind.__name__}.customized_info is not sent to other hosts")
+    if messages_api.has_time_stats(message):  # a scheduler makes its own, and a frontend then reports no times
         message = copy.copy(message)
-        if hasattr(message, _DROPPED):
-            message.time_stats = None
-        _with_text_keys(message)
+        message.time_stats = None
+    if isinstance(message, io_struct.TokenizedGenerateReqInput | io_struct.TokenizedEmbeddingReqInput):
+        message = _with_text_keys(message)
     try:
         return _encoder.encode(message)
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -164,17 +161,21 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], payload: bytes) -> Any:
         message = decoder.decode(payload)
     except Exception as error:  # upstream's hooks raise various exceptions for wrong bytes
         raise NotForNetwork(f"it cannot be read: {error}"[:300]) from error
-    for field in (_DROPPED, *_REFUSED):
-        if getattr(message, field, None) is not None:
-            raise NotForNetwork(f"{type(message).__name__}.{field} came from another host")
+    if messages_api.has_time_stats(message):
+        raise NotForNetwork(f"{type(message).__name__}.time_stats came from another host")
+    if messages_api.has_customized_info(message):
+        raise NotForNetwork(f"{type(message).__name__}.customized_info came from another host")
     return message
 
 
-def _with_text_keys(message: Any) -> None:
-    sampling = getattr(message, "sampling_params", None)
+def _with_text_keys(request: Any) -> Any:
+    """The request, or a copy whose ``logit_bias`` has strings as keys."""
+    sampling = request.sampling_params
     if sampling is not None and isinstance(sampling.logit_bias, dict):
-        message.sampling_params = sampling = copy.copy(sampling)
+        request = copy.copy(request)
+        request.sampling_params = sampling = copy.copy(sampling)
         sampling.logit_bias = {str(token): bias for token, bias in sampling.logit_bias.items()}
+    return request
 
 
 def _enc_hook(value: object) -> object:

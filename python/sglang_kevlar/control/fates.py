@@ -33,6 +33,10 @@ class ModelFacts:
     has_encoder: bool = False
 
 
+class SamplingParams(Protocol):
+    beam_width: int | None
+
+
 class GenerateRequest(Protocol):
     """What counts of upstream's message."""
 
@@ -40,7 +44,7 @@ class GenerateRequest(Protocol):
     input_embeds: object
     positional_embed_overrides: object
     return_hidden_states: object
-    sampling_params: object
+    sampling_params: SamplingParams
     mm_inputs: object
 
 
@@ -54,7 +58,7 @@ _LEFT_BEHIND: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], .
     ("embedding overrides are not carried over", lambda r, _: r.positional_embed_overrides is not None),
     (
         "beam search keeps unsent hypotheses in the scheduler",
-        lambda r, _: (getattr(r.sampling_params, "beam_width", None) or 1) > 1,
+        lambda r, _: (r.sampling_params.beam_width or 1) > 1,
     ),
     (
         "hidden states of the delivered tokens were in the lost group",

@@ -22,6 +22,7 @@ from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedG
 from sglang_kevlar.frontend.client_sessions import ClientSessions
 from sglang_kevlar.frontend.large_batches import asked_for
 from sglang_kevlar.frontend.wire_check import Unsendable
+from sglang_kevlar.upstream.adapter import messages_api
 
 
 def check_call(call: Any, sessions: ClientSessions, adapters: LoRARegistry | None) -> None:
@@ -29,13 +30,13 @@ def check_call(call: Any, sessions: ClientSessions, adapters: LoRARegistry | Non
 
     ``adapters``: None if this server has no LoRA.
     """
-    params = getattr(call, "session_params", None)
+    params = messages_api.session_params(call)
     if isinstance(params, dict):
-        if getattr(call, "input_embeds", None) is not None:
+        if call.input_embeds is not None:
             raise ValueError("a request of a session cannot have input_embeds")
         if sessions.is_streaming(params.get("id")) and math.prod(asked_for(call)) > 1:
             raise ValueError("a streaming session takes one prompt at a time, and makes one answer to it")
-    ids = getattr(call, "lora_id", None)
+    ids = call.lora_id
     if adapters is not None and ids and not call.lora_path:  # else upstream replaces these ids by those of the names
         known = {None, *(adapter.lora_id for adapter in adapters.get_all_adapters().values())}
         unknown = {str(each) for each in (ids if isinstance(ids, list) else [ids]) if each not in known}
@@ -57,7 +58,7 @@ def check_generates(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqIn
 
 def check_embeddings(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, size: int) -> None:
     """Raise Unsendable, with the request's name, when embeddings in the prompt have not the ``size`` of the model's."""
-    rows = getattr(message, "input_embeds", None)
+    rows = message.input_embeds if isinstance(message, TokenizedGenerateReqInput) else None
     overrides = message.positional_embed_overrides
     if rows is not None:
         name, sizes = "input_embeds", {len(row) for row in rows}
@@ -92,7 +93,7 @@ def _problem(message: Any, vocab_size: int) -> str | None:
     valid = f"the model's vocabulary has the tokens 0 to {vocab_size - 1}"
     if message.input_ids is not None:
         tokens = np.frombuffer(message.input_ids, dtype=np.int64)
-        if not len(tokens) and getattr(message, "session_params", None) is None:  # a session may have the whole prompt
+        if not len(tokens) and messages_api.session_params(message) is None:  # a session may have the whole prompt
             return "the prompt has no tokens"
         for token in (int(tokens.min()), int(tokens.max())) if len(tokens) else ():
             if not 0 <= token < vocab_size:

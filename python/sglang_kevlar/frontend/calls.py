@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 #: seconds between two looks whether an adapter is still used
 LOOK = 0.02
-#: Upstream copies the object of a text for each of its answers. The copies keep this attribute, and get other ids.
-_TEXT = "kevlar_text"
 
 
 class CallsUnderWay:
@@ -58,7 +56,8 @@ class CallsUnderWay:
         """``text`` is upstream's object of one text, which still has the id that the client knows."""
         if call is not None:
             call.tokenizes = True
-            setattr(text, _TEXT, text.rid)
+            # SGLang copies the object for each of its responses. The copies keep this attribute, and get other ids.
+            text.kevlar_text = text.rid
 
     def abort_all(self) -> None:
         for call in self._calls:
@@ -86,7 +85,7 @@ class CallsUnderWay:
         """Whether the client has aborted the whole call, or the text to which the request belongs."""
         if len(call.names) == 1:
             return bool(call.aborted)
-        return getattr(getattr(state, "obj", None), _TEXT, None) in call.aborted
+        return state is not None and getattr(state.obj, "kevlar_text", None) in call.aborted
 
     # ---- adapters
 

@@ -16,6 +16,7 @@ from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqIn
 from sglang_kevlar.frontend.connected_groups import ConnectedGroups
 from sglang_kevlar.frontend.wire_check import Unsendable
 from sglang_kevlar.group_watch.interface import Channel
+from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +93,7 @@ class ClientSessions:
 
         Raises Unsendable if its session is no more.
         """
-        params = getattr(request, "session_params", None)
+        params = messages_api.session_params(request)
         if params is None:
             return None
         home = self._homes.get(params.id)
@@ -109,7 +110,7 @@ class ClientSessions:
 
     def address(self, message: Any, rid: str) -> None:
         """Replace the client's id of an earlier request by the one that the group knows. ``rid`` is this request's."""
-        params = getattr(message, "session_params", None)
+        params = messages_api.session_params(message)
         if params is not None and (home := self._homes.pop(params.id, None)) is not None:
             self._homes[params.id] = home
             earlier = home.wire_rids.get(params.rid, params.rid)

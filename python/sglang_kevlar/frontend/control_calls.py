@@ -41,6 +41,7 @@ from sglang_kevlar.frontend.fan_out import LostMeanwhile, RefusedCall
 from sglang_kevlar.frontend.pulled_weights import INDEX, newest
 from sglang_kevlar.frontend.replay import FOR_TRAINER, RunTimeChanges, changes_weights
 from sglang_kevlar.processes.reaching import reach
+from sglang_kevlar.upstream.adapter import messages_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.failover import Failover
@@ -300,7 +301,7 @@ def needs_idle_groups(request: Any) -> bool:
     Upstream flushes the cache after an update of the weights, and when it releases memory. A scheduler that cannot,
     because requests still run, exits or goes on with KV of the old weights. So the groups are asked for a flush before.
     """
-    return bool(getattr(request, "flush_cache", False)) or isinstance(request, ReleaseMemoryOccupationReqInput)
+    return messages_api.flushes_cache(request) or isinstance(request, ReleaseMemoryOccupationReqInput)
 
 
 async def wait_until_idle(name: str, request: Any, failover: Failover, changes: RunTimeChanges, flush: Any) -> None:

@@ -34,7 +34,7 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.control.weights import AT_START, CHANGING, WeightsName
 from sglang_kevlar.frontend.control_calls import IDLE_TIMEOUT, needs_idle_groups, wait_until_idle
-from sglang_kevlar.frontend.fan_out import GroupCommunicator, GroupEpoch, PartAnswers, followed, reason_of
+from sglang_kevlar.frontend.fan_out import GroupCommunicator, GroupEpoch, PartAnswers
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.frontend.replay import OpenUpdateLost, RunTimeChanges, changes_weights
 from sglang_kevlar.frontend.update_groups import UpdateGroups
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.frontend.failover import Failover
     from sglang_kevlar.frontend.rolling_weights import RollingWeights
 from sglang_kevlar.upstream import state
+from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
 
@@ -423,7 +424,7 @@ class ControlRequests:
             return NO_ANSWER
         finally:
             del self._replaying[member]
-        return None if followed(answer) else reason_of(answer)
+        return None if messages_api.succeeded(answer) else messages_api.error_message(answer)
 
     def _starts_with_old(self) -> bool:
         """Whether a group that starts now should get the old weights, while an update goes from group to group."""

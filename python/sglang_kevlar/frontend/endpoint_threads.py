@@ -29,6 +29,7 @@ from sglang_kevlar.frontend.large_batches import PORTION, asked_for
 from sglang_kevlar.frontend.long_prompts import LongPrompts, refusals_told_to
 from sglang_kevlar.frontend.outcome import outcome_of
 from sglang_kevlar.frontend.text_threads import LONG, finished
+from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
 
@@ -96,7 +97,7 @@ async def _handle_request(upstreams: Method, serving: Any, request: Any, raw_req
     prompts, logger = getattr(manager, "long_prompts", None), manager.request_logger
     if not isinstance(prompts, LongPrompts):
         return await upstreams(serving, request, raw_request)
-    if _length(raw_request) >= LONG or getattr(request, "tools", None):  # the schema of each new tool takes 1 to 3 ms
+    if _length(raw_request) >= LONG or messages_api.has_tools(request):  # a new tool's schema takes 1 to 3 ms
         # The processor of a multimodal model turns the text into another prompt, whose length is not known yet.
         check = prompts.check_length if manager.processor is None else None
         serving = await _in_thread(serving, raw_request, _converted, serving, request, raw_request, check_length=check)
@@ -115,7 +116,7 @@ async def _answer(serving: Any, request: Any, raw_request: Any) -> Any:
     adapted, request = serving._convert_to_internal_request(request, raw_request)
     if hasattr(adapted, "received_time"):
         adapted.received_time = received
-    streams = getattr(request, "stream", False)
+    streams = messages_api.is_streamed(request)
     answer = serving._handle_streaming_request if streams else serving._handle_non_streaming_request
     return await answer(adapted, request, raw_request)
 

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 import zmq
-from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 
 from sglang_kevlar.control.journal import Entry
 from sglang_kevlar.control.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
@@ -108,7 +108,8 @@ class Failover:
         the request is a part of, such as a batch: all parts are answered with the same weights.
         """
         request = self.requests.open(message, outcome, pinned_group, call)
-        request.heir = self.groups.router.of_key(getattr(message, "routing_key", None) or routing_key.get())
+        key = message.routing_key if isinstance(message, TokenizedGenerateReqInput) else None
+        request.heir = self.groups.router.of_key(key or routing_key.get())
         kept = None if outcome is None else outcome.kept
         if kept is not None:
             kept.made_a_request()

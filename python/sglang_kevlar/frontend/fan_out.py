@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fastapi import HTTPException
 
 from sglang_kevlar.messages.requests import RefusedReqOutput
+from sglang_kevlar.upstream.adapter import messages_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.control_requests import ControlRequests
@@ -34,7 +35,7 @@ class PartAnswers:
         if len(answers) < self._parts:
             return None
         del self._answers[member, asked]
-        return next((each for each in answers if not followed(each)), answers[0])
+        return next((each for each in answers if not messages_api.succeeded(each)), answers[0])
 
     def group_lost(self, member: GroupEpoch) -> None:
         self._answers = {key: answers for key, answers in self._answers.items() if key[0] != member}
@@ -106,7 +107,7 @@ class GroupCommunicator:
             self.under_way = request
             try:
                 async with asyncio.timeout(self._control.timeout):
-                    while turns and not lost and all(map(followed, self._answers.values())):
+                    while turns and not lost and all(map(messages_api.succeeded, self._answers.values())):
                         sent = self._control.broadcast(request, turns.pop(0))
                         self._expected |= sent
                         while not self._expected <= self._answers.keys():
@@ -130,9 +131,9 @@ class GroupCommunicator:
 
     def _result(self, request: Any, answers: dict[GroupEpoch, Any], silent: list[GroupEpoch]) -> list[Any]:
         """Compare what the groups that are left answered. ``silent`` are those that did not answer in time."""
-        did = {member: answer for member, answer in answers.items() if followed(answer)}
+        did = {member: answer for member, answer in answers.items() if messages_api.succeeded(answer)}
         failed = [answer for member, answer in answers.items() if member not in did]
-        why = {member: reason_of(answer) for member, answer in answers.items() if member not in did}
+        why = {member: messages_api.error_message(answer) for member, answer in answers.items() if member not in did}
         within = f"within {self._control.timeout:g} s"
         # A silent group counts as failed, because nobody will compare its late answer with the others.
         why |= dict.fromkeys(silent, f"no answer {within}")
@@ -150,7 +151,7 @@ class GroupCommunicator:
             )
         if not answers:
             raise HTTPException(503, f"{self._name}: the worker groups were lost before they answered")
-        if refused := [reason_of(answer) for answer in failed if isinstance(answer, RefusedReqOutput)]:
+        if refused := [messages_api.error_message(answer) for answer in failed if isinstance(answer, RefusedReqOutput)]:
             # Upstream's callers cannot handle a `RefusedReqOutput`, so they get an exception.
             raise RefusedCall(self._name, refused[0])
         return [*failed, *did.values()]
@@ -171,18 +172,7 @@ class GroupCommunicator:
         self._changed.set()
 
 
-def followed(answer: Any) -> bool:
-    """Whether the group has done what it was asked for. Upstream's answers say so under one of two names, if at all."""
-    return bool(getattr(answer, "success", getattr(answer, "updated", True)))
-
-
-def reason_of(answer: Any) -> str:
-    """The error message of a failed answer. Upstream's answers have it under one of two names."""
-    return getattr(answer, "message", None) or getattr(answer, "error_message", "") or "no reason given"
-
-
 def _noted(answers: list[Any], note: str) -> list[Any]:
     for answer in answers[:1]:
-        if isinstance(getattr(answer, "message", None), str):
-            answer.message = f"{answer.message} ({note})"
+        messages_api.append_note(answer, note)
     return answers

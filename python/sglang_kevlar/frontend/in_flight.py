@@ -72,7 +72,7 @@ class HandedOver:
 
 def _has_stop_texts(message: TokenizedRequest) -> bool:
     params = message.sampling_params
-    return any(getattr(params, name, None) for name in ("stop_strs", "stop_regex_strs"))
+    return bool(params.stop_strs or params.stop_regex_strs)
 
 
 class InFlight:
@@ -122,7 +122,9 @@ class InFlight:
         if self._blocks is None:
             message = self.message
             # Prompts that differ in one of these share no KV, even if their tokens are the same.
-            parts = [message.lora_id, getattr(message, "extra_key", None), getattr(message, "cache_salt", None)]
+            parts = [message.lora_id, None, None]
+            if isinstance(message, TokenizedGenerateReqInput):
+                parts[1:] = message.extra_key, message.cache_salt
             namespace = "\0".join(part or "" for part in parts)
             tokens = message.input_ids or array("q")
             if message.mm_inputs is not None:

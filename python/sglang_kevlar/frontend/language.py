@@ -97,7 +97,7 @@ class EngineBackend(RuntimeEndpoint):  # type: ignore[misc]
             "spaces_between_special_tokens": global_config.spaces_between_special_tokens_in_out,
             **sampling_params.to_srt_kwargs(),
         }
-        values = ((name, getattr(sampling_params, name, None)) for name in _RETURNED)
+        values = ((name, getattr(sampling_params, name)) for name in _RETURNED)
         return {"text": s.text_, "sampling_params": sampling, **{n: value for n, value in values if value is not None}}
 
     async def _first(self, request: dict[str, Any]) -> Any:

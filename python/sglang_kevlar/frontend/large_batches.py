@@ -15,6 +15,8 @@ from collections.abc import AsyncGenerator, Awaitable, Sequence
 from functools import partial
 from typing import Any
 
+from sglang.srt.managers.io_struct import GenerateReqInput
+
 from sglang_kevlar.frontend.turns import Gate
 from sglang_kevlar.upstream.adapter import frontend_api
 
@@ -41,8 +43,8 @@ def asked_for(request: Any) -> tuple[int, int]:
 
     What is malformed counts as one.
     """
-    prompts = next((p for name in ("text", "input_ids", "input_embeds") if (p := getattr(request, name, None))), None)
-    parameters = getattr(request, "sampling_params", None)
+    prompts = request.text or request.input_ids or request.input_embeds
+    parameters = request.sampling_params
     if isinstance(parameters, list):
         parameters = parameters[0] if parameters else None
     answers = parameters.get("n") if isinstance(parameters, dict) else None
@@ -191,7 +193,7 @@ class _Portion:
         def part(values: Any) -> Any:
             return values[begin : begin + PORTION] if values else values
 
-        rooms = part(getattr(batch, "bootstrap_room", None))
+        rooms = part(batch.bootstrap_room) if isinstance(batch, GenerateReqInput) else None
         vars(self).update(_batch=batch, _begin=begin, rid=part(batch.rid), bootstrap_room=rooms)
 
     def __getitem__(self, index: int) -> Any:

@@ -11,6 +11,7 @@ from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompl
 
 from sglang_kevlar.frontend.direct_stream import SCOPE_KEY, ClientConnections, DirectStream
 from sglang_kevlar.frontend.outcome import outcome_of
+from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
 
@@ -51,9 +52,7 @@ def _is_plain_chat(serving: Any, request: Any) -> bool:
         and not (serving.reasoning_parser and request.separate_reasoning)
         and not serving._tool_call_parsing_active(request)
         and not serving._should_return_output_ids(request)
-        and getattr(serving, "_encoding_adapter", None) is None
-        and not getattr(request, "_response_parser_grammar_start", None)
-        and not getattr(request, "_response_parser_tool_grammar", None)
+        and not messages_api.has_response_parser(serving, request)
     )
 
 

@@ -43,6 +43,7 @@ from sglang_kevlar.control.weights import AT_START, CHANGING, WeightsName
 from sglang_kevlar.group_watch.interface import Channel
 from sglang_kevlar.messages.weights import LIVE_UPDATES, UPDATES
 from sglang_kevlar.protocol.files import write_whole
+from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
 
@@ -383,7 +384,7 @@ class RunTimeChanges:
                 f"running groups received; update from disk, or restart the server, to bring it back"
             )
             version = now.version
-            named = getattr(request, "weight_version", None)
+            named = messages_api.weight_version(request)
             if named is None and version is None and now.weights is not None:
                 named = now.weights.weight_version  # kept by its own request, because `weights` is not sent any more
             if named is not None:

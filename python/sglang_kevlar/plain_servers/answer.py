@@ -10,6 +10,7 @@ from typing import Any
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
 from sglang_kevlar.group_watch.interface import TokenLine
+from sglang_kevlar.messages.requests import resume_of
 from sglang_kevlar.plain_servers import text
 from sglang_kevlar.plain_servers.events import Beam, Event, Meta, PlainEvent
 from sglang_kevlar.plain_servers.model import Model
@@ -50,7 +51,7 @@ class Answer:
     def __init__(self, message: TokenizedGenerateReqInput, model: Model) -> None:
         self.message = message
         self._model = model
-        resume = getattr(message, "resume", None)
+        resume = resume_of(message)
         #: all tokens that are there, first those that the client has
         self.tokens: array[int] = array("q") if resume is None else resume.output_ids[:]
         self._logprobs_wanted = bool(message.return_logprob)
@@ -70,7 +71,7 @@ class Answer:
         params = message.sampling_params
         #: what another server says of the prompt, if it has computed that
         self.of_prompt: Meta | None = None
-        self._constrained = any(getattr(params, name, None) for name in GRAMMARS)
+        self._constrained = any(getattr(params, name) for name in GRAMMARS)
         self._special = not params.skip_special_tokens
         self._stop_regexes = text.StopRegexes(params, self._decode)
         #: whether its events bring tokens and text alone

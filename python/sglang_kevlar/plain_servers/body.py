@@ -20,6 +20,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.group_watch.interface import CannotSend
 from sglang_kevlar.plain_servers.facts import ServerFacts
+from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.upstream.impossible import tame
 
 #: what `SamplingParams.normalize` makes of fields that clients give
@@ -89,10 +90,10 @@ def asked(
             _refuse(name)
         body[name] = msgspec.to_builtins(value)
     if message.lora_id is not None:
-        body["lora_path"] = getattr(original, "lora_path", None) or getattr(message, "lora_name", None)
+        body["lora_path"] = (original and original.lora_path) or messages_api.adapter_name(message)
     if message.mm_inputs is not None:
         body |= _media(original)
-    if getattr(original, "is_cross_encoder_request", False):
+    if isinstance(original, EmbeddingReqInput) and original.is_cross_encoder_request:
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
     missing = body.keys() - server.fields.get(route, body.keys())
     if missing:
@@ -124,8 +125,9 @@ _NO_EFFECT = {"url", "detail", "content_hash"}
 
 def _media(original: Any) -> dict[str, Any]:
     body: dict[str, Any] = {}
+    given = {} if original is None else vars(original)
     for name in _MEDIA:
-        value = getattr(original, name, None)
+        value = given.get(name)  # embedding requests and older releases lack some
         if value is not None and value is not False:
             body[name] = _as_given(value)
     return body
@@ -139,7 +141,7 @@ def _as_given(value: Any) -> Any:
         return {name: _as_given(one) for name, one in value.items()}
     if isinstance(value, str | int | float | bool | None):
         return value
-    if not isinstance(url := getattr(value, "url", None), str):
+    if not isinstance(url := messages_api.media_url(value), str):
         raise CannotSend(f"an image or the like as {type(value).__name__}: only its text or address can be sent")
     for name, more in vars(value).items():
         if more is not None and name not in _NO_EFFECT:

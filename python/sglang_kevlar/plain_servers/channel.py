@@ -30,7 +30,7 @@ from sglang_kevlar.control.prompt_memory import block_hashes
 from sglang_kevlar.control.shadow_partners import Place
 from sglang_kevlar.group_watch.interface import QueuedChannel, TokenLine
 from sglang_kevlar.group_watch.loads import of_parts, together
-from sglang_kevlar.messages.requests import StartedReqOutput
+from sglang_kevlar.messages.requests import StartedReqOutput, resume_of
 from sglang_kevlar.plain_servers import batches
 from sglang_kevlar.plain_servers.answer import Answer, OtherTokens, Row
 from sglang_kevlar.plain_servers.body import asked
@@ -129,7 +129,7 @@ class PlainServerChannel(QueuedChannel):
             generates = isinstance(message, TokenizedGenerateReqInput)
             original = self._original(message.rid)
             body = asked(message, original, self.server)
-            if generates and self.server.repeats and not getattr(original, "stream", True):
+            if generates and self.server.repeats and original is not None and not original.stream:
                 params = message.sampling_params = copy.copy(message.sampling_params)
                 params.stream_interval = max(SELDOM, params.stream_interval or 0)
             if generates and (rank := self.choose_rank(message.input_ids or ())) is not None:
@@ -364,7 +364,7 @@ class PlainServerChannel(QueuedChannel):
             self._turns.end(tokens, PAUSE * (time.monotonic() - since) if pause else 0.0)
 
     def _put_recomputed(self, answer: Answer, part: Part, cached: int) -> None:
-        if getattr(answer.message, "resume", None) is not None:
+        if resume_of(answer.message) is not None:
             again = max(0, len(answer.message.input_ids or ()) + part.behind - cached)
             self.put(StartedReqOutput(rid=answer.message.rid, recomputed_tokens=again))
 

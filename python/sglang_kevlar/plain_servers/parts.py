@@ -48,7 +48,7 @@ def goes_on_exactly(message: Any) -> bool:
     """Whether this request would go on in a plain server as it would have."""
     if not isinstance(message, TokenizedGenerateReqInput):
         return True
-    lost = any(getattr(message, name, False) for name in ONLY_IN_PLAIN_SERVER)
+    lost = any(getattr(message, name) for name in ONLY_IN_PLAIN_SERVER)
     return not lost and (message.sampling_params.top_k == 1 or not _counted_once(message))
 
 
@@ -64,9 +64,9 @@ def next_part(
 
     ``not_again``: why it must not run from its start, if it must not. Raises CannotGoOn.
     """
-    if tokens and (getattr(message.sampling_params, "beam_width", None) or 1) > 1:
+    if tokens and (message.sampling_params.beam_width or 1) > 1:
         raise CannotGoOn("beam search keeps answers in the server that it has not sent")
-    if tokens and (lost := next((name for name in ONLY_IN_PLAIN_SERVER if getattr(message, name, False)), None)):
+    if tokens and (lost := next((name for name in ONLY_IN_PLAIN_SERVER if getattr(message, name)), None)):
         raise CannotGoOn(f"{lost}: what belongs to the delivered tokens was in the lost server")
     params = message.sampling_params
     repeats = not not_again and (params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None))
@@ -161,7 +161,7 @@ def _shorten_grammar(
         if not thought.ended:
             return  # the grammar has not begun
         tokens = tokens[thought.tokens :]
-    if not server.reads_ebnf or getattr(params, "ebnf_full_assistant", False):
+    if not server.reads_ebnf or params.ebnf_full_assistant:
         raise grammar.NotExpressible("its server does not read what is left of its grammar")
     rest = grammar.rest_of(params, model.decode(tokens), dict(server.json_flags))
     for name in GRAMMARS:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         hooks_api,
         http_api,
         kv_api,
+        messages_api,
         outputs_api,
         scheduler_api,
     )
@@ -33,6 +34,7 @@ __all__ = [
     "hooks_api",
     "http_api",
     "kv_api",
+    "messages_api",
     "outputs_api",
     "scheduler_api",
 ]

@@ -89,7 +89,9 @@ def _is_of(flag: str, action: argparse.Action) -> bool:
 
 
 def _flags(action: argparse.Action, server_args: ServerArgs | SimpleNamespace) -> Iterator[str]:
-    value = getattr(server_args, action.dest, None)
+    if not hasattr(server_args, action.dest):  # a flag without a field, such as --config
+        return
+    value = getattr(server_args, action.dest)
     is_old_name = action.default is argparse.SUPPRESS  # of a field that has another flag now
     if value is None or value == action.default or is_old_name:
         return

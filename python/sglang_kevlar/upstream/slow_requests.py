@@ -20,6 +20,7 @@ from http import HTTPStatus
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
+from sglang.srt.constrained.reasoner_grammar_backend import ReasonerGrammarObject
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req
 
 #: how many comparisons are kept for ranks that come later
@@ -87,8 +88,9 @@ def measure_grammar(original: Callable[..., Any], grammar: Any, *args: Any, **op
 
 def end_slow_grammar(_: Any, _processor: Any, req: Req, _tokens: Any) -> None:
     """The hook that runs after ``SchedulerBatchResultProcessor._accept_grammar_tokens``."""
-    # One that waits for the end of reasoning has another.
-    grammar = getattr(req.grammar, "grammar", None) or req.grammar
+    grammar = req.grammar
+    if isinstance(grammar, ReasonerGrammarObject):  # waits for the end of reasoning, and may wrap another grammar
+        grammar = grammar.grammar or grammar
     took = grammar.__dict__.pop("kevlar_took", 0.0)
     if is_too_slow(req, "grammar", took, OF_GRAMMAR) and req.to_finish is None:
         req.to_finish = reason(

@@ -120,7 +120,7 @@ def _abort_of_pynccl(coordinator: Any) -> Callable[[], None] | None:
 
     Upstream has it beside torch's, uses it in CUDA graphs, and never destroys it.
     """
-    communicator = getattr(coordinator, "pynccl_comm", None)
+    communicator = coordinator.pynccl_comm
     if communicator is None or not communicator.available:
         return None
     # The function below must not refer to `communicator` itself. That object holds the gloo group, and other ranks see

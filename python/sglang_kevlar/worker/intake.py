@@ -18,6 +18,7 @@ import torch
 from sglang.srt.constants import GPU_MEMORY_ALL_TYPES
 from sglang.srt.managers.io_struct import (
     AbortReq,
+    BaseReq,
     LoadLoRAAdapterFromTensorsReqInput,
     LoadLoRAAdapterReqInput,
     ReleaseMemoryOccupationReqInput,
@@ -27,7 +28,7 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.messages.requests import REQUESTS, RefusedReqOutput
 from sglang_kevlar.messages.weights import MEMORY, UPDATES, FetchWeightsReq
-from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
 from sglang_kevlar.worker.culprit import harmless
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ class GuardedIntake:
 
     def __call__(self, message: Any) -> Any:
         answer = self._answer(message)
-        failed = isinstance(message, UPDATES) and not getattr(answer, "success", True)
+        failed = isinstance(message, UPDATES) and not messages_api.succeeded(answer)
         if failed and self._scheduler.weights is not None:
             self._scheduler.weights.failed()
         return answer
@@ -159,7 +160,8 @@ class GuardedIntake:
 
     def _refusal(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
         kind = type(message).__name__
-        logger.error("%s %s cannot be taken in, and is refused", kind, getattr(message, "rid", ""), exc_info=error)
+        rid = message.rid if isinstance(message, BaseReq) else ""
+        logger.error("%s %s cannot be taken in, and is refused", kind, rid, exc_info=error)
         cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
         if not isinstance(message, REQUESTS):
             return RefusedReqOutput(request=kind, message=cause)

@@ -15,7 +15,7 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import is_dataclass, replace
+from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -25,6 +25,7 @@ import torch
 from sglang.srt.constants import GPU_MEMORY_TYPE_WEIGHTS
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.mm_utils import tensor_hash
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolTransfer
 from sglang.srt.runtime_context import get_memory, get_parallel
 
 from sglang_kevlar.messages.requests import ShadowPlanReq
@@ -71,9 +72,10 @@ def _named(name: bytes, value: Any) -> Any:
         return blake2b(value[:_DIGITS].encode(), digest_size=_DIGITS // 2, key=name).hexdigest() + value[_DIGITS:]
     if isinstance(value, list):
         return [_named(name, each) for each in value] if value and not isinstance(value[0], torch.Tensor) else value
-    for field in ("keys", "prefix_keys"):
-        if is_dataclass(value) and getattr(value, field, None) is not None:
-            return replace(value, **{field: _named(name, getattr(value, field))})  # type: ignore[type-var]
+    if isinstance(value, PoolTransfer) and value.keys is not None:
+        return replace(value, keys=_named(name, value.keys))
+    if isinstance(value, HiCacheStorageExtraInfo) and value.prefix_keys is not None:
+        return replace(value, prefix_keys=_named(name, value.prefix_keys))
     return value
 
 
@@ -106,8 +108,8 @@ class StoredKvScheduler(StageScheduler):
         self._storage()
 
     def _storage(self) -> NamedStorage | None:
-        controller: Any = getattr(self.tree_cache, "cache_controller", None)
-        backend = getattr(controller, "storage_backend", None)
+        controller = self.tree_cache.cache_controller
+        backend = None if controller is None else controller.storage_backend
         if backend is None or type(backend) is NamedStorage:
             return backend
         controller.storage_backend = storage = NamedStorage(backend)

@@ -54,14 +54,14 @@ async def compare(unread: Unread, ours: Tokenize, theirs: Tokenize) -> Unread:
 
 def of_application(app: Any) -> Tokenize:
     """What upstream's endpoint in this process answers."""
-    from sglang.srt.entrypoints.openai.protocol import TokenizeRequest
+    from sglang.srt.entrypoints.openai.protocol import TokenizeRequest, TokenizeResponse
 
     async def tokenize(body: Mapping[str, Any]) -> Sequence[int] | None:
         answer = await app.state.openai_serving_tokenize.handle_request(TokenizeRequest(**body), None)
         if isinstance(answer, Response):  # as `frontend.endpoint_threads` makes it
             answer = parsed(bytes(answer.body))
             return answer.get("tokens") if isinstance(answer, dict) else None
-        return getattr(answer, "tokens", None)
+        return answer.tokens if isinstance(answer, TokenizeResponse) else None
 
     return tokenize
 

@@ -24,6 +24,7 @@ from sglang_kevlar.frontend.peers.forward import Forwarder, Unreachable
 from sglang_kevlar.frontend.shared_port.calls import CallServer, Gone, call, during
 from sglang_kevlar.frontend.shared_port.ports import address_of
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths
+from sglang_kevlar.upstream.adapter import messages_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.tokenizer_manager import KevlarTokenizerManager
@@ -141,7 +142,7 @@ class OtherFrontends:
         if name in control_calls.WEIGHTS:  # no request may run meanwhile, unless generation is paused
             async with self._changing:
                 await self._until_all_answer(name)
-                async with self._held(bool(getattr(request, "abort_all_requests", False))):
+                async with self._held(messages_api.aborts_all_requests(request)):
                     return await do()
         result = await do()
         if isinstance(request, PauseGenerationReqInput) and request.mode == "abort":
