@@ -28,8 +28,14 @@ DIFFERENT |= {"torchaudio"}
 
 def test_the_versions_are_those_that_are_supported() -> None:
     assert sorted(pins.versions()) == sorted(SUPPORTED)
+
+
+def test_the_cuda_extra_keeps_every_release_that_starts() -> None:
     extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert extras["cuda"] == pins.cuda_wanted(pins.default_version())
+    sglang, *others = extras["cuda"]
+    assert others == pins.cuda_wanted(pins.default_version())[1:]
+    releases = ["0.5.20", "0.5.22", *SUPPORTED, "9.0.0"]
+    assert list(Requirement(sglang).specifier.filter(releases)) == [*SUPPORTED, "9.0.0"]
 
 
 @pytest.mark.parametrize("version", pins.versions()[1:])
