@@ -28,6 +28,8 @@ import zipfile
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+from sglang_kevlar.install_engine import pins as engine_pins
+
 ROOT = Path(__file__).resolve().parent.parent
 #: of the pins for a CPU, what belongs to the PyTorch that is there
 OF_TORCH = [
@@ -45,7 +47,7 @@ OF_TORCH = [
     "filelock",
 ]
 #: PyTorch -> the release of SGLang's kernels that is built for it (upstream pins that for its own PyTorch)
-KERNELS = {"2.11": "0.4.5", "2.13": "0.4.7", "2.14": "0.4.10"}
+KERNELS = {"2.11": "0.4.5", "2.13": "0.4.7", "2.14": "0.4.10", "2.15": "0.4.12"}
 #: that the tests run
 MODELS = ["llama", "eagle", "mtp", "vision", "mellum", "qwen3-next", "falcon-h1", "mla-moe"]
 #: imported where there is CUDA, whatever is used of them
@@ -68,17 +70,10 @@ PLATFORMS += ["manylinux2014_x86_64", "manylinux1_x86_64"]
 
 def pins(kernels: str, there: list[str], sglang: str | None) -> list[str]:
     """What is carried: the versions that the tests run with on a CPU, and beside them what CUDA needs."""
-
-    def read(*names: str) -> list[str]:
-        texts = ((ROOT / f"python/sglang_kevlar/install_engine/requirements-{name}.txt").read_text() for name in names)
-        lines = [line.strip() for text in texts for line in text.splitlines()]
-        return [line for line in lines if line and not line.startswith("#")]
-
-    other = [sglang] if sglang else []
-    lines = read("cpu", "cpu-nodeps", *(f"cpu-{version}" for version in other))
-    cuda = [
-        line for line in read("cuda", *(f"cuda-{version}" for version in other)) if line.partition("==")[0] in OF_CUDA
-    ]
+    version = sglang or engine_pins.default_version()
+    cpu = engine_pins.cpu_pins(version)
+    lines = [*cpu.with_dependencies, *cpu.alone]
+    cuda = [line for line in engine_pins.cuda_pins(version) if line.partition("==")[0] in OF_CUDA]
     wanted = {line.partition("==")[0]: line for line in [*lines, *cuda, f"sglang-kernel=={kernels}", *TESTS]}
     return [line for name, line in wanted.items() if name not in (*OF_TORCH, *there)]
 
@@ -144,7 +139,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--folder", type=Path, default=ROOT / "build" / "gpu-pack", help="made anew (%(default)s)")
     parser.add_argument("--piece", type=float, metavar="MIB", help="the most that the machine takes at a time")
-    parser.add_argument("--sglang", choices=["0.5.21"], help="instead of the default version")
+    parser.add_argument("--sglang", choices=engine_pins.versions(), help="instead of the default version")
     parser.add_argument("--python", default="3.12", help="of that machine")
     parser.add_argument("--torch", choices=sorted(KERNELS), default="2.11", help="of that machine")
     parser.add_argument("--there", nargs="+", default=[], metavar="NAME", help="packages that machine has, too")
