@@ -1,10 +1,13 @@
 # SGLang-Kevlar on upstream's own image, for NVIDIA GPUs. From the repository's root:
 #
 #   version=$(scripts/project_version.py)
-#   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version .
+#   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version-sglang0.5 .
 #
 # docs/docker.md says how to run it, and why it is as it is.
-ARG BASE=lmsysorg/sglang:v0.5.23
+
+# the SGLang release
+ARG UPSTREAM=0.5.23
+ARG BASE=lmsysorg/sglang:v${UPSTREAM}
 # hadolint ignore=DL3006
 FROM ${BASE}
 
@@ -15,7 +18,7 @@ USER 0
 COPY . /opt/sglang-kevlar
 RUN /opt/sglang-kevlar/docker/install.sh /opt/sglang-kevlar
 
-ARG UPSTREAM=0.5.23
+ARG UPSTREAM
 # Only for the label, which cannot be read from a file. scripts/project_version.py prints the value.
 ARG KEVLAR_VERSION=""
 LABEL org.opencontainers.image.title="SGLang-Kevlar" \

@@ -3,6 +3,7 @@
 #
 #   docker/build_cpu.sh [arguments of `build`]        such as -t NAME, --build-arg BASE=...
 #
+#   SGLANG_VERSION=...  a supported SGLang release instead of the default one
 #   PIP_CONF=FILE       this configuration of pip while it is built, and not in the image
 #   DEBOOTSTRAP=MIRROR  make the base image with debootstrap from this mirror of Debian (buildah, as root), for where no
 #                       registry is reached
@@ -11,7 +12,11 @@ set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
 version=$(sed -n 's/^__version__ = "\(.*\)"$/\1/p' "$root/python/sglang_kevlar/version.py")
-tag=sglang-kevlar:${version:?not found in python/sglang_kevlar/version.py}-cpu
+name=sglang-kevlar:${version:?not found in python/sglang_kevlar/version.py}
+default=$(sed -n 's/^ARG UPSTREAM=//p' "$root/docker/Dockerfile.cpu")
+sglang=${SGLANG_VERSION:-$default}
+if [ "$sglang" = "$default" ]; then set -- --tag "$name-cpu" "$@"; fi
+set -- --tag "$name-sglang${sglang%.*}-cpu" --build-arg "UPSTREAM=$sglang" "$@"
 for candidate in ${BUILDER:-docker podman buildah}; do
     # A client of Docker without a server builds nothing.
     if command -v "$candidate" >/dev/null && { [ "$candidate" != docker ] || docker info >/dev/null 2>&1; }; then
@@ -39,4 +44,4 @@ fi
 if [ -n "${PIP_CONF:-}" ]; then set -- --secret "id=pip,src=$PIP_CONF" "$@"; fi
 # Images in OCI's format have no health check.
 if [ "$builder" != docker ]; then set -- --format docker "$@"; fi
-"$builder" build --file "$root/docker/Dockerfile.cpu" --tag "$tag" --build-arg "KEVLAR_VERSION=$version" "$@" "$root"
+"$builder" build --file "$root/docker/Dockerfile.cpu" --build-arg "KEVLAR_VERSION=$version" "$@" "$root"

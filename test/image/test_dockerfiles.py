@@ -38,8 +38,8 @@ def test_both_images_are_made_by_the_same_steps() -> None:
 def test_images_have_the_upstream_that_is_supported() -> None:
     pinned = pins.default_version()
     assert pinned in SUPPORTED
-    assert f"ARG BASE=lmsysorg/sglang:v{pinned}\n" in CUDA.read_text()
-    assert f"ARG UPSTREAM={pinned}\n" in common(CUDA)
+    assert f"ARG UPSTREAM={pinned}\nARG BASE=lmsysorg/sglang:v${{UPSTREAM}}\n" in CUDA.read_text()
+    assert f"ARG UPSTREAM={pinned}\n" in CPU.read_text()
 
 
 def test_images_run_as_nobody_in_particular_and_end_by_draining() -> None:

@@ -31,6 +31,7 @@ DOCKERFILE = Path(__file__).parents[2] / "docker/Dockerfile.cpu"
 PINNED = re.findall(r"^ARG UPSTREAM=(\S+)$", DOCKERFILE.read_text(), re.MULTILINE)[0]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2700)]  # the first test waits for the build
+SERVE, LAUNCH_SERVER = ["sglang", "serve"], ["python3", "-m", "sglang.launch_server", "--model-path"]
 CASE = native("greedy", sampling={"max_new_tokens": 400})
 
 
@@ -41,13 +42,12 @@ def image() -> None:
 
 
 class Served:
-    """A server in a container, by the command that upstream's image is given."""
+    """A server in a container, started by one of the commands that SGLang's image is given."""
 
-    def __init__(self, container: Container, log: Path, *flags: str, **environment: str) -> None:
+    def __init__(self, container: Container, log: Path, start: list[str], *flags: str, **environment: str) -> None:
         self.container, self.log, port = container, log, free_port()
         self.url = f"http://127.0.0.1:{port}"
-        model = ["--model-path", "/models/llama-f32", "--dtype", "float32", "--random-seed", "7"]
-        command = ["python3", "-m", "sglang.launch_server", *model, "--port", str(port), *flags]
+        command = [*start, "/models/llama-f32", "--dtype", "float32", "--random-seed", "7", "--port", str(port), *flags]
         self.process = container.start(log, *command, OMP_NUM_THREADS="1", **environment)
 
     def wait(self, path: str, condition: Any, timeout: float = 300) -> httpx.Response:
@@ -66,7 +66,7 @@ class Served:
         """What a container's runtime would signal."""
         for pid in self.container.pids():
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-            if arguments[1:3] == [b"-m", b"sglang_kevlar.launch_server"]:
+            if arguments[1:3] in ([b"-m", b"sglang_kevlar.launch_server"], [b"-m", b"sglang_kevlar"]):
                 return pid
         raise AssertionError("no launcher")
 
@@ -82,17 +82,20 @@ def readable(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.fixture(params=[None, "4711:4711"], ids=["user of the image", "another user"])
-def container(request: pytest.FixtureRequest, readable: Path) -> Iterator[Container]:
-    container = Container(readable, request.param)
+@pytest.fixture
+def container(readable: Path, user: str | None) -> Iterator[Container]:
+    container = Container(readable, user)
     try:
         yield container
     finally:
         container.remove()
 
 
-def test_it_serves_survives_a_kill_and_drains(container: Container, tmp_path: Path) -> None:
-    server = Served(container, tmp_path / "log", "--worker-groups", "2", SGLANG_KEVLAR_REPLACE="1")
+@pytest.mark.parametrize(
+    ("user", "start"), [(None, SERVE), ("4711:4711", LAUNCH_SERVER)], ids=["user of the image", "another user"]
+)
+def test_it_serves_survives_a_kill_and_drains(container: Container, start: list[str], tmp_path: Path) -> None:
+    server = Served(container, tmp_path / "log", start, "--worker-groups", "2", SGLANG_KEVLAR_REPLACE="1")
 
     def whole(answer: httpx.Response) -> bool:
         return [group["state"] for group in answer.json()["groups"]] == ["ready"] * 2
@@ -140,7 +143,7 @@ def plain(readable: Path) -> Iterator[Container]:
 
 
 def test_upstreams_command_is_upstreams_server(plain: Container, tmp_path: Path) -> None:
-    server = Served(plain, tmp_path / "log")
+    server = Served(plain, tmp_path / "log", LAUNCH_SERVER)
     server.wait("/health_generate", lambda answer: answer.status_code == 200)
     assert httpx.get(server.url + "/kevlar/status", timeout=10).status_code == 404
 

@@ -13,6 +13,7 @@ import pytest
 
 from project_version import IMAGE_TAG, MANIFESTS, ROOT, VERSION_FILE, read_version, set_version
 from sglang_kevlar import __version__
+from sglang_kevlar.install_engine import pins
 
 #: Recordings show the version that was recorded, and pins are the versions of other packages.
 UNRELATED = (":!docs/img", ":!*requirements*.txt")
@@ -70,7 +71,28 @@ def test_build_cpu_tags_and_labels_the_image_with_the_version(checkout: Path) ->
     build = subprocess.run(
         [checkout / "docker/build_cpu.sh"], env=environment, capture_output=True, text=True, check=True, timeout=60
     )
-    assert f"--tag sglang-kevlar:{read_version(checkout)}-cpu --build-arg KEVLAR_VERSION=98.7.6 " in build.stdout
+    assert " --build-arg KEVLAR_VERSION=98.7.6 " in build.stdout
+    assert f" --tag sglang-kevlar:{read_version(checkout)}-cpu " in build.stdout
     for name in ("Dockerfile", "Dockerfile.cpu"):
         dockerfile = (ROOT / "docker" / name).read_text()
         assert "\nARG KEVLAR_VERSION" in dockerfile and 'image.version="${KEVLAR_VERSION}"' in dockerfile
+
+
+@pytest.mark.parametrize("release", pins.versions())
+def test_build_cpu_tags_the_image_with_the_release_line(checkout: Path, release: str) -> None:
+    environment = {"PATH": os.environ["PATH"], "BUILDER": "echo", "SGLANG_VERSION": release}
+    build = subprocess.run(
+        [checkout / "docker/build_cpu.sh"], env=environment, capture_output=True, text=True, check=True, timeout=60
+    )
+    assert f" --build-arg UPSTREAM={release} " in build.stdout
+    suffixes = [f"{line_suffix(release)}-cpu", *(["-cpu"] if release == pins.default_version() else [])]
+    assert re.findall(r"--tag (\S+)", build.stdout) == [f"sglang-kevlar:{__version__}{each}" for each in suffixes]
+
+
+@pytest.mark.parametrize("name", MANIFESTS)
+def test_image_tag_names_the_default_release_line(name: str) -> None:
+    assert f"{__version__}{line_suffix(pins.default_version())}" in (ROOT / name).read_text()
+
+
+def line_suffix(release: str) -> str:
+    return f"-sglang{release.rpartition('.')[0]}"

@@ -59,7 +59,7 @@ spec:
                   matchLabels: {app: kevlar-router}
       containers:
         - name: router
-          image: sglang-kevlar:0.1.0
+          image: sglang-kevlar:0.1.0-sglang0.5
           # So `kubectl describe pod` says why it has ended.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

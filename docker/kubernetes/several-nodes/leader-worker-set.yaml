@@ -24,7 +24,7 @@ spec:
         terminationGracePeriodSeconds: 120
         containers:
           - name: node
-            image: sglang-kevlar:0.1.0
+            image: sglang-kevlar:0.1.0-sglang0.5
             securityContext:
               allowPrivilegeEscalation: false
               capabilities: {drop: [ALL]}
