@@ -19,6 +19,8 @@ from server import Server
 from sglang.srt.arg_groups.overrides import resolved_view
 from streams import Streams, through_a_kill
 
+from release_lines import IS_0_5
+
 CHAIN = {"speculative_num_steps": 3, "speculative_eagle_topk": 1, "speculative_num_draft_tokens": 4}
 TREE = {"speculative_num_steps": 3, "speculative_eagle_topk": 4, "speculative_num_draft_tokens": 8}
 
@@ -87,7 +89,9 @@ NAMES = (
     "greedy, long prompt", "all penalties", "log-probs", "regex, penalties", "reasoning tokens", "sampled",
     "sampled, min_p, penalties",
 )  # fmt: skip
-TESTED = cases(seeded=True)
+#: SGLang 1.0 refuses min_p with speculative decoding.
+REFUSED = [case for case in cases(seeded=True) if "min_p" in case.request.params and not IS_0_5]
+TESTED = [case for case in cases(seeded=True) if case.name not in {each.name for each in REFUSED}]
 FEW = [case for case in TESTED if case.name in NAMES]
 
 Answers = dict[str, dict[str, Any]]
@@ -125,6 +129,8 @@ def test_answers_are_those_without_speculation_also_after_a_resume(
     whole = reference(target)
     engine = start(models, target, algorithm in OVERLAPPED, **flags_of(models, algorithm))
     try:
+        for refusal in engine.run([case.request for case in REFUSED]):
+            assert "min_p is not supported" in refusal["error"]
         engine.run([case.request for case in tested])
         # NGRAM guesses what it has seen, so it is only now right.
         answers = engine.run([case.request for case in tested])
