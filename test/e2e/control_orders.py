@@ -57,6 +57,9 @@ def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
         ("/scale_elastic_ep", [{"new_ep_size": 2}]),
         ("/abort_request", [{"rid": "nobody"}, {}]),
         ("/begin_weight_update", [{}, {}, {"selector": "draft"}]),
+        ("/checkpoint/prepare", [{}]),
+        ("/checkpoint/restore", [{}]),
+        ("/plugin_weight_update", [{}]),
         ("/close_session", [{"session_id": "s"}]),
         ("/pull_weights", [{}, {"target_version": "9"}]),
         ("/post_process_weights", [{}]),
@@ -110,6 +113,7 @@ def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
         Call("/update_weights_from_disk", {"model_path": weights, "abort_all_requests": True}, aborts=True),
     ]
     keyed = [Call("/hicache/storage-backend", {}, "PUT"), Call("/hicache/storage-backend", None, "DELETE")]
+    keyed += [Call("/unified-cache/external-linker", None, method) for method in ("PUT", "DELETE")]
     return [*(Call(path, body) for path, bodies in loads for body in bodies), *aborts, *keyed]
 
 

@@ -126,5 +126,5 @@ def test_every_control_route_is_called(server: Server, calls: list[Call]) -> Non
     known = {call.path.partition("?")[0] for call in calls} | GOOD.keys() | LEFT_OUT.keys()
     routes = server.get("/openapi.json").json()["paths"]
     changing = [path for path, operations in routes.items() if {"post", "put", "delete"} & operations.keys()]
-    controls = [path for path in changing if not path.startswith(("/v1/", "/api/"))]  # those are of clients
+    controls = [path for path in changing if not path.startswith(("/v1/", "/v2/", "/api/"))]  # client routes
     assert [path for path in controls if not {path, path.replace("{group}", "0")} & known] == []
