@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from fastapi import FastAPI
+from starlette.middleware import Middleware
+from starlette.responses import PlainTextResponse
+from starlette.testclient import TestClient
 
+from release_lines import IS_0_5
 from sglang_kevlar.frontend import admin_key
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream.adapter import http_api
 
 
 @pytest.mark.parametrize(
@@ -26,3 +32,17 @@ from sglang_kevlar.protocol.launch import KevlarArgs
 )
 def test_when_admin_routes_need_a_key(host, flags, required):
     assert admin_key.is_required(host, KevlarArgs(**flags)) is required
+
+
+def test_middleware_that_answers_by_itself_runs_behind_the_key_check():
+    """As the router's pass-through does. SGLang 1.0 adds its check before our middleware, and 0.5 after it."""
+    app = FastAPI()
+    if not IS_0_5:
+        http_api.check_keys(app, "key", None)
+    http_api.keep_key_check_outermost(app)
+    app.user_middleware.insert(0, Middleware(lambda _: PlainTextResponse("passed through")))
+    if IS_0_5:
+        http_api.check_keys(app, "key", None)
+    client = TestClient(app)
+    assert client.get("/v1/models").status_code == 401
+    assert client.get("/v1/models", headers={"Authorization": "Bearer key"}).text == "passed through"

@@ -25,8 +25,9 @@ def is_required(host: str, args: KevlarArgs) -> bool:
     return not (args.admin_key_optional or all(map(_is_loopback, hosts)))
 
 
-def install(plan: LaunchPlan, server_args: Any, announce: bool) -> None:
+def install(app: Any, plan: LaunchPlan, server_args: Any, announce: bool) -> None:
     """To be called when the application has all its routes. ``announce``: log a line if routes will be refused."""
+    http_api.keep_key_check_outermost(app)
     refusal = f"Admin routes are off: other hosts can reach this server, and it has no admin key. {_WAY_OUT}"
     in_force = http_api.set_admin_key_rule(is_required(server_args.host, plan.kevlar), refusal)
     if in_force and announce and not server_args.admin_api_key and not plan.kevlar.only_routes:

@@ -157,7 +157,7 @@ def serve(
             coming = plain.ServersOfFrontend(manager, servers, manager.plain.relay.servers)
             workers.install(app, coming)
             pods = watches_of(plan.kevlar, coming)
-    admin_key.install(plan, server_args, announce=paths.frontend == 0)
+    admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
     limits.install(app, plan.kevlar, manager.metrics)
     request_ids.install(app, plan.kevlar)
     probe_paths.install(app, plan.kevlar.only_routes)

@@ -28,5 +28,9 @@ def set_admin_key_rule(required: bool, refusal: str) -> bool:
     return False
 
 
+def keep_key_check_outermost(app: Any) -> None:
+    """SGLang 0.5 adds the check last."""
+
+
 def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
     auth.add_api_key_middleware(app, api_key=api_key, admin_api_key=admin_api_key)

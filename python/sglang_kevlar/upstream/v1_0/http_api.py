@@ -11,6 +11,8 @@ from typing import Any
 from sglang.srt.utils import auth
 from sglang.srt.utils.auth import AuthLevel
 
+from sglang_kevlar.upstream.releases import UpstreamMismatch, how_to_install
+
 #: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
 SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
 #: the name of the endpoint function of ``/invocations``
@@ -48,6 +50,22 @@ def set_admin_key_rule(required: bool, refusal: str) -> bool:
     )
     auth.ADMIN_API_KEY_MISSING_MESSAGE = refusal
     return required
+
+
+def keep_key_check_outermost(app: Any) -> None:
+    """Let the key check run before all other middleware, also before what is added to ``app`` later.
+
+    SGLang adds the check when its application is imported, so our middleware would otherwise answer without a key.
+    """
+    build = app.build_middleware_stack
+
+    def build_in_order() -> Any:
+        app.user_middleware.sort(key=lambda middleware: middleware.cls.__module__ != auth.__name__)
+        if app.user_middleware[0].cls.__module__ != auth.__name__:
+            raise UpstreamMismatch(f"SGLang's application has no key check from {auth.__name__}.\n{how_to_install()}")
+        return build()
+
+    app.build_middleware_stack = build_in_order
 
 
 def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
