@@ -15,8 +15,8 @@ from contextvars import ContextVar
 
 import uvicorn.config
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
+from sglang_kevlar.frontend.http_protocol import HttpProtocol
 from sglang_kevlar.frontend.turns import Gate
 
 #: so many requests are read, or ended because their clients have left, in one turn of the event loop
@@ -29,10 +29,8 @@ _came_late: ContextVar[bool] = ContextVar("came_late", default=False)
 _ending = False
 
 
-class PacedConnection(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
+class PacedConnection(HttpProtocol):
     """Uvicorn's end of a connection."""
-
-    app: ASGIApp
 
     #: what has arrived and not been read
     _unread = b""

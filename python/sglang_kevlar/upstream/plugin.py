@@ -15,8 +15,8 @@ from sglang_kevlar.upstream.releases import UpstreamMismatch, how_to_install
 if TYPE_CHECKING:
     from sglang_kevlar.upstream.hooks import Hook
 
-#: Our launcher sets this environment variable to "1" for its processes. Without it, the plug-in changes nothing, so
-#: that `python -m sglang.launch_server` in the same environment behaves as if we were not installed.
+#: Our launcher sets this environment variable to "1" for its processes. Without it,
+#: `python -m sglang.launch_server` in the same environment behaves as if we were not installed.
 ENABLE = "SGLANG_KEVLAR"
 
 
@@ -49,6 +49,15 @@ def register() -> None:
             from sglang_kevlar.processes import metrics_files
 
             metrics_files.install()
+    else:
+        _keep_h11()
+
+
+def _keep_h11() -> None:
+    """Our dependency httptools would make uvicorn change its parser, with the faults that `http_protocol` lists."""
+    from uvicorn.config import HTTP_PROTOCOLS
+
+    HTTP_PROTOCOLS["auto"] = HTTP_PROTOCOLS["h11"]
 
 
 def verify_applied() -> None:
