@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from field_combinations import every_combination, some_of
 from field_values import CHAT, FieldValue, every_field, sample
 from server import Server
 from streams import Repeated
+from test_traces import Collector
 
 from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
@@ -33,10 +35,13 @@ PATIENCE = 1.0
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with Server(
-        models / "llama-f32", tmp_path_factory.mktemp("server") / "log", "--max-running-requests", "16"
-    ) as server:
-        yield server
+    """With metrics, request logs and traces, because each of them reads the requests' fields."""
+    with closing(Collector()) as collector:
+        flags = ("--max-running-requests", "16", "--enable-metrics", "--log-requests", "--log-requests-level", "1")
+        flags += ("--enable-trace", "--otlp-traces-endpoint", collector.endpoint)
+        env = {"OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf"}
+        with Server(models / "llama-f32", tmp_path_factory.mktemp("server") / "log", *flags, env=env) as server:
+            yield server
 
 
 def epochs(server: Server) -> list[int]:
@@ -95,6 +100,17 @@ def test_a_harmful_request_is_refused_with_the_reason(server: Server, path: str,
     answer = httpx.post(server.url + path, json=body, timeout=60)
     assert answer.status_code == 400 and len(answer.text) > 20, answer.text
     assert epochs(server) == before
+
+
+def test_a_request_with_an_unknown_metric_label_is_served_and_counted(server: Server) -> None:
+    def counted() -> float:
+        lines = server.get("/metrics").text.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith("sglang:num_requests_total"))
+
+    before, frontend = counted(), server.frontend_pid()
+    body = {"text": "Hi", "sampling_params": GREEDY, "custom_labels": {"team": "a"}}
+    assert httpx.post(server.url + "/generate", json=body, timeout=60).status_code == 200
+    assert (counted(), server.frontend_pid()) == (before + 1, frontend)
 
 
 def test_a_request_without_a_possible_token_costs_nobody_else_an_answer(server: Server) -> None:

@@ -106,6 +106,7 @@ class Outputs:
         begun: list[InFlight] = []
         mismatched: list[InFlight] = []
         refused: list[tuple[InFlight, Any]] = []
+        failed: list[tuple[str, Exception]] = []
         recorded: dict[int, Progress] = {}
         now, past_endpoints = time.monotonic(), 0
         adds_only = isinstance(batch, BatchStrOutput) and not batch.spec_correct_drafts_histogram
@@ -115,49 +116,51 @@ class Outputs:
                 batch.rids[i] = FENCED_RID
                 continue
             request = self._requests.in_flight[entry.rid]
-            since = request.waits_since
-            if since is not None and now - since > LEAST and entry.had_token:
-                new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
-                self.standstills.went_on(channel.life, entry.rid, since, now, new, retracted)
-            line = request.line
-            if (
-                line is not None
-                and adds_only
-                and batch.finished_reasons[i] is None
-                and line.give(batch.output_strs[i], outputs_api.tokens(batch, i), len(entry.delivered), now)
-            ):
-                past_endpoints += 1
-                batch.rids[i] = FENCED_RID
-                continue
-            if is_refused_resume(entry, batch.finished_reasons[i]):
-                refused.append((request, batch.finished_reasons[i]))
-                batch.rids[i] = FENCED_RID
-                continue
-            reason = batch.finished_reasons[i]
-            if (reason is not None or request.doubt is not None) and self._opinions.asks_another(request, batch, i):
-                batch.rids[i] = FENCED_RID
-                continue
-            if request.direct is not None:
-                request.direct.close()
-            if not entry.had_token:
-                begun.append(request)
             try:
+                since = request.waits_since
+                if since is not None and now - since > LEAST and entry.had_token:
+                    new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
+                    self.standstills.went_on(channel.life, entry.rid, since, now, new, retracted)
+                line = request.line
+                if (
+                    line is not None
+                    and adds_only
+                    and batch.finished_reasons[i] is None
+                    and line.give(batch.output_strs[i], outputs_api.tokens(batch, i), len(entry.delivered), now)
+                ):
+                    past_endpoints += 1
+                    batch.rids[i] = FENCED_RID
+                    continue
+                if is_refused_resume(entry, batch.finished_reasons[i]):
+                    refused.append((request, batch.finished_reasons[i]))
+                    batch.rids[i] = FENCED_RID
+                    continue
+                reason = batch.finished_reasons[i]
+                if (reason is not None or request.doubt is not None) and self._opinions.asks_another(request, batch, i):
+                    batch.rids[i] = FENCED_RID
+                    continue
+                if request.direct is not None:
+                    request.direct.close()
+                if not entry.had_token:
+                    begun.append(request)
                 self._write_down(request, batch, i, now)
+                batch.rids[i] = entry.rid
+                if request.direct is not None and request.line is None and not request.replaying:
+                    request.line = DirectLine(
+                        self._requests.journal, request, request.direct, self.latency, self._clients.count_tokens
+                    )
+                kept = None if request.outcome is None else request.outcome.kept
+                if kept is not None and kept.is_recorded and kept.unrecordable is None:
+                    recorded[i] = kept
+                if reason is not None:
+                    request.ended = True
+                    ended.append(entry)
             except TextMismatch:
                 mismatched.append(request)
                 batch.rids[i] = FENCED_RID
-                continue
-            batch.rids[i] = entry.rid
-            if request.direct is not None and request.line is None and not request.replaying:
-                request.line = DirectLine(
-                    self._requests.journal, request, request.direct, self.latency, self._clients.count_tokens
-                )
-            kept = None if request.outcome is None else request.outcome.kept
-            if kept is not None and kept.is_recorded and kept.unrecordable is None:
-                recorded[i] = kept
-            if reason is not None:
-                request.ended = True
-                ended.append(entry)
+            except Exception as error:
+                failed.append((entry.rid, error))
+                batch.rids[i] = FENCED_RID
         if recorded:
             messages.write(batch, recorded)
         if past_endpoints < len(batch.rids):
@@ -166,6 +169,8 @@ class Outputs:
             self._requests.close(entry)
         for request, reason in refused:
             self._refuse(request, reason, "not_continuable")
+        for rid, cause in failed:
+            self._requests.fail(rid, cause)
         for request in mismatched:
             self._requests.abort_attempt(request)
             differs = "the group that continued it decodes its earlier tokens to another text"

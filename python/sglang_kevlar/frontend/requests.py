@@ -8,6 +8,7 @@ joins, and `frontend.outputs` when a group sends something.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable
@@ -35,6 +36,8 @@ from sglang_kevlar.protocol.group import LossKind
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.upstream import state
 
+logger = logging.getLogger(__name__)
+
 #: seconds that a client is told to wait after a 503
 RETRY_AFTER = 5
 #: The event loop gives held requests to groups in portions, so that other streams get their tokens in between. One
@@ -44,6 +47,8 @@ GIVEN_AT_ONCE = 300_000
 REQUEST_COST = 8192
 #: so many requests of a batch, or of those that are held, are ended in one turn of the event loop
 ABORTED_AT_ONCE = 128
+#: an exception's text may repeat a whole prompt
+MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
 
@@ -448,6 +453,16 @@ class Requests:
                 self._endings.enter(partial(self.abort, AbortReq(rid=sibling)))
         reason = {"type": "abort", "status_code": failure.status, "message": failure.message, "err_type": failure.kind}
         self._clients.finish_aborted(AbortReq(rid=rid, finished_reason=reason))
+
+    def fail(self, rid: str, error: Exception) -> None:
+        """End a request because handling its output has raised ``error`` in this process."""
+        logger.error("Request %r failed in the frontend; other requests are not affected", rid, exc_info=error)
+        if (request := self.in_flight.get(rid)) is None:
+            return
+        if request.entry.attempt is not None and not request.ended:
+            self.abort_attempt(request)
+        message = f"request {rid}: its output could not be processed: {type(error).__name__}: {error}"
+        self.refuse(request, Failure(500, message[:MAX_MESSAGE_LENGTH], "internal"))
 
     def close(self, entry: Entry) -> None:
         """Forget a request that has ended."""

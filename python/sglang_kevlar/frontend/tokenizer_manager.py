@@ -257,6 +257,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             refuse_too_many_answers(obj)
         control_calls.refuse_while_released(self.changes)
         check_call(obj, self.failover.requests.sessions, self.lora_registry if self.enable_lora else None)
+        self.keep_allowed_labels(obj)
         outcome = outcome_of(request)
         refuse_while_ending(self._is_ending, outcome)
         _current_outcome.set(outcome)

@@ -30,7 +30,16 @@ HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 120)
 
 #: why a request was refused or ended; this is the label `kind` of sglang_kevlar_refused_requests_total
 FailureKind = Literal[
-    "invalid", "no_group", "queue_full", "redirect_limit", "poison", "not_continuable", "weights", "shutdown", "timeout"
+    "invalid",
+    "no_group",
+    "queue_full",
+    "redirect_limit",
+    "poison",
+    "not_continuable",
+    "weights",
+    "shutdown",
+    "timeout",
+    "internal",
 ]
 #: Why an answer of a plain server would not go on elsewhere: what the frontend lacks to read the request.
 Unprotected = Literal["files", "chat", "tools", "field", "route"]
