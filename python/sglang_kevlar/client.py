@@ -41,7 +41,7 @@ GENERATION_PATHS = (
 UNAVAILABLE = (502, 503, 504)
 RID_HEADER = "X-Kevlar-Request-Id"
 #: An event that begins like this says that the server ends, and that another one goes on with the answer.
-_GOES_ON_ELSEWHERE = re.compile(rb"(?:^|(?<=\n\n))retry: ")
+_GOES_ON_ELSEWHERE = re.compile(rb"(?:^|(?<=\n))retry: ")
 #: how many characters of a server's error message are repeated
 _MESSAGE = 500
 #: The limits of openai's own client. With httpx's, only 100 streams could run at once.

@@ -203,6 +203,11 @@ FLAGS: dict[str, Flag] = {
         _share,
         "SHARE",
     ),
+    "stream_keep_alive": Flag(
+        "After so much silence, a stream that has begun gets bytes that clients ignore, so that no proxy closes it "
+        "while its request waits for a worker group. 0 sends none.",
+        _not_negative,
+    ),
     "stream_retention": Flag(
         "How long a request with an Idempotency-Key is kept after its end. While it runs, it is aborted when no "
         "client has been attached for this long.",

@@ -27,7 +27,7 @@ START = PROGRAMS / "run_bench_serving.py"
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     flags = ("--served-model-name", "tiny", "--restart-backoff", "0.1", "--restart-backoff-max", "0.5")
     log = tmp_path_factory.mktemp("bench") / "log"
-    with Server(models / "llama-f32", log, *flags, "--poison-deaths", "5") as server:
+    with Server(models / "llama-f32", log, *flags, "--poison-deaths", "5", "--stream-keep-alive", "0.01") as server:
         yield server
 
 

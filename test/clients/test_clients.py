@@ -26,6 +26,8 @@ FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart
 FLAGS += ("--restart-backoff-max", "0.5")
 #: a model with random weights would otherwise pad its JSON with white space for ever
 FLAGS += ("--constrained-json-disable-any-whitespace",)
+#: so that every client meets keep-alives during each failover
+FLAGS += ("--stream-keep-alive", "0.01")
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +79,7 @@ def test_curl(server: Server, watched: Watched, stream: bool) -> None:
     body["sampling_params"] = {"temperature": 0, "max_new_tokens": 300, "ignore_eos": True}
 
     def curl() -> Any:
-        command = ["curl", "-sSN", "--fail", "--max-time", "60", "-H", "Content-Type: application/json"]
+        command = ["curl", "-sSN", "--http2", "--fail", "--max-time", "60", "-H", "Content-Type: application/json"]
         command += ["-d", json.dumps(body), server.url + "/generate"]
         said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         if stream:
@@ -90,3 +92,19 @@ def test_curl(server: Server, watched: Watched, stream: bool) -> None:
         return answer["text"], answer["output_ids"], answer["meta_info"]["finish_reason"]
 
     same_through_a_kill(watched, curl, seed(f"curl {stream}"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("javac") is None, reason="no JDK is installed")
+def test_java_with_default_settings(server: Server, watched: Watched) -> None:
+    body = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "stream": True}
+    body |= {"temperature": 0, "max_tokens": 300, "ignore_eos": True}
+    program = Path(__file__).with_name("programs") / "StreamChat.java"
+
+    def java() -> str:
+        command = ["java", "-Dfile.encoding=UTF-8", program, f"{server.url}/v1/chat/completions", json.dumps(body)]
+        *events, last = subprocess.run(command, capture_output=True, check=True, timeout=120).stdout.splitlines()
+        assert last == b"[DONE]" and json.loads(events[-1])["choices"][0]["finish_reason"] == "length"
+        return "".join(json.loads(event)["choices"][0]["delta"].get("content") or "" for event in events)
+
+    same_through_a_kill(watched, java, seed("java"))

@@ -81,6 +81,13 @@ def test_probes_need_no_key(client: httpx.Client) -> None:
         assert client.get(path, headers={"Authorization": ""}).status_code == status, path
 
 
+def test_sglangs_own_server_reads_the_body_of_a_request_that_offers_http2(plain: PlainServer) -> None:
+    """Our dependency httptools is installed beside it."""
+    headers = {"Connection": "Upgrade", "Upgrade": "h2c"}
+    body = {"text": PROMPT, "sampling_params": {"max_new_tokens": 1}}
+    assert httpx.post(plain.url + "/generate", json=body, headers=headers, timeout=60).status_code == 200
+
+
 def test_operators_have_a_key_of_their_own(client: httpx.Client) -> None:
     assert client.post("/flush_cache").status_code == 401
     assert client.post("/flush_cache", headers={"Authorization": "Bearer other"}).status_code == 200

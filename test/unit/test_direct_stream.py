@@ -25,7 +25,7 @@ from sglang_kevlar.control.journal import Journal
 from sglang_kevlar.control.policy_versions import Wish
 from sglang_kevlar.control.standstills import LEAST
 from sglang_kevlar.frontend import plain_streams
-from sglang_kevlar.frontend.direct_stream import DirectLine, synced_state
+from sglang_kevlar.frontend.direct_stream import ClientConnections, DirectLine, synced_state
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 from sglang_kevlar.frontend.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
@@ -93,7 +93,8 @@ def served() -> Iterator[tuple[str, Manager]]:
     manager = Manager()
     with serving(manager, KeptRuns(0, 1 << 20)) as app:
         build = app.build_middleware_stack
-        plain_streams.install(app)
+        ClientConnections.install(app, keep_alive_s=0)
+        plain_streams.install()
         # Upstream's lifespan would need the whole server.
         server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="error", lifespan="off", http="httptools"))
         thread = threading.Thread(target=server.run)

@@ -170,3 +170,12 @@ def test_a_proxy_may_have_each_server_under_a_path() -> None:
             assert [asked.path for asked in server.asked] == ["/engine/model_info", "/engine/generate"]
 
     asyncio.run(main())
+
+
+def test_an_interim_response_is_not_taken_for_the_answer() -> None:
+    hints = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
+
+    async def script(streams: PlainServerHttp) -> None:
+        assert await streams.ask("/generate", body={}) == (200, [1])
+
+    talk(Server([hints, EVENTS, chunk(b"[1]") + b"0\r\n\r\n"]), script)

@@ -82,3 +82,11 @@ def test_errors_and_nonsense() -> None:
     for data in (b"<html>\n\n", b"data: {\n\n", b'data: {"text":"a"}\n\n', b'data: {"text":1,"output_ids":[]}\n\n'):
         with pytest.raises(BadEvent):
             read(data, 10_000)
+
+
+@pytest.mark.parametrize("repeats", [True, False])
+@pytest.mark.parametrize("between", [b"\r\n\r\n", b"\n\n\n\n", b"\n\n\n", b"\n\n: ping\n\n", b"\n\n:\n"])
+def test_keep_alives_and_a_proxys_line_ends_change_no_event(repeats, between) -> None:
+    data, _, _ = stream(20, repeats)
+    for size in (1, 7, len(data)):
+        assert read(data.replace(b"\n\n", between), size) == read(data, size)

@@ -296,6 +296,10 @@ def test_a_server_that_ends_says_that_another_one_goes_on() -> None:
         with pytest.raises(httpx.RemoteProtocolError):
             exchange.rest()
         assert exchange.rest() == b""
+    keep_alive = b":\n"
+    assert b"".join(map(exchange.feed, [event, keep_alive, told])) == event + keep_alive
+    with pytest.raises(httpx.RemoteProtocolError):
+        exchange.rest()
 
 
 def test_it_gives_up_with_the_last_error(service: Service) -> None:

@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.control.journal import Entry, Journal
 from sglang_kevlar.control.standstills import LEAST
+from sglang_kevlar.frontend.keep_alive import KeepAlive
 from sglang_kevlar.observability.latency import RollingLatency
 
 if TYPE_CHECKING:
@@ -52,17 +53,17 @@ def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> 
 class ClientConnection:
     """The end of a client's connection while one request is answered there."""
 
-    __slots__ = ("_send", "cycle", "last")
+    __slots__ = ("cycle", "keep_alive", "last")
 
-    def __init__(self, send: Any) -> None:
-        self._send = send
+    def __init__(self, send: Any, keep_alive_s: float = 0.0) -> None:
+        self.keep_alive = KeepAlive(send, keep_alive_s)
         #: uvicorn's side of the request; another server gives nobody its connection
         self.cycle: Any = getattr(send, "__self__", None)
         #: the last piece of the response that was written
         self.last = b""
 
     async def send(self, message: Message) -> None:
-        await self._send(message)
+        await self.keep_alive.send(message)
         self.last = message.get("body", b"")
 
     @property
@@ -74,14 +75,25 @@ class ClientConnection:
 class ClientConnections:
     """The outermost ASGI layer. It puts a `ClientConnection` into the scope of each request."""
 
-    def __init__(self, app: ASGIApp) -> None:
+    def __init__(self, app: ASGIApp, keep_alive_s: float) -> None:
         self._app = app
+        self._keep_alive_s = keep_alive_s
+
+    @classmethod
+    def install(cls, app: Any, keep_alive_s: float) -> None:
+        """To be called before ``app`` serves."""
+        build = app.build_middleware_stack
+        app.build_middleware_stack = lambda: cls(build(), keep_alive_s)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http":
-            connection = scope[SCOPE_KEY] = ClientConnection(send)
-            send = connection.send
-        await self._app(scope, receive, send)
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        connection = scope[SCOPE_KEY] = ClientConnection(send, self._keep_alive_s)
+        try:
+            await self._app(scope, receive, connection.send)
+        finally:
+            connection.keep_alive.stop()
 
 
 class DirectStream:
@@ -153,6 +165,7 @@ class DirectStream:
             json = _encode_json(text)
             size = len(self._before) + len(json) + len(self._after)
             cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
+            self._connection.keep_alive.written_at = time.monotonic()
 
     async def _write_later(self) -> None:
         while self._waiting:

@@ -120,6 +120,7 @@ def serve(
         workers,
     )
     from sglang_kevlar.frontend.admin_port import AdminPort, MetricsPort
+    from sglang_kevlar.frontend.direct_stream import ClientConnections
     from sglang_kevlar.frontend.first_steps import log_first_steps
     from sglang_kevlar.frontend.groups_engine import GroupsEngine
     from sglang_kevlar.frontend.kept import endpoints as kept_endpoints
@@ -136,10 +137,11 @@ def serve(
     manager, templates, port_args, init_result, watchdog = GroupsEngine.launch(server_args, plan, paths)
     app = manager.app = http_server.app
     connections.install()
+    ClientConnections.install(app, plan.kevlar.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.frontend import plain_streams
 
-        plain_streams.install(app)
+        plain_streams.install()
     middleware.install(app, manager.kept)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.tell_of_server(app, manager.groups.ranks)

@@ -9,17 +9,15 @@ from typing import Any, TypeAlias
 from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompletion
 
-from sglang_kevlar.frontend.direct_stream import SCOPE_KEY, ClientConnections, DirectStream
+from sglang_kevlar.frontend.direct_stream import SCOPE_KEY, DirectStream
 from sglang_kevlar.frontend.outcome import outcome_of
 from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 
-def install(app: Any) -> None:
-    """Give these streams a `DirectStream`. To be called before ``app`` serves."""
-    build = app.build_middleware_stack
-    app.build_middleware_stack = lambda: ClientConnections(build())
+def install() -> None:
+    """Give these streams a `DirectStream`, in applications with `ClientConnections`."""
     for owner, name, is_plain in (
         (OpenAIServingChat, b"content", _is_plain_chat),
         (OpenAIServingCompletion, b"text", _is_plain_completion),

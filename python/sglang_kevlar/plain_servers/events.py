@@ -155,7 +155,7 @@ class EventReader:
     def feed(self, data: bytes) -> Sequence[Event | Failed]:
         """The events that ``data`` completes. Raises BadEvent."""
         buffer = self._buffer
-        buffer += data
+        buffer += data.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
         events: list[Event | Failed] = []
         begin = 0
         while (end := buffer.find(_END, max(begin, self._searched))) >= 0:
@@ -169,8 +169,10 @@ class EventReader:
         return events
 
     def _read(self, event: bytes) -> Sequence[Event | Failed]:
-        """The event, or none if it is the mark of the end."""
-        if event.startswith(_DONE):
+        """The event, or none if it is a keep-alive or the mark of the end."""
+        if not event.startswith(_DATA):
+            event = b"\n".join(line for line in event.split(b"\n") if line and not line.startswith(b":"))
+        if not event or event.startswith(_DONE):
             return ()
         try:
             read = (self._read_rest(event) if self._repeats else None) or self._read_whole(event)

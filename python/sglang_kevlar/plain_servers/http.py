@@ -132,8 +132,8 @@ class ServerConnection(asyncio.Protocol):
             self._has_no_length = False
 
     def on_headers_complete(self) -> None:
-        if not self._began.done():
-            self._began.set_result(self._parser.get_status_code())
+        if not self._began.done() and (status := self._parser.get_status_code()) >= 200:
+            self._began.set_result(status)
 
     def on_body(self, piece: bytes) -> None:
         if self._take is None:
@@ -148,6 +148,8 @@ class ServerConnection(asyncio.Protocol):
                     self._ended.set_result(result)
 
     def on_message_complete(self) -> None:
+        if not self._began.done():  # an interim response, such as 103 Early Hints
+            return
         self.is_complete = True
         self.may_go_on = not self.is_lost and self._parser.should_keep_alive()  # it knows this only now
         if self._take is not None and not self._ended.done():

@@ -71,6 +71,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     shadow_bandwidth: float = 0.0
     shadow_transport: Literal["shm", "tcp", "mooncake"] = "shm"  # see `transport.choose`
     shadow_audit: float = 0.0
+    stream_keep_alive: float = 15.0
     stream_retention: float = 60.0
     stream_memory: int = 256
     media_memory: int = 8192

@@ -1,0 +1,38 @@
+"""nginx, with its default timeout of 60 s, keeps a stream open through a longer outage of the only worker group."""
+
+from __future__ import annotations
+
+import signal
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import balancer
+import pytest
+from balancer import Balancer
+from cases import native
+from server import Server
+from streams import Streams
+
+OUTAGE_S = 70
+CASE = native("greedy", sampling={"max_new_tokens": 400})
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(balancer.unavailable("nginx") is not None, reason="no nginx")
+def test_a_stream_outlives_an_outage_that_is_longer_than_the_proxys_timeout(models: Path, tmp_path: Path, monkeypatch):
+    documented = balancer.documented
+    monkeypatch.setattr(balancer, "documented", lambda *args: documented(*args).replace("proxy_read_timeout", "#"))
+    flags = ("--stop-grace", str(OUTAGE_S), "--hang-timeout", str(OUTAGE_S))
+    with (
+        Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server,
+        Balancer({"a": ("127.0.0.1", server.port)}, kind="nginx") as nginx,
+    ):
+        expected = CASE.run(nginx.url)
+        streams = Streams(SimpleNamespace(url=nginx.url), [CASE])
+        streams.wait()
+        server.kill(0, "rank", signal.SIGSTOP)
+        stopped_at = time.monotonic()
+        (resumed,) = streams.answers()
+        assert time.monotonic() - stopped_at > 60
+    assert expected.difference(resumed) is None and resumed.redirects == 1

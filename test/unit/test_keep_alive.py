@@ -1,0 +1,85 @@
+"""A stream that stalls gets bytes that its clients ignore, and only between two events."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+
+import pytest
+from anthropic._streaming import SSEDecoder as AnthropicDecoder
+from openai._streaming import SSEDecoder as OpenAIDecoder
+
+from frontend_fakes import VirtualLoop, run_virtual
+from sglang_kevlar.frontend import keep_alive
+from sglang_kevlar.frontend.keep_alive import KeepAlive
+
+INTERVAL_S = 15.0
+SSE = [(b"content-type", b"text/event-stream; charset=utf-8")]
+RESUMABLE = [*SSE, (b"x-kevlar-request-id", b"r")]
+EVENT = b"data: 1\n\n"
+
+
+@pytest.fixture
+def written(monkeypatch):
+    """Plays a response in virtual time, in which a number is a pause. Returns (time, bytes) of all that is written."""
+    loop = VirtualLoop()
+    monkeypatch.setattr(keep_alive, "time", SimpleNamespace(monotonic=loop.time))
+
+    def play(headers, *steps, interval_s=INTERVAL_S):
+        pieces, start = [], loop.time()
+
+        async def send(message):
+            if message.get("body"):
+                pieces.append((round(loop.time() - start), message["body"]))
+
+        async def respond():
+            response = KeepAlive(send, interval_s)
+            await response.send({"type": "http.response.start", "status": 200, "headers": headers})
+            for step in steps:
+                if isinstance(step, bytes):
+                    await response.send({"type": "http.response.body", "body": step, "more_body": True})
+                else:
+                    await asyncio.sleep(step)
+            await response.send({"type": "http.response.body"})
+            await asyncio.sleep(10 * INTERVAL_S)
+
+        run_virtual(loop, respond())
+        return pieces
+
+    return play
+
+
+def test_a_keep_alive_follows_each_interval_of_silence_until_the_stream_ends(written):
+    assert written(SSE, 10, EVENT, 10, EVENT, 40, EVENT) == [
+        *((10, EVENT), (20, EVENT)),
+        *((35, b"\n\n"), (50, b"\n\n")),
+        (60, EVENT),
+    ]
+
+
+def test_no_keep_alive_lands_inside_an_event(written):
+    assert [piece for _, piece in written(SSE, b"data: ", 100, b"1\n", 100, b"\n")] == [b"data: ", b"1\n", b"\n"]
+
+
+@pytest.mark.parametrize(
+    "headers", [[(b"content-type", b"application/json")], [*SSE, (b"content-encoding", b"gzip")], []]
+)
+def test_other_responses_get_none(written, headers):
+    assert written(headers, EVENT, 100) == [(0, EVENT)]
+
+
+def test_an_interval_of_zero_sends_none(written):
+    assert written(SSE, EVENT, 100, interval_s=0) == [(0, EVENT)]
+
+
+@pytest.mark.parametrize("decoder", [OpenAIDecoder, AnthropicDecoder])
+@pytest.mark.parametrize(("headers", "event"), [(SSE, EVENT), (RESUMABLE, b"id: r:1.0\n" + EVENT)])
+def test_the_sdks_see_no_further_event(written, decoder, headers, event):
+    pieces = [piece for _, piece in written(headers, event, 100, event)]
+    assert len(pieces) > 2 and [each.data for each in decoder().iter_bytes(iter(pieces))] == ["1", "1"]
+
+
+def test_every_line_of_an_ollama_stream_stays_json(written):
+    pieces = [piece for _, piece in written([(b"content-type", b"application/x-ndjson")], b"1\n", 100, b"2\n")]
+    assert len(pieces) > 2 and [json.loads(line) for line in b"".join(pieces).splitlines()] == [1, 2]
