@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,13 +15,14 @@ import time
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 import uvloop
 import zmq
 import zmq.asyncio
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.control import membership
+from sglang_kevlar.control import detection, membership
 from sglang_kevlar.control.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.group_watch.monitor import GroupMonitor
 from sglang_kevlar.group_watch.process_watch import ProcessWatch
@@ -261,6 +264,35 @@ def test_a_busy_process_past_its_deadline_gets_longer(program):
         await world.until(GroupSuspect)
         lost = await world.until(GroupLost)
         assert lost.kind == "hang" and lost.detect_s > 1.5
+
+    in_world(scenario, hang_timeout=1.0)
+
+
+@pytest.mark.parametrize("compile_time_s", [300.0, 1.0], ids=["the compiler ends", "the compiler never ends"])
+def test_a_rank_that_waits_for_the_compiler_of_another_group_is_given_time(tmp_path, monkeypatch, compile_time_s):
+    monkeypatch.setattr(detection, "COMPILE_TIME_S", compile_time_s)
+    lock, nvcc = tmp_path / "lock", shutil.copy(shutil.which("sleep"), tmp_path / "nvcc")
+
+    async def scenario(world: World) -> None:
+        compiling, waiting = world.group(0), world.group(1)
+        # This stands for a supervisor and its rank, which may still be starting.
+        compiling.supervisor = compiling.spawn("supervisor", PROGRAMS / "locking_rank.py", lock, nvcc, "60")
+        while not (compilers := psutil.Process(compiling.supervisor.pid).children()):
+            await asyncio.sleep(0.01)
+        try:
+            compiling.report("starting")
+            waiting.members = [waiting.spawn("rank0", PROGRAMS / "locking_rank.py", lock)]
+            waiting.beat("rank0", Phase.FORWARD)
+            waiting.report()
+            assert "kernel that is being compiled" in (await world.until(GroupSuspect, 1)).why
+            if compile_time_s > 1:
+                await asyncio.sleep(3)
+                assert not [event for event in world.events if isinstance(event, GroupLost)]
+                compilers[0].kill()
+            assert (await world.until(GroupLost, 1)).kind == "hang"
+        finally:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                compilers[0].kill()
 
     in_world(scenario, hang_timeout=1.0)
 

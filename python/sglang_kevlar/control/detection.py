@@ -46,6 +46,9 @@ TOLD_TO_END = "is told to end"
 #: How many seconds beyond ``stop_grace`` are counted. They pass half as fast when the process runs again, so that a
 #: group with a CPU limiter does not get its requests back at once.
 HELD_UP_REST = 1.0
+#: While a process of the launch compiles a kernel, deadlines are longer by at most this, which is the default of
+#: SGLang's own watchdog. Any rank may be waiting for that compiler's file lock.
+COMPILE_TIME_S = 300.0
 #: seconds after which a phase counts as long, unless a quarter of its deadline is less
 LONG = 1.0
 #: seconds between two samples of the CPU time of a process that is in a long phase
@@ -74,6 +77,8 @@ class Observation(msgspec.Struct, frozen=True):
     traced: frozenset[str] = frozenset()
     #: for stopped processes, a number that stays the same until the process runs again
     runs: Mapping[str, int] = {}
+    #: whether a process of the launch runs a compiler; only known once a phase `nears_deadline`
+    compiling: bool = False
 
 
 class Loss(msgspec.Struct, frozen=True):
@@ -94,6 +99,8 @@ class PhaseWatch:
         self.age = 0.0
         #: seconds in which its epoch was held up, and which count as neither
         self.held_up = 0.0
+        #: seconds in which a compiler ran, and which count as neither
+        self.compiled = 0.0
         self._sample: tuple[CpuTime, float] | None = None
         self._running = False
 
@@ -132,6 +139,12 @@ def lasts_long(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
     """Whether a process has been in its phase so long that it may hang, and that others may wait for it."""
     limit = deadline(beat, args)
     return limit is not None and now - beat.since_ns / 1e9 > min(LONG, limit / 4)
+
+
+def nears_deadline(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
+    """Whether a process has used up half of the time for its phase."""
+    limit = deadline(beat, args)
+    return limit is not None and now - beat.since_ns / 1e9 > limit / 2
 
 
 class EpochWatch:
@@ -256,6 +269,10 @@ class EpochWatch:
                 continue
             if held_up and watch.held_up < HELD_UP_TIME:
                 watch.held_up += tick
+                continue
+            if obs.compiling and watch.compiled < COMPILE_TIME_S and nears_deadline(beat, self._args, now):
+                watch.compiled += tick
+                suspicions.append(f"{name} may be waiting for a kernel that is being compiled")
                 continue
             watch.advance(tick, obs.cpu.get(name))
             if watch.watched > limit:

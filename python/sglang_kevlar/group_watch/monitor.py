@@ -21,6 +21,7 @@ from sglang_kevlar.cluster.driver import RareLog
 from sglang_kevlar.control.detection import CALM_INTERVAL, OBSERVE_INTERVAL, SUPERVISOR
 from sglang_kevlar.control.membership import Event, Group, GroupMembership
 from sglang_kevlar.control.ticks import until_next
+from sglang_kevlar.group_watch.compilers import CompilerWatch
 from sglang_kevlar.group_watch.interface import GroupSource, processes
 from sglang_kevlar.group_watch.process_watch import ProcessWatch, observe
 from sglang_kevlar.processes.process import THREAD_END_CHECKS
@@ -62,6 +63,7 @@ class GroupMonitor(GroupSource):
         self._args = args
         self._decoder = msgspec.msgpack.Decoder(GroupReportMessage)
         self._watched = [_Watched() for _ in self.table.groups]
+        self._compilers = CompilerWatch(lambda: [w.report.supervisor.pid for w in self._watched if w.report])
         self._heard = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._log = RareLog(logger)
@@ -220,7 +222,7 @@ class GroupMonitor(GroupSource):
         for ref, watch in watched.processes.items():
             if not watch.thread_pidfds:
                 self._watch_threads(group, ref, watch)
-        obs, dead = observe(watched.processes.values(), self._args, now)
+        obs, dead = observe(watched.processes.values(), self._args, now, compilers=self._compilers)
         if dead:
             self._on_exit(group, dead[0])
             return

@@ -6,7 +6,8 @@ import os
 import signal
 from collections.abc import Iterable
 
-from sglang_kevlar.control.detection import SAMPLE_INTERVAL, CpuTime, Observation, lasts_long
+from sglang_kevlar.control.detection import SAMPLE_INTERVAL, CpuTime, Observation, lasts_long, nears_deadline
+from sglang_kevlar.group_watch.compilers import CompilerWatch
 from sglang_kevlar.group_watch.heartbeat import HeartbeatReader
 from sglang_kevlar.processes.process import DYING, children, open_threads, times_run
 from sglang_kevlar.protocol.group import ProcessRef
@@ -122,7 +123,11 @@ class ProcessWatch:
 
 
 def observe(
-    processes: Iterable[ProcessWatch], args: KevlarArgs, now: float, leave_out: Phase | None = None
+    processes: Iterable[ProcessWatch],
+    args: KevlarArgs,
+    now: float,
+    leave_out: Phase | None = None,
+    compilers: CompilerWatch | None = None,
 ) -> tuple[Observation, list[ProcessRef]]:
     """Look once at all processes of an epoch. Returns what `EpochWatch` judges, and the processes that are dead.
 
@@ -149,7 +154,12 @@ def observe(
         if now - process.sampled_at >= SAMPLE_INTERVAL and lasts_long(beat, args, now):
             cpu[name] = process.cpu_time()
             process.sampled_at = now
-    return Observation(beats, frozenset(stopped), cpu, frozenset(traced), stopped), dead
+    compiling = (
+        compilers is not None
+        and any(nears_deadline(beat, args, now) for beat in beats.values())
+        and compilers.is_compiling(now)
+    )
+    return Observation(beats, frozenset(stopped), cpu, frozenset(traced), stopped, compiling), dead
 
 
 def _split_stat(data: bytes) -> list[bytes]:

@@ -31,6 +31,8 @@ _PR_SET_CHILD_SUBREAPER = 36
 HABITS = (signal.SIGHUP, signal.SIGUSR1)
 #: how many seconds the children of a dead process have to end by themselves
 _LAST_WISH = 1.0
+#: makes a rank or a detokenizer print the Python stacks of its threads; no library of SGLang's uses this signal
+DUMP_STACKS = signal.SIGRTMIN + 7
 
 
 class ProcessId(NamedTuple):
@@ -90,6 +92,20 @@ def children(pid: int) -> list[int]:
     This looks at all processes, because not every kernel lists the children of a thread in /proc.
     """
     return [child for child, stat in _all_processes() if stat.parent == pid]
+
+
+def names_of_descendants(roots: Collection[int]) -> set[str]:
+    """The command names of all processes below ``roots``."""
+    below: dict[int, list[int]] = {}
+    for pid, stat in _all_processes():
+        below.setdefault(stat.parent, []).append(pid)
+    names, waiting = set(), list(roots)
+    while waiting:
+        for child in below.pop(waiting.pop(), ()):
+            waiting.append(child)
+            with contextlib.suppress(OSError), open(f"/proc/{child}/comm", "rb") as file:
+                names.add(file.read().strip().decode(errors="replace"))
+    return names
 
 
 def _all_processes() -> Iterator[tuple[int, _Stat]]:
@@ -316,7 +332,7 @@ def record(directory: str, name: str, process: ProcessId) -> None:
     # When the disk is full, the caller has to go on: others serve. The process ends with its parent all the same.
     with contextlib.suppress(OSError):
         os.makedirs(directory, mode=0o700, exist_ok=True)
-        with open(temporary, "w") as file:
+        with open(temporary, "w", encoding="utf-8") as file:
             file.write(f"{process.pid} {process.start_ticks}")
         os.replace(temporary, f"{directory}/{name}")
 
@@ -338,7 +354,7 @@ def recorded(directory: str, prefix: str = "") -> list[ProcessId]:
     for name in names:
         if name.startswith(prefix) and not name.startswith("."):
             try:
-                with open(f"{directory}/{name}") as file:
+                with open(f"{directory}/{name}", encoding="utf-8") as file:
                     pid, start_ticks = map(int, file.read().split())
             except (FileNotFoundError, ValueError):
                 continue

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from sglang_kevlar.control.detection import CALM_INTERVAL, HELD_UP, EpochWatch, Loss, lasts_long
+from sglang_kevlar.group_watch.compilers import CompilerWatch
 from sglang_kevlar.group_watch.process_watch import ProcessWatch, observe
 from sglang_kevlar.protocol.group import ProcessRef
 from sglang_kevlar.protocol.heartbeat import Phase
@@ -33,6 +35,7 @@ class LocalWatch:
                 self._processes.append(ProcessWatch(ref, paths.heartbeat(group, epoch, ref.name)))
             except OSError:
                 continue  # the process is dead, and its supervisor is about to see that
+        self._compilers = CompilerWatch(lambda: [os.getpid()])
         #: when `look` is to be called again
         self.next_look = 0.0
         #: whether a rank here is in a long phase, for which ranks of other nodes may wait
@@ -47,7 +50,7 @@ class LocalWatch:
         """``held_up_elsewhere``: whether ranks here may wait for one of another node that is held up."""
         self.next_look = now + CALM_INTERVAL
         # An idle rank waits for the first rank, which runs on another node. That node judges the first rank.
-        obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE)
+        obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE, compilers=self._compilers)
         self.busy = any(lasts_long(beat, self._args, now) for beat in obs.beats.values())
         self._evidence.on_report(suspicions_elsewhere=[f"another node {HELD_UP}"] if held_up_elsewhere else [])
         return self._evidence.observe(obs, now)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
+from sglang.srt.runtime_context import get_exec
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.pool_memory.borrowed import NotNow
@@ -23,6 +24,7 @@ from sglang_kevlar.shadow.rank import RankShadow
 from sglang_kevlar.worker import owners, replicas
 from sglang_kevlar.worker.bootstrap import Incarnation, describe
 from sglang_kevlar.worker.engine_group import meeting_port
+from sglang_kevlar.worker.sampler_warm_up import compile_sampler
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 from sglang_kevlar.worker.weights.at_start import StartWeights
 from sglang_kevlar.worker.weights.rank import RankWeights
@@ -88,6 +90,7 @@ class RankScheduler(KevlarScheduler):
         return start(self, self._computes_prompts, plan.kevlar.advertise or LOOPBACK, port)
 
     def wait_for_turn(self) -> None:
+        compile_sampler(self.device, get_exec().kernel.sampling_backend)
         if self._epoch.incarnation.ahead:
             self.compute_first_passes()
             self._epoch.incarnation.heartbeat.start()
