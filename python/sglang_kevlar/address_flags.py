@@ -102,3 +102,12 @@ def usable_name(value: str | None) -> str | None:
     if value is None or re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", value):
         return None
     return f"must be 1 to 64 letters, digits, dots, dashes or underscores and begin with no dot or dash, got {value!r}"
+
+
+def usable_key(key: str | None) -> str | None:
+    """What is wrong with an API key that is sent in a header; None if nothing is."""
+    if key == "":
+        return "must not be empty"
+    if key is not None and not key.isprintable():
+        return "must not contain control characters; a secret made with `echo` ends with a newline"
+    return None

@@ -54,6 +54,12 @@ def test_a_request_has_what_was_given_and_no_id() -> None:
     assert (path, body) == ("/generate", {"input_ids": [1, 2], "return_logprob": True, "logprob_start_len": 0})
 
 
+def test_a_video_of_decoded_frames_is_refused_with_the_reason() -> None:
+    request = GenerateReqInput(input_ids=[1], video_data=[numpy.zeros((2, 3, 4, 4))])
+    with pytest.raises(ValueError, match="give each video's path or URL"):
+        asked(lambda engine: anext(engine.generate_request(request)))
+
+
 def test_a_control_call_goes_to_the_route_of_its_name() -> None:
     ((path, body),) = asked(lambda engine: engine.pause_generation(PauseGenerationReqInput(mode="abort")))
     assert path == "/pause_generation" and body["mode"] == "abort"

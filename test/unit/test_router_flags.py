@@ -98,6 +98,8 @@ def test_flags_of_the_server_and_their_values_stay_its_own() -> None:
         ("--tls-cert-path a --tls-key-path b", "--ssl-certfile=a --ssl-keyfile=b"),
         ("--max-concurrent-requests -1", "--max-concurrent-requests=-1"),
         ("--max-concurrent-requests 0 --queue-size 0", "--max-concurrent-requests=-1 --queue-size=0"),
+        ("--reasoning-parser deepseek_r1", "--reasoning-parser=deepseek-r1"),
+        ("--reasoning-parser qwen3_thinking", "--reasoning-parser=qwen3-thinking"),
         ("--tool-call-parser llama", "--tool-call-parser=llama3"),
         ("--tool-call-parser json --model-path /not/here", ""),
         ("--model-path org/model --tokenizer-path a/tokenizer.json", "--model-path=org/model --tokenizer-path=a"),

@@ -254,6 +254,7 @@ def test_keys(tmp_path) -> None:
         ({"url": 5}, "application/json", 422, "url is missing"),
         ({"url": "ftp://127.0.0.1:1"}, "application/json", 400, "http://HOST:PORT"),
         ({"worker_type": "encode"}, "application/json", 400, "regular, prefill, decode"),
+        ({"api_key": "key\r\nX-Other: 1"}, "application/json", 400, "control characters"),
         ({"api_key": 5}, "application/json", 400, "api_key"),
     ],
 )

@@ -63,7 +63,7 @@ class SecondOpinions:
         others = {group: load for group, load in serving.items() if group != attempt.group}
         if not others:
             return False
-        logger.warning("worker group %d failed request %s: another one is asked", attempt.group, entry.rid)
+        logger.warning("Request %r failed on worker group %d; retrying on another group", entry.rid, attempt.group)
         request.doubt = Doubt(attempt.group, attempt.epoch, reason, at_once=not (entry.had_token or tokens))
         self._requests.take_away(entry)
         self._requests.move(request, min(others, key=lambda group: (others[group].tokens, group)))

@@ -11,7 +11,7 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from sglang_kevlar.address_flags import worker_url
+from sglang_kevlar.address_flags import usable_key, worker_url
 from sglang_kevlar.control.plain_servers import NamedServer, PlainServer, TooMany
 from sglang_kevlar.plain_servers.coming import ComingServers
 from sglang_kevlar.upstream.adapter import http_api
@@ -107,6 +107,8 @@ def _named(servers: ComingServers, request: Request, body: bytes) -> NamedServer
         raise _Refused(bad, "BAD_REQUEST", f"worker_type {str(kind)[:64]!r}: must be one of {', '.join(_KINDS)}")
     if key is not None and not isinstance(key, str):
         raise _Refused(bad, "BAD_REQUEST", "api_key: must be a string")
+    if problem := usable_key(key):
+        raise _Refused(bad, "BAD_REQUEST", f"api_key: {problem}")
     try:
         return NamedServer(worker_url(fields["url"]), key or servers.key)
     except ValueError as error:

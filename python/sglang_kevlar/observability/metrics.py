@@ -356,7 +356,7 @@ def _group_of(metric: str, labels: dict[str, str]) -> str | None:
 def forget_dead_processes(directory: str) -> None:
     """Remove the gauges of dead processes, ours and upstream's. Counters stay, because they are added up.
 
-    Call this on the event loop that serves /metrics: prometheus_client fails if a file disappears while it reads.
+    Another frontend may be reading them. prometheus_client skips a live gauge's file that disappears meanwhile.
     """
     for name in os.listdir(directory):
         match = _LIVE_GAUGE.fullmatch(name)

@@ -165,7 +165,7 @@ class PlainServerChannel(QueuedChannel):
             else:
                 await self._embed(message, body)
         except Exception as error:  # or its client would wait for ever
-            logger.exception("the answer of %s to request %s cannot be used", self.http.url, rid)
+            logger.exception("the answer of %s to request %r cannot be used", self.http.url, rid)
             self._end(rid, 500, f"the answer of {self.http.url} cannot be used: {type(error).__name__}: {error}")
         finally:
             self._runs.pop(rid, None)
@@ -216,7 +216,7 @@ class PlainServerChannel(QueuedChannel):
                 except OSError as error:
                     breaks, deaths = breaks + 1, deaths + isinstance(error, PromptLost)
                     if isinstance(error, PromptFailed):
-                        logger.info("request %s has its prompt computed anew: %s", rid, error)
+                        logger.info("request %r has its prompt computed anew: %s", rid, error)
                     if self._pairs is not None:
                         self._spawn(self._abort(wire_rid))  # it may wait for KV that nobody sends
                     if deaths >= MOST_DEATHS:

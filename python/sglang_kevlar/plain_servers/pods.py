@@ -96,10 +96,11 @@ class PodWatch:
     def _session(self) -> aiohttp.ClientSession:
         authority = self._cluster.account / "ca.crt"
         context = ssl.create_default_context(cafile=str(authority) if authority.exists() else None)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would refuse the authority of old clusters
         return aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context), cookie_jar=aiohttp.DummyCookieJar())
 
     def _ask(self, session: aiohttp.ClientSession, **query: str) -> Any:
-        token = (self._cluster.account / "token").read_text().strip()  # each has an end
+        token = (self._cluster.account / "token").read_text(encoding="utf-8").strip()  # each has an end
         return session.get(
             self._cluster.url + self._path,
             params={"labelSelector": self.labels, **query},

@@ -45,6 +45,9 @@ class EngineOverHttp:
             for field in dataclasses.fields(request)
             if (value := getattr(request, field.name)) is not field.default
         }
+        videos = given.get("video_data") or []
+        if not all(isinstance(each, str) for each in (videos if isinstance(videos, list) else [videos])):
+            raise ValueError("video_data: decoded frames cannot be sent to the server; give each video's path or URL")
         # Its id may be that of an earlier request, and SGLang ends what has the id of one that ended just before.
         given.pop("rid", None)
         answer = await self.ask("generate", given)

@@ -21,6 +21,8 @@ _TOOL_PARSERS = {
     "qwen_coder": "qwen3_coder",
 }
 
+_REASONING_PARSERS = {"deepseek_r1": "deepseek-r1", "qwen3_thinking": "qwen3-thinking"}
+
 
 class _NotThis(Exception):
     """This value of a flag has another fate than the flag."""
@@ -82,6 +84,7 @@ _VALUES: dict[str, Callable[[Any], Any]] = {
     "--model-path": _model,
     "--tokenizer-path": lambda path: path.removesuffix("/tokenizer.json"),
     "--tool-call-parser": _tool_parser,
+    "--reasoning-parser": lambda name: _REASONING_PARSERS.get(name, name),
     "--control-plane-api-keys": _operators_key,
     "--backend": _backend,
 }

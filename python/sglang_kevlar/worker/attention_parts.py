@@ -63,7 +63,7 @@ class AttentionParts:
         try:
             return self._choice.choose(tokens, request.routed_dp_rank)
         except ValueError as error:
-            logger.warning("Request %s: %s. The least busy one gets the request.", request.rid, error)
+            logger.warning("Request %r: %s. The least busy one gets the request.", request.rid, error)
             return self._choice.choose(tokens)
 
     def _published(self) -> Iterator[PartLoad]:

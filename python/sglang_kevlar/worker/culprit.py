@@ -124,7 +124,7 @@ class CulpritSearch:
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
         took = LONGEST_SEARCH - self._deadline + time.monotonic()
-        logger.error("the scheduler ends of request %s, as was found out in %.2f s: %s", message.rid, took, cause)
+        logger.error("the scheduler ends of request %r, as was found out in %.2f s: %s", message.rid, took, cause)
         said = f"Request {message.rid} ends the scheduler that computes it: {cause}"
         status = HTTPStatus.INTERNAL_SERVER_ERROR
         reason = {"type": "abort", "status_code": status, "message": said, "err_type": CULPRIT}

@@ -161,7 +161,7 @@ class GuardedIntake:
     def _refusal(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
         kind = type(message).__name__
         rid = message.rid if isinstance(message, BaseReq) else ""
-        logger.error("%s %s cannot be taken in, and is refused", kind, rid, exc_info=error)
+        logger.error("%s %r cannot be taken in, and is refused", kind, rid, exc_info=error)
         cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
         if not isinstance(message, REQUESTS):
             return RefusedReqOutput(request=kind, message=cause)

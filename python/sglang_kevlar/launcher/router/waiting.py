@@ -20,6 +20,7 @@ from sglang_kevlar.frontend import probe_paths, workers
 from sglang_kevlar.frontend.admin_port import PortBeside, tls_of
 from sglang_kevlar.frontend.endpoints import FRONTEND_READY
 from sglang_kevlar.frontend.framing import own_refusal
+from sglang_kevlar.frontend.http_protocol import HttpProtocol
 from sglang_kevlar.frontend.outcome import Failure
 from sglang_kevlar.plain_servers.asking import ServerInfo
 from sglang_kevlar.plain_servers.coming import ComingServers
@@ -86,7 +87,8 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
         servers = Waiting(args, paths, server_args.api_key)
         app = application(servers, server_args.api_key, server_args.admin_api_key)
         level = server_args.log_level_http or server_args.log_level
-        port = _Port(app, [], [socket.socket(fileno=each) for each in sockets], log_level=level, **tls_of(server_args))
+        listening = [socket.socket(fileno=each) for each in sockets]
+        port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **tls_of(server_args))
         found = watches_of(args, servers)
         servers.plain.start()
         port.start()
