@@ -107,6 +107,10 @@ class FakeGroups:
         self.kill, self.on_internal_error = kill, internal_error
         #: groups that were told that they may end
         self.gone: list[int] = []
+        self.urgent_calls = 0
+
+    def skip_backoff(self) -> None:
+        self.urgent_calls += 1
 
     def let_go(self, group: int) -> None:
         self.gone.append(group)

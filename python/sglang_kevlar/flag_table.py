@@ -167,7 +167,8 @@ FLAGS: dict[str, Flag] = {
     ),
     "restart_backoff": Flag(
         "Wait before the first restart of a dead group. It doubles with each further failure, and half a second "
-        "follows 0.",
+        "follows 0. A group of this host that had delivered tokens does not wait while requests do and no other group "
+        "serves.",
         _not_negative,
     ),
     "restart_backoff_max": Flag("Longest wait between two restarts of a group.", _not_negative),
@@ -264,7 +265,9 @@ FLAGS: dict[str, Flag] = {
         each=url,
     ),
     "worker_api_key": Flag(
-        "The API key that is sent to the servers of --worker-urls. Default: the one of --api-key.", _not_empty, "KEY"
+        "The API key that is sent to the servers of --worker-urls. Default: the one of --api-key.",
+        address_flags.usable_key,
+        "KEY",
     ),
     "service_discovery": Flag(
         "Find plain SGLang servers in the Kubernetes cluster of this pod: those of pods with --selector, or with "

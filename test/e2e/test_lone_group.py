@@ -15,6 +15,7 @@ from server import Server
 from test_shadow import CHECKS, flush, request, run_all, tokens, update
 
 from sglang_kevlar.group_watch.heartbeat import HeartbeatReader
+from sglang_kevlar.processes.process import DUMP_STACKS
 from sglang_kevlar.protocol.heartbeat import Phase
 from sglang_kevlar.protocol.launch import Paths
 
@@ -190,3 +191,21 @@ def test_the_kv_of_new_weights_is_kept_and_that_of_old_ones_is_not_found(
     update(server, models / "llama-f32")
     last = case.run(server.url)
     assert last.cached == 0 and last.token_ids == old.token_ids
+
+
+def test_a_rank_logs_its_stacks_when_its_supervisor_asks(server: Server) -> None:
+    server.kill(0, "rank", DUMP_STACKS)
+    server.wait(lambda _: " in run_event_loop" in server.log.read_text(errors="replace"), "the stack", 30)
+
+
+def test_a_group_that_had_delivered_tokens_restarts_without_backoff_while_requests_wait(
+    models: Path, tmp_path: Path
+) -> None:
+    flags = ("--restart-backoff", "500", "--restart-backoff-max", "500", "--next-epoch", "off", "--hold-timeout", "60")
+    case = request(tokens(40, 40), 200)
+    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
+        (resumed,) = run_through_a_kill(server, [case])
+        assert resumed.redirects == 1
+        server.kill(0)  # while no request waits
+        server.wait(lambda s: s["groups"][0]["retry_in"] > 400, "the backoff", 30)
+        assert resumed.difference(case.run(server.url)) is None

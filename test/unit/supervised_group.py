@@ -49,12 +49,19 @@ class Group:
         self.errors: Any = None
         self.pids: set[int] = set()
 
-    def configure(self, on_device: bool = False, makes_next: bool = False, **settings: Any) -> None:
+    def configure(
+        self,
+        on_device: bool = False,
+        makes_next: bool = False,
+        rank_environment: dict[str, str] | None = None,
+        **settings: Any,
+    ) -> None:
         quick = {"restart_backoff": 0.05, "restart_backoff_max": 0.4, "reform": "off"}
         kevlar = KevlarArgs(**{**quick, **settings})
         plan = LaunchPlan(
             version=1, upstream="", launch_id=LAUNCH_ID, kevlar=kevlar, tp_size=2, pp_size=1, gpu_ids=[[0, 0]],
             on_device=on_device, makes_next=makes_next, host="", port=0, server_args_file="",
+            rank_environment=rank_environment or {},
         )  # fmt: skip
         Path(self.paths.plan).write_bytes(msgspec.json.encode(plan))
 
@@ -98,8 +105,8 @@ class Group:
     def ready(self, after: int = 0) -> GroupReportMessage:
         return self.report(lambda r: r.phase == "ready" and r.epoch > after)
 
-    def kill_group(self, epoch: int, planned: bool = False) -> None:
-        message = KillGroupMessage(group=0, epoch=epoch, cause="fenced by the test", planned=planned)
+    def kill_group(self, epoch: int, planned: bool = False, **fields: Any) -> None:
+        message = KillGroupMessage(group=0, epoch=epoch, cause="fenced by the test", planned=planned, **fields)
         self.router.send_multipart([self.identity, msgspec.msgpack.encode(message)])
 
     def wait(self) -> int:

@@ -82,6 +82,8 @@ def test_every_setting_has_a_flag_with_help_and_survives_json():
         (["--spare-ranks", "1", "--reform", "off"], "--spare-ranks"),
         (["--reform", "maybe"], "--reform"),
         (["--hold-queue", "-1"], "--hold-queue"),
+        (["--worker-api-key", "key\n"], "--worker-api-key"),
+        (["--stream-keep-alive", "-1"], "--stream-keep-alive"),
         (["--stream-retention", "0"], "--stream-retention"),
         (["--stream-retention", "inf"], "--stream-retention"),
         (["--stream-memory", "0"], "--stream-memory"),

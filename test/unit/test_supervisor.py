@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from programs import member_behaviors, supervisor_behaviors
@@ -278,3 +279,34 @@ def test_member_that_writes_more_than_anyone_reads_goes_on(group: Group) -> None
 
 def test_instance_id_is_what_the_cleanup_looks_for() -> None:
     assert instance_id(LAUNCH_ID, 0, 1) == f"kevlar-{LAUNCH_ID}-g0e1"
+
+
+def test_an_urgent_order_ends_the_backoff_of_its_own_epoch_only(group: Group) -> None:
+    group.configure(restart_backoff=500, restart_backoff_max=500)
+    group.start()
+    group.kill_group(group.ready().epoch, urgent=True)  # before the supervisor has seen a failure
+    os.kill(pid_of(group.ready(after=1), "rank0"), signal.SIGKILL)
+    group.report(lambda r: r.phase == "down" and r.epoch == 2)
+    group.kill_group(1, urgent=True)
+    for _ in range(2):
+        assert group.report(lambda _: True).retry_in > 400
+    group.kill_group(2, urgent=True)  # during the backoff
+    assert group.ready(after=2).epoch == 3
+
+
+def test_the_stacks_of_an_epoch_that_hangs_are_logged_before_it_is_killed(group: Group) -> None:
+    group.start()
+    group.kill_group(group.ready().epoch, kind="hang")
+    assert group.report(lambda r: r.phase == "down" or r.epoch > 1).cause in ("fenced by the test", "")
+    group.ready(after=1)
+    group.process.terminate()
+    group.wait()
+    before, _, _ = group.errors.read().partition(b"epoch 1 ended: fenced by the test")
+    assert b"epoch 1 hangs; the Python stacks of rank0 (pid " in before and b"fake_member.py" in before
+
+
+def test_a_library_that_ranks_need_is_preloaded(group: Group) -> None:
+    """As that of --enable-memory-saver. This one is part of the C library, and Python does not load it."""
+    group.configure(rank_environment={"LD_PRELOAD": "libresolv.so.2"})
+    group.start()
+    assert "libresolv" in Path(f"/proc/{pid_of(group.ready(), 'rank0')}/maps").read_text()

@@ -58,6 +58,8 @@ class GroupLife:
         self.taken = False
         #: the group that kept this one's shadow when this one ended
         self.heir: int | None = None
+        #: whether a client has got a token from this life
+        self.has_delivered = False
         #: whether the group has found the request of which it ends, so that no other is to blame
         self.culprit_found = False
         #: of a server that makes answers: those whose KV has come to it, and so will

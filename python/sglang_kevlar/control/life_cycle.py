@@ -133,6 +133,8 @@ class GroupLifeCycle(ABC, Generic[M]):
         self._start_deadline = float("inf")
         self._start_watch = EpochWatch(kevlar, 0.0)
         self._next_start = 0.0
+        #: the epoch after whose end there is no backoff
+        self._urgent_epoch = -1
         #: when to tell who of the last epoch has not ended, and what was told
         self._tell_at = float("inf")
         self._who_stays = ""
@@ -435,7 +437,7 @@ class GroupLifeCycle(ABC, Generic[M]):
             news.append(why)
         if not goes_on:
             self._give_up_next()
-        delay = 0.0 if end.planned or goes_on else self._delay()
+        delay = 0.0 if end.planned or goes_on or self._epoch == self._urgent_epoch else self._delay()
         self._next_start, self._tell_at = now + delay, now + _ENDS_WITHIN
         if end.kind is not None:
             # Tell this before others can see processes end, or they take those for the cause.
@@ -511,6 +513,15 @@ class GroupLifeCycle(ABC, Generic[M]):
         else:
             # The frontend often reacts to a death that we see a little later, and whose cause we know better.
             self._end_soon("order", _END_SHOWS_WITHIN, lambda: self._given_up(cause))
+
+    def _skip_backoff(self, epoch: int) -> None:
+        """Requests are waiting for this group, whose ``epoch`` has ended or is about to, and had made progress."""
+        if epoch != self._epoch or epoch == self._urgent_epoch:
+            return
+        self._urgent_epoch = epoch
+        if self._phase == "down" and self._next_start > self._clock():
+            self._next_start = self._clock()
+            self._log("starting without backoff, because requests wait and no other group serves")
 
     def _on_quit(self) -> None:
         """A member asks for the end of the whole group."""

@@ -16,9 +16,9 @@ from sglang_kevlar.control.backoff import Backoff
 from sglang_kevlar.control.breaker import Breaker
 from sglang_kevlar.protocol.group import NextState
 
-#: seconds that a group has served before its next epoch is made: after its first start, when it may be one of many that
-#: start, and after a loss, when its requests have just gone on
-_AFTER_START, _AFTER_LOSS = 5.0, 0.5
+#: Seconds that a group has served before its warm standby is started: none after a start, because the group may crash
+#: again at once, and a moment after a takeover, in which its requests resume.
+_AFTER_START, _AFTER_LOSS = 0.0, 0.25
 #: seconds until waiting processes are replaced of which one has died: at first, and at most
 _REPLACE = (5.0, 300.0)
 #: Seconds that an epoch has to take over whose processes wait for that. One that is still being made has as long, or so

@@ -166,6 +166,8 @@ class Failover:
                 await asyncio.sleep(0)
             await self.emptied.look()
             self.requests.expire()
+            if len(self.requests.hold) and not self.groups.router.any_serves():
+                self._worker_groups.skip_backoff()
             now = time.monotonic()
             for standstill in self.outputs.standstills.over(now):
                 load = self.groups.router.groups.get(standstill.life.group)

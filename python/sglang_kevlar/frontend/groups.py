@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Any
 
+import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.control.group_life import KnownGroup
@@ -16,7 +17,7 @@ from sglang_kevlar.observability.metrics import shadow_gauges
 from sglang_kevlar.plain_servers.watch import PlainServers
 from sglang_kevlar.pool_memory.memory import disown
 from sglang_kevlar.protocol.cluster import Identity
-from sglang_kevlar.protocol.group import WEIGHTS_AT
+from sglang_kevlar.protocol.group import WEIGHTS_AT, KillGroupMessage
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths
 
 
@@ -84,6 +85,14 @@ class WorkerGroups:
         """End this epoch of a group. ``planned`` means that an operator asked: the group then restarts at once."""
         if (source := self._source(group)) is not None:
             source.kill(group, epoch, cause, planned)
+
+    def skip_backoff(self) -> None:
+        """Requests wait and no group serves. Let the groups of this host restart at once that had delivered tokens."""
+        for known in self._here.table.groups.values():
+            life = known.life
+            if life.is_over and life.has_delivered:
+                order = life.kill or KillGroupMessage(life.group, life.epoch, life.cause, "report")
+                self._here.end(msgspec.structs.replace(order, urgent=True))
 
     def let_go(self, group: int) -> None:
         """Tell a group that leaves that it has no request any more."""

@@ -143,6 +143,7 @@ class Outputs:
                     request.direct.close()
                 if not entry.had_token:
                     begun.append(request)
+                    channel.life.has_delivered |= request.waits_since is not None  # or it is a health probe
                 self._write_down(request, batch, i, now)
                 batch.rids[i] = entry.rid
                 if request.direct is not None and request.line is None and not request.replaying:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_kevlar import config, support_matrix
+from sglang_kevlar.address_flags import usable_key
 from sglang_kevlar.cluster import hosts
 from sglang_kevlar.launcher import (
     checks,
@@ -120,6 +121,8 @@ def prepare(
     node = None if join is None else join.node
     environment, search_path = dict(os.environ), list(sys.path)
     key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
+    if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
+        raise LaunchRefused(f"--api-key, which is sent to the workers, {problem}")
     tls.use(kevlar)
     if kevlar.client_cert_path or kevlar.ca_cert_paths:
         try:
@@ -205,6 +208,8 @@ def prepare(
     if others:
         plan = _for_cluster(plan, server_args, argv, join)
     plan = msgspec.structs.replace(plan, frontends=frontends)
+    if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
+        plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
     if frontend is not None:
         plan = msgspec.structs.replace(plan, unread=frontend.unread, init_info=frontend.init_info)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
@@ -227,6 +232,18 @@ def prepare(
         if warning := never_ran(used, kinds):
             logger.warning("%s.", warning)
     return plan
+
+
+def _memory_saver_environment() -> dict[str, str]:
+    """The variables that SGLang sets while it starts a scheduler with ``--enable-memory-saver``."""
+    from sglang.srt.utils.torch_memory_saver_adapter import TorchMemorySaverAdapter
+
+    before = dict(os.environ)
+    try:
+        with TorchMemorySaverAdapter.create(enable=True).configure_subprocess():
+            return {name: value for name, value in os.environ.items() if before.get(name) != value}
+    except Exception as error:
+        raise LaunchRefused(f"--enable-memory-saver: torch_memory_saver cannot be used: {_describe(error)}") from error
 
 
 def _first_server(

@@ -87,6 +87,8 @@ class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):
 
     The supervisor ignores the order when ``epoch`` is not the current one. ``planned``: an operator wants this restart.
     So the supervisor does not wait before it starts, and tries again what it had stopped doing after failures.
+    ``urgent``: requests wait and no other group serves, and this epoch had delivered tokens. So the supervisor does not
+    back off. Such an order also counts for an epoch that has ended already.
     """
 
     group: int
@@ -94,3 +96,4 @@ class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):
     cause: str
     kind: LossKind = "operator"
     planned: bool = False
+    urgent: bool = False

@@ -195,6 +195,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration | None = None
     #: what all nodes of one group must have in common; None if the group is on one host
     node_configuration: Configuration | None = None
+    #: variables that have to be set before a rank's interpreter starts, such as ``LD_PRELOAD``
+    rank_environment: dict[str, str] = {}
     #: flags of SGLang that configure another launch like this one
     argv: list[str] = []
     #: how many frontends answer clients at ``port`` (upstream's ``--tokenizer-worker-num``)

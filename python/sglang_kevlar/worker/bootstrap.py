@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import faulthandler
 import logging
 import multiprocessing.process
 import os
@@ -25,6 +26,7 @@ import zmq
 
 from sglang_kevlar.cluster import hosts
 from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
+from sglang_kevlar.processes.process import DUMP_STACKS
 from sglang_kevlar.processes.status import StatusWriter
 from sglang_kevlar.protocol.files import read_json
 from sglang_kevlar.protocol.launch import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, instance_id, process_name
@@ -273,6 +275,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
     The process ends at once, without waiting for threads: those of a broken engine could keep it and its group alive.
     """
     end_before_others()
+    faulthandler.register(DUMP_STACKS)  # works while another thread holds the GIL
     status = 1
     try:
         status = 0 if body() else 1
@@ -293,17 +296,17 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
 def end_before_others() -> None:
     """If the machine runs out of memory, let the kernel end this process rather than one that all clients depend on."""
     with contextlib.suppress(OSError):
-        _SCORE.write_text(str(min(_MOST, int(_SCORE.read_text()) + _EXPENDABLE)))
+        _SCORE.write_text(str(min(_MOST, int(_SCORE.read_text(encoding="utf-8")) + _EXPENDABLE)), encoding="utf-8")
 
 
 @contextlib.contextmanager
 def more_expendable() -> Iterator[None]:
     """The same before all others that may be ended."""
-    before = _SCORE.read_text()
+    before = _SCORE.read_text(encoding="utf-8")
     end_before_others()
     yield
     with contextlib.suppress(OSError):
-        _SCORE.write_text(before)
+        _SCORE.write_text(before, encoding="utf-8")
 
 
 def describe(error: BaseException) -> str:

@@ -29,7 +29,7 @@ import msgspec
 import zmq
 
 from sglang_kevlar.control.life_cycle import GroupLifeCycle
-from sglang_kevlar.processes.process import adopt_orphans, forget, identify, reap_adopted, record
+from sglang_kevlar.processes.process import DUMP_STACKS, adopt_orphans, forget, identify, reap_adopted, record
 from sglang_kevlar.processes.run_dir import end_recorded
 from sglang_kevlar.processes.status import StatusWriter
 from sglang_kevlar.protocol.files import read_json
@@ -57,6 +57,8 @@ from sglang_kevlar.worker.warm_start import WarmStart
 _CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
 #: Seconds to wait after a report before acting on what it says. The frontend has mostly received it by then.
 _HEARD = 0.05
+#: for the stacks of an epoch that hangs; less than the frontend waits before it kills the epoch itself
+_STACKS_WITHIN_S = 0.3
 
 
 class Supervisor(GroupLifeCycle[Member]):
@@ -76,6 +78,7 @@ class Supervisor(GroupLifeCycle[Member]):
     ) -> None:
         """``commands`` are the command lines of the members, and ``template`` is that of the template, or None without
         one. ``meet`` says where the ranks of the next epoch meet."""
+        os.environ.update(plan.rank_environment)  # for the template, and for members that start without it
         self._paths = paths
         self._plan = plan
         self._group = group
@@ -323,8 +326,23 @@ class Supervisor(GroupLifeCycle[Member]):
             if not isinstance(error, zmq.Again):
                 self._log(f"ignored a message that is not ours: {error}")
             return
-        if message.group == self._group:
-            self._on_kill_order(message.epoch, message.cause, message.planned)
+        if message.group != self._group:
+            return
+        if message.kind == "hang" and message.epoch == self._epoch:
+            self._dump_stacks(message.cause)
+        if message.urgent:
+            self._skip_backoff(message.epoch)
+        self._on_kill_order(message.epoch, message.cause, message.planned)
+
+    def _dump_stacks(self, cause: str) -> None:
+        """Let the members of an epoch that hangs log their Python stacks, and end the epoch when they have had time."""
+        if self._phase != "ready" or "order" in self._signs:
+            return
+        pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self._members.values())
+        self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")
+        for member in self._members.values():
+            member.process.signal(DUMP_STACKS)
+        self._end_soon("order", _STACKS_WITHIN_S, lambda: self._given_up(cause))
 
     def _report(self) -> None:
         now = time.monotonic()

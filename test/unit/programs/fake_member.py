@@ -1,5 +1,6 @@
 """A fake rank or detokenizer: leaves the files that real ones leave, and runs the behaviors that the test assigned."""
 
+import faulthandler
 import json
 import os
 import signal
@@ -12,7 +13,7 @@ from pathlib import Path
 import behaviors
 from member_behaviors import Member
 
-from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.processes.process import DUMP_STACKS, die_with_parent
 
 
 class LeaveEpochError(Exception): ...
@@ -23,6 +24,7 @@ def leave(*_: object) -> None:
 
 
 def main() -> None:
+    faulthandler.register(DUMP_STACKS)
     run_dir, group, name = sys.argv[1:4]
     member = Member(Path(run_dir), name, ready_fd=int(sys.argv[-3]))
     orders = os.fdopen(int(sys.argv[-1]), "rb")

@@ -1,0 +1,31 @@
+"""Ranks get the variables that SGLang sets while it starts a scheduler with --enable-memory-saver."""
+
+from __future__ import annotations
+
+import os
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from sglang_cpu import torchvision_shim
+from sglang_kevlar.launcher import prepare
+
+torchvision_shim.install()
+
+from sglang.srt.utils import torch_memory_saver_adapter as adapter  # noqa: E402
+
+
+def test_the_preloaded_library_is_noted_and_not_left_in_this_process(monkeypatch):
+    # The real package needs CUDA.
+    package = SimpleNamespace(configure_subprocess=lambda: mock.patch.dict(os.environ, LD_PRELOAD="saver.so"))
+    monkeypatch.setattr(adapter, "torch_memory_saver", package, raising=False)
+    monkeypatch.setattr(adapter, "import_error", None)
+    assert prepare._memory_saver_environment() == {"LD_PRELOAD": "saver.so"}
+    assert os.environ.get("LD_PRELOAD") != "saver.so"
+
+
+def test_a_missing_package_stops_the_start_with_the_reason(monkeypatch):
+    monkeypatch.setattr(adapter, "import_error", ImportError("No module named 'torch_memory_saver'"))
+    with pytest.raises(prepare.LaunchRefused, match=r"--enable-memory-saver: .*No module named"):
+        prepare._memory_saver_environment()
