@@ -33,6 +33,7 @@ def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
 
         def play(self) -> Iterator[list[Any]]:
             self.answers.say("origin", weights.origin())
+            self.answers.say("preloaded", self.tp_worker.preloaded_weights_bytes)
             yield from self.serve([[request] for request in requests()[:2]])
             largest = max(self.tp_worker.model_runner.model.parameters(), key=torch.numel).data
             if harm == "value":

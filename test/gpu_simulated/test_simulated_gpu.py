@@ -161,6 +161,12 @@ def test_ranks_that_were_made_ahead_go_on_in_the_middle_of_passes(models: Path) 
     assert result["weights"] == ["shared memory"] * 4 and result["unfit"] == 0
 
 
+def test_a_warm_standby_starts_beside_a_pool_that_is_larger_than_the_mapping_granularity(models: Path) -> None:
+    pytest.importorskip("cuda.bindings")
+    result = on_simulated_gpu("made_ahead", str(models / "llama-bf16"), "40000", "2")
+    assert (result["wrong"], result["unfit"], result["weights"]) == (0, 0, ["shared memory"] * 2)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
@@ -187,3 +193,6 @@ def test_weights_outlive_their_rank_and_what_has_changed_is_loaded_again(models:
     assert [rank["origin"] for rank in ranks] == ["files", "shared memory", "shared memory", "files", "files"]
     assert all(rank["tokens"] == ranks[0]["tokens"] != [] for rank in ranks)
     assert [rank["unordered"] for rank in ranks] == [""] * 5
+    # SGLang adds these bytes to the memory that it found free, by which it sizes the KV pool.
+    first, *later = (rank["preloaded"] for rank in ranks)
+    assert first == 0 and len(set(later)) == 1 and later[0] > 1 << 20

@@ -58,19 +58,32 @@ class DeviceMemory:
     def adopt(self, descriptor: int, size: int, writes: bool = True) -> Piece:
         """Map what a descriptor keeps. Without ``writes`` an operation that writes there fails, and changes nothing."""
         piece = Piece(self._addresses(size), size)
-        self.place(piece, descriptor, size, writes)
+        try:
+            self.place(piece, descriptor, size, writes)
+        except OSError:
+            self._cuda.cuMemAddressFree(piece.address, self._room(size))
+            raise
         return piece
 
     def reserve(self, size: int, descriptor: int) -> Piece:
-        """Addresses that have no memory yet, but for what this descriptor keeps behind the first one: `unit` bytes."""
+        """Addresses that have no memory yet, except behind the first slots. Those get the `unit` bytes that
+        ``descriptor`` keeps."""
         piece = Piece(self._addresses(size), size)
-        self.place(piece, descriptor, self.unit)
+        for first_slots in self._first_slots(piece):
+            self.place(first_slots, descriptor, self.unit)
         return piece
 
     def fill(self, piece: Piece, descriptor: int) -> None:
         """Map what a descriptor keeps at addresses that were reserved. No operation may use them now."""
-        self._do(self._cuda.cuMemUnmap(piece.address, self.unit))
+        for first_slots in self._first_slots(piece):
+            self._do(self._cuda.cuMemUnmap(first_slots.address, self.unit))
         self.place(piece, descriptor, piece.size)
+
+    def _first_slots(self, piece: Piece) -> list[Piece]:
+        """The units in which a buffer of the KV pool may begin. SGLang makes K and V as the halves of one tensor."""
+        middle = piece.size // 2 // self.unit * self.unit
+        offsets = {offset for offset in (0, middle, middle + self.unit) if offset < piece.size}
+        return [Piece(piece.address + offset, self.unit) for offset in sorted(offsets)]
 
     def place(self, piece: Piece, descriptor: int, size: int, writes: bool = True) -> None:
         handle = self._do(self._cuda.cuMemImportFromShareableHandle(descriptor, self._kind))
@@ -103,7 +116,11 @@ class DeviceMemory:
 
     def _map(self, address: int, handle: int, size: int, writes: bool = True) -> None:
         self._do(self._cuda.cuMemMap(address, self._room(size), 0, handle, 0))
-        self.allow(Piece(address, size), writes)
+        try:
+            self.allow(Piece(address, size), writes)
+        except OSError:  # as between GPUs without peer access; the mapping would keep the other GPU's memory
+            self._cuda.cuMemUnmap(address, self._room(size))
+            raise
 
     def _room(self, size: int) -> int:
         return -(-size // self.unit) * self.unit
@@ -142,6 +159,14 @@ class DeviceTensors:
             assert self._memory is not None
             self._memory.release(piece)
         self.pieces = []
+
+    def is_left(self) -> bool:
+        """Whether an earlier rank has left tensors, which take memory of the GPU."""
+        with contextlib.suppress(OSError):
+            if (found := lasting_memory.find(self._keeper, f"{self._name}.0.")) is not None:
+                os.close(found[0])
+                return True
+        return False
 
     def let_go(self) -> None:
         """The next rank does not find them. Those that were taken stay as they are."""

@@ -108,7 +108,8 @@ class Rank:
         plan = self.membership.plan
         if incarnation.ahead:
             incarnation.begin_ahead()
-            # Another epoch is on the devices, too, and may take more of one than of another.
+        if incarnation.ahead or (plan.keeps_on_device and incarnation.epoch > 1):
+            # Another epoch, or what it has left, is on the devices too, and may take more of one than of another.
             os.environ.setdefault("SGLANG_ENABLE_TP_MEMORY_INBALANCE_CHECK", "false")
         self._weights.begin(ahead=incarnation.ahead)
         orders = self._orders(incarnation) if plan.kevlar.allow_chaos else None

@@ -101,6 +101,14 @@ class KeptWeights:
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         """The loaded model, and whether its weights were there. The arguments are those of `SharedWeights.take`."""
+        were_left = self._tensors.is_left()
+        loaded, were_there = self._take_model(owner, load, without_weights)
+        if were_left:
+            # SGLang sizes the KV pool by the memory that was free before loading, when these weights took theirs.
+            loaded.loader.preloaded_weights_bytes = sum(piece.size for piece in self._tensors.pieces)
+        return loaded, were_there
+
+    def _take_model(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         head, self._owner = self._read(), owner
         if isinstance(self._tensors, BorrowedTensors):
             return self._take_borrowed(head, without_weights), True
