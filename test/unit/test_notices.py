@@ -23,6 +23,7 @@ def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
     monkeypatch.setattr(notices, "LOOK", 0.01)
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # it knows nothing of this machine
     monkeypatch.delenv("no_proxy", raising=False)
+    notices._azure_name.cache_clear()
     cloud = Cloud()
     yield cloud
     cloud.close()
@@ -75,6 +76,28 @@ def test_azure(cloud: Cloud) -> None:
         "GET /metadata/scheduledevents?api-version=2020-07-01": (header, json.dumps({"Events": [event]})),
     }
     assert heard(cloud, "azure") == [Notice("Azure is to preempt the machine", 0.0)]
+
+
+def test_a_group_serves_until_azures_event_is_near_and_learns_of_a_withdrawal(cloud: Cloud) -> None:
+    header, name = ("Metadata", "true"), "GET /metadata/instance/compute/name?api-version=2021-02-01&format=text"
+    cloud.items = {name: (header, "me")}
+
+    def announce(*seconds: float) -> None:
+        times = [format_datetime(datetime.now(UTC) + timedelta(seconds=each), usegmt=True) for each in seconds]
+        events = [{"EventType": "Redeploy", "Resources": ["me"], "NotBefore": at} for at in times]
+        cloud.items["GET /metadata/scheduledevents?api-version=2020-07-01"] = (header, json.dumps({"Events": events}))
+
+    async def main() -> list[Notice | None]:
+        told: asyncio.Queue[Notice | None] = asyncio.Queue()
+        watching, got = asyncio.ensure_future(notices.watch("azure", cloud.url, told.put_nowait)), []
+        for seconds in ([7 * 86400], [], [7 * 86400], [200]):
+            announce(*seconds)
+            got.append(await asyncio.wait_for(told.get(), 20))
+            cloud.items.pop(name, None)  # the name is asked for once
+        watching.cancel()
+        return got
+
+    assert [notice and notice.is_imminent for notice in asyncio.run(main())] == [False, None, False, True]
 
 
 def test_azure_tells_of_other_machines_and_of_short_pauses() -> None:

@@ -13,6 +13,8 @@ from email.utils import parsedate_to_datetime
 
 #: Google gives no time. It ends a machine so many seconds after the notice.
 GOOGLE_LEAVES = 30.0
+#: Azure announces some events days ahead, and may withdraw them. A group leaves only when no more than this is left.
+LEAVE_WITHIN_S = 300.0
 #: what Azure does to a machine that ends its processes, or stops them for long
 _AZURE_ENDS = ("Preempt", "Terminate", "Reboot", "Redeploy")
 
@@ -22,6 +24,11 @@ class Notice:
     why: str
     #: how many seconds are left; None: the end has only become more likely
     seconds: float | None
+
+    @property
+    def is_imminent(self) -> bool:
+        """Whether the group has to leave now. Until then it serves, and the frontends prefer other groups."""
+        return self.seconds is not None and self.seconds <= LEAVE_WITHIN_S
 
 
 def of_aws(action: str | None, recommendation: str | None, now: datetime) -> Notice | None:

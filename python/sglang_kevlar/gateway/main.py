@@ -59,11 +59,13 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
     shared = SharedGroup(plan, paths, keys.load(plan.kevlar.cluster_key_file), secrets.token_hex(8))
     seconds, why = plan.kevlar.drain_timeout, "it is shut down"
 
-    def on_notice(notice: Notice) -> None:
+    def on_notice(notice: Notice | None) -> None:
         nonlocal seconds, why
-        if notice.seconds is None:
-            shared.doubt(notice.why)
-        elif not leaving.is_set():
+        if leaving.is_set():
+            return
+        if notice is None or notice.seconds is None or not notice.is_imminent:
+            shared.doubt(None if notice is None else notice.why)
+        else:
             seconds, why = max(0.0, notice.seconds - LAST_SECONDS), notice.why
             leaving.set()
 

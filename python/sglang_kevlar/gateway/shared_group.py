@@ -137,9 +137,9 @@ class SharedGroup:
         waited = time.monotonic() - self._began > REFUSED_GRACE
         return len(self.refused) > 0 and not self._was_joined and waited
 
-    def doubt(self, why: str) -> None:
-        """Let the frontends prefer other groups."""
-        self._doubts.append(why)
+    def doubt(self, why: str | None) -> None:
+        """Let the frontends prefer other groups, for this reason. None ends that."""
+        self._doubts = [] if why is None else [why]
         self._on_change()
 
     def leave(self, why: str) -> None:
