@@ -19,6 +19,10 @@ spec:
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
         # What runs and what waits. By what waits alone a group would go as soon as it has come.
-        query: sum(sglang_kevlar_group_requests) + sum(sglang_kevlar_held_requests)
+        # Set the namespace to that of the frontends.
+        query: >-
+          sum(sglang_kevlar_group_requests{namespace="default"}) + sum(sglang_kevlar_held_requests{namespace="default"})
+        # Without metrics KEDA reports an error, instead of taking the load for 0.
+        ignoreNullValues: "false"
         # for each group; less than --max-running-requests
         threshold: "32"

@@ -3,6 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: kevlar
+  # kube-prometheus-stack ignores a ServiceMonitor without the label `release: NAME_OF_ITS_HELM_RELEASE`. Add it here.
   labels: {app: kevlar}
 spec:
   selector:

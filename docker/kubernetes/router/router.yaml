@@ -29,6 +29,16 @@ spec:
   ports:
     - {name: http, port: 30000, targetPort: http}
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kevlar-router
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {app: kevlar-router}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -9,13 +9,17 @@ spec:
   replicas: 1
   leaderWorkerTemplate:
     size: 2
-    # A lost pod is replaced alone. The others keep their requests, and wait for it.
+    # A lost pod is replaced alone. Requests wait in the first pod, and are lost only with that pod.
     restartPolicy: None
     workerTemplate:
       metadata:
         labels: {app: kevlar-nodes}
       spec:
         enableServiceLinks: false
+        tolerations:
+          - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+          - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+          - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
         securityContext:
           runAsNonRoot: true
           runAsUser: 1000
