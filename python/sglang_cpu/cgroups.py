@@ -43,7 +43,7 @@ def free_memory() -> int:
 def available_memory() -> int:
     """How many bytes new processes can use, by the groups of this process and by what the host has."""
     free = free_memory()
-    for line in _MEMORY.read_text().splitlines():
+    for line in _MEMORY.read_text(encoding="utf-8").splitlines():
         if line.startswith("MemAvailable:"):
             free = min(free, int(line.split()[1]) << 10)
     return free
@@ -52,7 +52,7 @@ def available_memory() -> int:
 def _cached_files(group: Path) -> int:
     """Bytes that count as used, and that the kernel gives away when a process needs memory."""
     try:
-        counted = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        counted = dict(line.split() for line in (group / "memory.stat").read_text(encoding="utf-8").splitlines())
     except OSError:
         return 0
     # In the first version of cgroups, only the names with "total" include the groups below.
@@ -62,8 +62,8 @@ def _cached_files(group: Path) -> int:
 def _groups(controller: str) -> Iterator[Path]:
     """The directories of the groups whose limits hold for this process, in both versions of cgroups."""
     try:
-        memberships = (_PROCESS / "cgroup").read_text().splitlines()
-        mounts = (_PROCESS / "mountinfo").read_text().splitlines()
+        memberships = (_PROCESS / "cgroup").read_text(encoding="utf-8").splitlines()
+        mounts = (_PROCESS / "mountinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
         return
     #: by version: the group of this process
@@ -89,6 +89,6 @@ def _groups(controller: str) -> Iterator[Path]:
 def _numbers(file: Path) -> list[int]:
     """Empty if there is no such file, or no limit ("max")."""
     try:
-        return [int(word) for word in file.read_text().split()]
+        return [int(word) for word in file.read_text(encoding="utf-8").split()]
     except (OSError, ValueError):
         return []

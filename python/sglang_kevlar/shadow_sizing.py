@@ -132,7 +132,7 @@ def main(argv: list[str] | None = None) -> None:
     args = _parser().parse_args(argv)
     path = args.model_path / "config.json" if args.model_path.is_dir() else args.model_path
     try:
-        config = json.loads(path.read_text())
+        config = json.loads(path.read_text(encoding="utf-8"))
         print(report(args, config))
     except (OSError, ValueError) as error:
         sys.exit(f"shadow_sizing: {path}: {error}")

@@ -181,7 +181,7 @@ def main(argv: Sequence[str]) -> int:
             print(markdown(), end="")
         case ["--update", document]:
             path = Path(document)
-            path.write_text(in_document(path.read_text()))
+            path.write_text(in_document(path.read_text(encoding="utf-8")), encoding="utf-8")
         case _:
             raise SystemExit("usage: python -m sglang_kevlar.support_matrix --markdown | --update FILE")
     return 0

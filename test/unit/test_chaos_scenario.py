@@ -49,7 +49,7 @@ def test_those_that_come_with_it_are_valid_and_say_what_they_do() -> None:
         ("clients: 2", "clients: 2, temperature: 1", "checks.answers"),
         ("duration: 10", "duration: 0", "duration"),
         ("duration: 10", "duration: 10\nspeed: 2", "the whole file"),
-        ("description: a test", "", "the whole file"),
+        ("duration: 10", "", "the whole file"),
         ("do: kill", "do: burn", "faults[0]"),
         ("do: kill", "do: stop", "faults[0]"),  # for how long?
         ("do: kill, group: random", "do: kill, group: most", "faults[0].group"),
@@ -123,3 +123,22 @@ def test_it_imports_neither_torch_nor_sglang() -> None:
     command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.chaos.__main__"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang", "numpy"} & set(done.stdout.split())
+
+
+def test_a_description_is_optional_and_a_number_may_be_quoted() -> None:
+    scenario = parse(GOOD.replace("description: a test", "").replace("duration: 10", 'duration: "300"'), "x.yaml")
+    assert (scenario.description, scenario.duration) == ("", 300)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "valid"),
+    [
+        ("do: kill", "do: KILL", "kill, stop, slow"),
+        ("group: random", "group: any", "busiest, idle, random, all"),
+        ("supervisor]", "scheduler]", "rank, detokenizer, supervisor, frontend"),
+        ("duration: 10", "duration: 10\nchecks: {answers: same}", "exact, whole, any"),
+    ],
+)
+def test_an_unknown_word_is_refused_with_the_valid_ones(right: str, wrong: str, valid: str) -> None:
+    with pytest.raises(ScenarioError, match=f"; valid values are {valid}"):
+        parse(GOOD.replace(right, wrong), "x.yaml")

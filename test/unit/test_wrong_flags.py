@@ -85,6 +85,7 @@ def test_flags_in_a_file_are_known_as_early_as_others(tmp_path: Path, monkeypatc
         ("model-path: m".encode("utf-16"), "--config FILE: is not text in UTF-8"),
         (b"a: [", "--config FILE: is not YAML: while parsing"),
         (b"--tp-size 2", "--config FILE: must have a line for each flag"),
+        (b"model: m\napi-key:", "--config FILE: api-key has no value"),
         (b"tp-size: 2", "no model is named"),
         (b"prot: 2", "unknown flag --prot; did you mean --port?"),
         (b"{model: m, tp-size: 0}", "argument --tp-size: must be at least 1, got 0"),
@@ -159,3 +160,13 @@ def test_the_demo_fetches_no_model_for_wrong_flags(flag: str, monkeypatch: pytes
     with pytest.raises(SystemExit) as exit_:
         serve_command.run(["--demo", flag, "x"])
     assert exit_.value.code == 2
+
+
+def test_a_file_is_read_as_utf_8_in_any_locale_and_an_entry_without_a_value_is_not_given(tmp_path: Path) -> None:
+    file = tmp_path / "flags.yaml"
+    file.write_text("# für zwei\nmodel-path: org/name\nserved-model-name:\nweight-version: é\n", encoding="utf-8")
+    environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    command = [sys.executable, PROGRAMS / "print_parsed_config.py", file]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr[-2000:]
+    assert json.loads(done.stdout.splitlines()[-1]) == [None, "é"]

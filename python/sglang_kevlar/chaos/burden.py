@@ -28,7 +28,7 @@ def use_cpu(cpus: list[int]) -> None:
 def use_memory(leave: int) -> None:
     """Take memory until only ``leave`` bytes are available, and keep that up while this process lives."""
     # If memory runs out, the kernel shall kill this process and not the server.
-    Path("/proc/self/oom_score_adj").write_text("1000")
+    Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
     taken: list[mmap.mmap] = []
     while True:
         available = psutil.virtual_memory().available

@@ -53,7 +53,7 @@ class Processes:
         member = Path(self.paths.processes, member_record(name, pid)) if pid is not None else None
         path = member if member is not None and member.exists() else Path(self.paths.processes, name)
         try:
-            recorded_pid, ticks = map(int, path.read_text().split())
+            recorded_pid, ticks = map(int, path.read_text(encoding="utf-8").split())
         except (OSError, ValueError):
             said = "" if pid is None else f" (the status says pid {pid})"
             raise NotHere(f"{name} is not on record in {self.paths.processes}{said}") from None

@@ -48,7 +48,7 @@ class Report:
 
     def finish(self, result: dict[str, Any], findings: list[Finding]) -> None:
         """Write the verdict as JSON beside the timeline, and print it as a table."""
-        (self._directory / VERDICT).write_text(json.dumps(result, indent=2) + "\n")
+        (self._directory / VERDICT).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
         rows = [("check", "demanded", "found", "")]
         rows += [(one.check, one.demanded, one.found, _WORDS[one.held]) for one in findings]
         widths = [max(len(row[column]) for row in rows) for column in range(3)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from importlib.resources import files
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias, get_args, get_type_hints
 
 import msgspec
 import yaml
@@ -181,7 +181,7 @@ class Checks(_Strict, frozen=True, kw_only=True):
 
 
 class Scenario(_Strict, frozen=True, kw_only=True):
-    description: str
+    description: str = ""
     #: length in seconds; with ``--minutes`` or ``--kills`` the scenario is repeated
     duration: Seconds
     load: Load
@@ -226,17 +226,28 @@ def parse(text: str, file: str) -> Scenario:
     if content is None:
         raise ScenarioError(f"{file}: the file is empty")
     try:
-        scenario = msgspec.convert(content, Scenario)
+        scenario = msgspec.convert(content, Scenario, strict=False)  # which takes "300" for a number
     except msgspec.ValidationError as error:
         what, _, place = str(error).partition(" - at `")
         place = place.removesuffix("`").removeprefix("$").removeprefix(".")
-        raise ScenarioError(f"{file}: {place or 'the whole file'}: {what}") from None
+        valid = _valid_values(place) if what.startswith("Invalid") else []
+        hint = f"; valid values are {', '.join(valid)}" if valid else ""
+        raise ScenarioError(f"{file}: {place or 'the whole file'}: {what}{hint}") from None
     if problem := _problem(scenario):
         raise ScenarioError(f"{file}: {problem}")
     if scenario.load.texts is not None:
         texts = str(Path(file).parent / scenario.load.texts)
         scenario = msgspec.structs.replace(scenario, load=msgspec.structs.replace(scenario.load, texts=texts))
     return scenario
+
+
+def _valid_values(place: str) -> list[str]:
+    """The words that the key at the end of ``place`` takes, as in ``faults[0].do``."""
+    key = place.rpartition(".")[2].partition("[")[0]
+    if key == "do":
+        return [str(fault.__struct_config__.tag) for fault in get_args(Fault)]
+    answers = get_type_hints(Checks)["answers"]
+    return list(get_args({"process": Process, "group": Which, "harm": Harm, "answers": answers}.get(key)))
 
 
 def _problem(scenario: Scenario) -> str | None:

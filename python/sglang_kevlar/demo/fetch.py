@@ -71,7 +71,7 @@ def _is_whole(folder: Path) -> bool:
     if not all((folder / file).exists() for file in _NEEDED):
         return False
     template = folder / "chat_template.jinja"
-    return template.exists() or '"chat_template"' in (folder / "tokenizer_config.json").read_text()
+    return template.exists() or '"chat_template"' in (folder / "tokenizer_config.json").read_text(encoding="utf-8")
 
 
 def main() -> int:

@@ -125,7 +125,7 @@ def _weight_files(folder: Path) -> list[Path]:
     index = folder / INDEX
     if index.is_file():
         try:
-            names = set(json.loads(index.read_text())["weight_map"].values())
+            names = set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())
         except (ValueError, LookupError, TypeError, AttributeError):
             return []  # upstream says what is wrong with it, and has changed nothing then
         return [folder / name for name in sorted(names) if (folder / name).is_file()]

@@ -41,7 +41,7 @@ class PolicyVersions:
         self._most_waiting = most_waiting
         self._waiting = 0
         self._changed = asyncio.Event()
-        with contextlib.suppress(FileNotFoundError), open(file) as saved:
+        with contextlib.suppress(FileNotFoundError), open(file, encoding="utf-8") as saved:
             self._versions = PublishedVersions(json.load(saved))
 
     def publish(self, version: str) -> None:

@@ -116,7 +116,7 @@ class PublishedWeights:
 
     def _newest(self) -> tuple[Publication, str] | None:
         try:
-            publication = read_marker((self._folder / MARKER).read_text())
+            publication = read_marker((self._folder / MARKER).read_text(encoding="utf-8"))
         except FileNotFoundError:
             return None
         if publication is None:

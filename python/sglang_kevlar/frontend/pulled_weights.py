@@ -58,7 +58,7 @@ def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[
     Raises CannotPull, OSError and ValueError, and leaves no part of the version behind.
     """
     local.mkdir(parents=True, exist_ok=True)
-    with open(local / ".lock", "w") as lock:
+    with open(local / ".lock", "w", encoding="utf-8") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         made = versions_in(local)
         if target not in made:
@@ -96,7 +96,7 @@ def is_delta(checkpoint: Path) -> bool:
 
 def _metadata(checkpoint: Path) -> dict[str, Any]:
     index = checkpoint / INDEX
-    return (json.loads(index.read_text()).get("metadata") or {}) if index.is_file() else {}
+    return (json.loads(index.read_text(encoding="utf-8")).get("metadata") or {}) if index.is_file() else {}
 
 
 def _tensors(file: Path) -> Iterator[tuple[str, int, int, str | None]]:

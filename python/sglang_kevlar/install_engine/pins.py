@@ -70,7 +70,7 @@ def _pins(device: str, version: str, default: list[str]) -> list[str]:
 
 
 def _read(file: str) -> list[str]:
-    lines = (line.strip() for line in (_FOLDER / file).read_text().splitlines())
+    lines = (line.strip() for line in (_FOLDER / file).read_text(encoding="utf-8").splitlines())
     return [line for line in lines if line and not line.startswith("#")]
 
 

@@ -87,7 +87,7 @@ def pip_install(what: str, arguments: Sequence[str]) -> None:
                 process.terminate()
                 process.wait()
     if status != 0:
-        text = log.read_text(errors="replace")
+        text = log.read_text(errors="replace", encoding="utf-8")
         reason = cause(text) if status is not None else f"pip did not end within {_LIMIT / 3600:g} hours"
         raise PipFailed(f"{end(text)}\n\n{what} could not be installed: {reason}\nAll of pip's log: {log}")
     log.unlink()

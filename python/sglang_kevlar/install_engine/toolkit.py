@@ -39,7 +39,7 @@ def complete(toolkit: Path) -> None:
     stub = libraries / "stubs" / "libcuda.so"
     if not stub.exists():
         stub.parent.mkdir(exist_ok=True)
-        _make_stub(stub, (toolkit / "include" / "cuda.h").read_text())
+        _make_stub(stub, (toolkit / "include" / "cuda.h").read_text(encoding="utf-8"))
 
 
 def _make_stub(library: Path, header: str) -> None:

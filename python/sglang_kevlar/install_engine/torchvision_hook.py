@@ -17,4 +17,4 @@ def write() -> None:
     """Put the line beside torchvision, which pip has just installed."""
     importlib.invalidate_caches()
     packages = Path(str(distribution("torchvision").locate_file("")))
-    (packages / "sglang_kevlar_torchvision.pth").write_text(LINE)
+    (packages / "sglang_kevlar_torchvision.pth").write_text(LINE, encoding="utf-8")

@@ -51,23 +51,7 @@ def in_file(argv: Sequence[str]) -> list[str]:
     """The flags in the ``--config`` file, ours too. Exits with 2 and a message if SGLang cannot read the file."""
     if "--config" not in argv:
         return []
-    import yaml
-
-    file = "".join(argv[argv.index("--config") + 1 :][:1])
-    if Path(file).suffix.lower() not in (".yaml", ".yml"):
-        config.refuse(f"argument --config: must be a file whose name ends with .yaml, got {file!r}")
-    try:
-        content = yaml.safe_load(Path(file).read_text("utf-8")) or {}
-    except OSError as error:
-        config.refuse(f"--config {file}: {error.strerror}")
-    except UnicodeDecodeError:
-        config.refuse(
-            f"--config {file}: is not text in UTF-8, which SGLang wants; an editor may have saved it as UTF-16"
-        )
-    except yaml.YAMLError as error:
-        config.refuse(f"--config {file}: is not YAML: {' '.join(str(error).split())}")
-    if not isinstance(content, dict):
-        config.refuse(f"--config {file}: must have a line for each flag, such as `tp-size: 2`")
+    content = read_file("".join(argv[argv.index("--config") + 1 :][:1]))
     with_value = {name for names, _ in declared_values() for name in names}
     own = config.options(KevlarArgs.__struct_fields__)
     flags: list[str] = []
@@ -84,6 +68,30 @@ def in_file(argv: Sequence[str]) -> list[str]:
         elif entry:
             flags.append(flag)
     return named_fully(flags)
+
+
+def read_file(file: str) -> dict[str, Any]:
+    """The entries of a ``--config`` file that have a value. Exits with 2 and a message if the file cannot be used."""
+    import yaml
+
+    if Path(file).suffix.lower() not in (".yaml", ".yml"):
+        config.refuse(f"argument --config: must be a file whose name ends with .yaml, got {file!r}")
+    try:
+        content = yaml.safe_load(Path(file).read_text("utf-8")) or {}
+    except OSError as error:
+        config.refuse(f"--config {file}: {error.strerror}")
+    except UnicodeDecodeError:
+        config.refuse(
+            f"--config {file}: is not text in UTF-8, which SGLang wants; an editor may have saved it as UTF-16"
+        )
+    except yaml.YAMLError as error:
+        config.refuse(f"--config {file}: is not YAML: {' '.join(str(error).split())}")
+    if not isinstance(content, dict):
+        config.refuse(f"--config {file}: must have a line for each flag, such as `tp-size: 2`")
+    for key, entry in content.items():
+        if entry is None and str(key).endswith(("api-key", "api_key")):  # the default would leave the server open
+            config.refuse(f"--config {file}: {key} has no value; give a key, or remove the line")
+    return {key: entry for key, entry in content.items() if entry is not None}
 
 
 def named_fully(argv: Sequence[str]) -> list[str]:
@@ -138,7 +146,7 @@ def _source(*files: str) -> Iterator[str]:
     spec = importlib.util.find_spec("sglang")
     for place in (spec and spec.submodule_search_locations) or ():
         for pattern in files:
-            yield from (file.read_text() for file in Path(place, "srt").glob(pattern))
+            yield from (file.read_text(encoding="utf-8") for file in Path(place, "srt").glob(pattern))
 
 
 @cache

@@ -94,7 +94,7 @@ def copied(directory: str | None) -> Iterator[None]:
     path = os.path.join(directory, time.strftime("sglang-kevlar.%Y-%m-%d.%H%M%S.log"))
     try:
         os.makedirs(directory, exist_ok=True)
-        open(path, "a").close()
+        open(path, "a", encoding="utf-8").close()
     except OSError as error:
         config.refuse(f"argument --log-dir: {error}")
     before = {fd: os.dup(fd) for fd in (1, 2)}

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from sglang_kevlar import config, support_matrix
 from sglang_kevlar.flag_table import at_least, port
-from sglang_kevlar.launcher.given_flags import declared_values, options, ours, with_file, with_negations
+from sglang_kevlar.launcher.given_flags import declared_values, options, ours, read_file, with_file, with_negations
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.support_table import DROPPED, Dropped
 from sglang_kevlar.upstream.releases import UpstreamMismatch
@@ -128,8 +128,9 @@ def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
     The list that it yields gets a message for each of the former that was given.
     """
     from sglang.srt.server_args import ServerArgs
+    from sglang.srt.utils.server_args_config_parser import ConfigArgumentMerger
 
-    add_cli_args = ServerArgs.add_cli_args
+    add_cli_args, parse_file = ServerArgs.add_cli_args, ConfigArgumentMerger._parse_yaml_config
     notes: list[str] = []
 
     def add_all(parser: argparse.ArgumentParser) -> None:
@@ -142,10 +143,13 @@ def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
                 _add(parser, row, notes)
 
     ServerArgs.add_cli_args = staticmethod(add_all)
+    # SGLang reads the file in the locale's encoding, and takes an entry without a value for the text "None".
+    ConfigArgumentMerger._parse_yaml_config = lambda _, file: read_file(file)
     try:
         yield notes
     finally:
         ServerArgs.add_cli_args = staticmethod(add_cli_args)
+        ConfigArgumentMerger._parse_yaml_config = parse_file
 
 
 def _add(parser: argparse.ArgumentParser, row: Dropped, notes: list[str]) -> None:

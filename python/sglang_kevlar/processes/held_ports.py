@@ -116,7 +116,11 @@ def _claim(bound: socket.socket) -> socket.socket:
     try:
         claim.bind(f"\0{begin}{address}")
         # Whoever claims looks only then. So of two that begin at once, one at least sees the other.
-        claimed = {line.rpartition(f"@{begin}")[2] for line in _NAMES.read_text().splitlines() if f"@{begin}" in line}
+        claimed = {
+            line.rpartition(f"@{begin}")[2]
+            for line in _NAMES.read_text(encoding="utf-8").splitlines()
+            if f"@{begin}" in line
+        }
         if len(claimed) > 1 and (address == _ANY[bound.family] or _ANY[bound.family] in claimed):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
     except OSError as error:

@@ -30,7 +30,7 @@ def free_port(group: int, groups: int, taken: Collection[int] = ()) -> int:
 
 def _first_ephemeral() -> int:
     try:
-        with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
+        with open("/proc/sys/net/ipv4/ip_local_port_range", encoding="utf-8") as file:
             return int(file.read().split()[0])
     except (OSError, ValueError, IndexError):
         return 32_768  # Linux's default

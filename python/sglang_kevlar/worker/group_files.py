@@ -15,7 +15,7 @@ from sglang_kevlar.protocol.launch import Paths
 def read_epoch(paths: Paths, group: int) -> int:
     """The number of the last epoch that was started, or 0 before the first."""
     try:
-        with open(paths.epoch_file(group)) as file:
+        with open(paths.epoch_file(group), encoding="utf-8") as file:
             return int(file.read())
     except FileNotFoundError:
         return 0

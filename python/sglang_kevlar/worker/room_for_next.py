@@ -54,6 +54,6 @@ def _size(path: str) -> int:
 def _packs_weights() -> bool:
     """Whether SGLang lays weights out for the matrix unit of this CPU."""
     try:
-        return " amx_tile" in Path("/proc/cpuinfo").read_text()
+        return " amx_tile" in Path("/proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:
         return False

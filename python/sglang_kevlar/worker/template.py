@@ -62,7 +62,7 @@ def _other_threads() -> list[str]:
     for thread in os.listdir("/proc/self/task"):
         if int(thread) != os.getpid():
             ended = contextlib.suppress(FileNotFoundError, ProcessLookupError)
-            with ended, open(f"/proc/self/task/{thread}/comm") as file:
+            with ended, open(f"/proc/self/task/{thread}/comm", encoding="utf-8") as file:
                 names.append(file.read().strip())
     return sorted(names)
 

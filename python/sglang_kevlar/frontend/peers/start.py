@@ -62,7 +62,7 @@ def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
 
 def _digest_of(certificate: str) -> str:
     """Of the first certificate in a file, which is the server's own."""
-    with open(certificate) as file:
+    with open(certificate, encoding="utf-8") as file:
         _, begin, rest = file.read().partition(ssl.PEM_HEADER)
     own = begin + rest.partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
