@@ -23,7 +23,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 from sglang_kevlar.control.group_life import GroupLife  # noqa: E402
 from sglang_kevlar.control.membership import GroupReady  # noqa: E402
 from sglang_kevlar.control.shadow_partners import Place  # noqa: E402
-from sglang_kevlar.frontend import emptied_groups, failover, hand_overs, outputs, requests  # noqa: E402
+from sglang_kevlar.frontend import emptied_groups, failover, hand_overs, kv_discards, outputs, requests, second_opinion  # noqa: E402
 from sglang_kevlar.group_watch.interface import ChannelFull, QueuedChannel  # noqa: E402
 from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
@@ -61,7 +61,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 def run_virtual(loop: VirtualLoop, main: Coroutine[Any, Any, Any]) -> Any:
     """Run ``main`` in the time of ``loop``, in which the actor and its helpers live, too."""
     with contextlib.ExitStack() as patches:
-        for module in (emptied_groups, failover, hand_overs, outputs, requests):
+        for module in (emptied_groups, failover, hand_overs, kv_discards, outputs, requests, second_opinion):
             patches.enter_context(patch.object(module, "time", loop))
         try:
             return loop.run_until_complete(main)

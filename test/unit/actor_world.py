@@ -51,6 +51,8 @@ class World(ClientSide):
         self.text: dict[str, str] = {}
         self.aborted: list[AbortReq] = []
         self.replies: list[Any] = []
+        #: when all KV was discarded
+        self.discards: list[float] = []
         self.unprepared: str | None = None
         self.connects = True
         self.copies_kv = True
@@ -107,6 +109,11 @@ class World(ClientSide):
 
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         self.replies.append((group, epoch, reply))
+
+    async def discard_kv(self) -> str | None:
+        self.discards.append(self.loop.time())
+        await asyncio.sleep(0.1)
+        return None
 
     def group_lost(self, group: int, epoch: int) -> None:
         pass

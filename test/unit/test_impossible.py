@@ -18,6 +18,7 @@ from sglang.srt.layers import sampler as upstream  # noqa: E402
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
+from sglang_kevlar.frontend.finish_reasons import is_non_finite  # noqa: E402
 from sglang_kevlar.upstream import impossible  # noqa: E402
 from sglang_kevlar.upstream.adapter import hooks_api, scheduler_api  # noqa: E402
 
@@ -100,7 +101,8 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
 def test_a_row_without_a_token_is_marked_and_no_other(hooked: upstream.Sampler, how: str, bad: list[float]) -> None:
     sure = [NOTHING] * 5 + [1.0] + [NOTHING] * 2
     info = sampling(3, is_all_greedy=how == "greedy", need_top_p_sampling=how == "top_p")
-    assert run(hooked, [sure, bad, sure], info) == [5, impossible.IMPOSSIBLE, 5]
+    marker = impossible.IMPOSSIBLE if bad == [NOTHING] * VOCABULARY else impossible.NON_FINITE
+    assert run(hooked, [sure, bad, sure], info) == [5, marker, 5]
     assert run(hooked, [sure, sure], sampling(2)) == [5, 5]  # nothing is left of the step before
 
 
@@ -117,7 +119,10 @@ def test_a_delayed_result_is_marked_when_it_is_there() -> None:
     result = SimpleNamespace(logits_output=output, next_token_ids=None)
 
     def sample() -> Any:
-        result.next_token_ids, output.kevlar_impossible = torch.tensor([4, 6]), torch.tensor([[True], [False]])
+        result.next_token_ids, output.kevlar_impossible = (
+            torch.tensor([4, 6]),
+            torch.tensor([[impossible.IMPOSSIBLE], [0]]),
+        )
         return result
 
     result.delay_sample_func = sample
@@ -129,7 +134,7 @@ def test_a_delayed_result_is_marked_when_it_is_there() -> None:
 
 def test_of_a_path_of_drafts_only_the_impossible_token_is_marked() -> None:
     tokens = torch.tensor([1, 2, 3, 4, 5, 6])
-    flags = torch.tensor([[False, True], [False, False]])
+    flags = torch.tensor([[0, impossible.IMPOSSIBLE], [0, 0]])
     result = SimpleNamespace(logits_output=SimpleNamespace(kevlar_impossible=flags), next_token_ids=tokens)
     impossible._mark(result)
     assert result.next_token_ids.tolist() == [1, impossible.IMPOSSIBLE, 3, 4, 5, 6]
@@ -205,6 +210,14 @@ def test_the_request_ends_behind_its_last_token_with_the_cause(
     assert isinstance(req.finished_reason, FINISH_ABORT) and req.finished_reason.status_code == status
     assert all(word in req.finished_reason.message for word in ["after 2 tokens", *words])
     assert not impossible.end_impossible(original, request([3, 4]), [4])
+
+
+@pytest.mark.parametrize(("params", "status"), [({"regex": "a"}, 500), ({"logit_bias": {"5": 1.0}}, 400), ({}, 500)])
+def test_nan_is_reported_as_such_whatever_restricts_the_request(params: dict[str, Any], status: int) -> None:
+    req = request([3, impossible.NON_FINITE], **params)
+    assert impossible.end_impossible(Req._check_vocab_boundary_finish, req, req.output_ids[-1:])
+    reason = req.finished_reason.to_json()
+    assert is_non_finite(reason) and reason["status_code"] == status and "not a number" in reason["message"]
 
 
 @pytest.mark.parametrize(("allowed", "kept"), [((3, 4), [3, 4, impossible.IMPOSSIBLE]), ((3,), [3])])

@@ -18,6 +18,7 @@ from sglang_kevlar.chaos.processes import Disobeyed, NotHere, Processes, ask, se
 from sglang_kevlar.chaos.scenario import (
     DISRUPTIVE,
     ORDERS,
+    Corrupt,
     Error,
     Fault,
     Frames,
@@ -32,7 +33,7 @@ from sglang_kevlar.chaos.scenario import (
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Group, Status, Watch
 from sglang_kevlar.processes.process import ProcessId, spawn
-from sglang_kevlar.protocol.chaos import HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
+from sglang_kevlar.protocol.chaos import CorruptOrder, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
 
 #: How many seconds all groups have to become ready again. If they need longer, we give up.
 READY_TIMEOUT = 900.0
@@ -274,11 +275,13 @@ class Faults:
             if not came:
                 self.stuck = f"no new frontend within {READY_TIMEOUT:g} s"
 
-    async def _order(self, fault: Error | Hang | Frames, targets: list[Target], seed: int) -> None:
+    async def _order(self, fault: Error | Hang | Frames | Corrupt, targets: list[Target], seed: int) -> None:
         for target in targets:
             endpoint = self._processes.paths.channel(target.group, target.epoch, f"chaos{target.rank}")
             if isinstance(fault, Error):
                 await asyncio.to_thread(ask, endpoint, RaiseOrder())
+            elif isinstance(fault, Corrupt):
+                await asyncio.to_thread(ask, endpoint, CorruptOrder())
             elif isinstance(fault, Hang):
                 await asyncio.to_thread(ask, endpoint, SleepOrder(seconds=fault.seconds))
             else:

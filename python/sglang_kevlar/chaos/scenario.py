@@ -148,11 +148,15 @@ class Frames(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="frames"):
     seconds: Seconds = 30.0
 
 
-Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames
+class Corrupt(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="corrupt"):
+    """The rank writes NaN over all KV that it holds."""
+
+
+Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames | Corrupt
 #: faults after which we expect a group to be lost
 DISRUPTIVE = (Kill, Stop, Error, Hang)
 #: faults that need a server with --allow-chaos
-ORDERS = (Error, Hang, Frames)
+ORDERS = (Error, Hang, Frames, Corrupt)
 
 
 class Checks(_Strict, frozen=True, kw_only=True):

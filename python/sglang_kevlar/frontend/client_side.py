@@ -47,3 +47,6 @@ class ClientSide(Protocol):
 
     def group_lost(self, group: int, epoch: int) -> None:
         """To be called when a group is lost, so that nobody waits for its answers any longer."""
+
+    async def discard_kv(self) -> str | None:
+        """Discard all cached KV, in every group and shadow, while requests run. Returns why that failed, or None."""

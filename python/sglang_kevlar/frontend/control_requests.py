@@ -75,6 +75,15 @@ NO_ANSWER = "no answer"
 #: seconds between two looks whether lost groups are back
 LOOK = 0.1
 ROLLING = "a weight update goes from group to group; see `weights` in /kevlar/status"
+#: the ``rid`` of a flush that does not wait for running requests
+_UNDER_LOAD = "kevlar-under-load"
+_RETRACT = PauseGenerationReqInput(mode="retract")
+#: A group refuses even that flush while a grammar is being compiled, or KV is on its way from or to it.
+FLUSH_ATTEMPTS, FLUSH_RETRY_S = 5, 0.5
+
+
+def _is_under_load(request: Any) -> bool:
+    return isinstance(request, FlushCacheReqInput) and request.rid == _UNDER_LOAD
 
 
 def spoiled(why: str) -> bool:
@@ -147,6 +156,8 @@ class ControlRequests:
         """
         running = {group: load.requests for group, load in self._groups.router.groups.items()}
         members = sorted(self._up_to_date(), key=lambda member: running.get(member[0], 0))
+        if _is_under_load(request):
+            members = [member for member in members if self._groups.channels[member[0]].refusal(_RETRACT) is None]
         if isinstance(request, _AT_ONCE) or len(members) < 2:
             return [members] if members else []
         return [members[:1], members[1:]]
@@ -190,10 +201,32 @@ class ControlRequests:
             # Each group gets this before the update, so it neither copies KV nor uses copies until the update is done.
             # Those that get it later have the old weights until then.
             self._groups.set_weights([c for c in serving.values() if c.life.weights != self._changes.content], CHANGING)
+        if _is_under_load(request):
+            return {member for member, channel in channels.items() if self._send_under_load(channel, request)}
         sent = {member for member, channel in channels.items() if self._groups.send(channel, messages[member])}
         if weights:
             self._serve_weights(channels.values())
         return sent
+
+    async def flush_under_load(self) -> str | None:
+        """Flush the KV of all groups and shadows although requests run; those recompute theirs.
+
+        Returns why that failed, or None. External workers share no KV with our groups, and keep their caches.
+        """
+        problem = None
+        for attempt in range(FLUSH_ATTEMPTS):
+            await asyncio.sleep(FLUSH_RETRY_S if attempt else 0)
+            answers = await self._communicators[FlushCacheReqOutput](FlushCacheReqInput(rid=_UNDER_LOAD))
+            problem = next((messages_api.error_message(each) for each in answers if not each.success), None)
+            if problem is None:
+                break
+        return problem
+
+    def _send_under_load(self, channel: Channel, flush: FlushCacheReqInput) -> bool:
+        """SGLang flushes only when idle, or paused with its requests retracted. All three messages leave at once, so
+        neither an operator's call nor the end of this frontend can leave a group paused."""
+        then = [] if self._changes.paused else [ContinueGenerationReqInput(torch_empty_cache=False)]
+        return all(self._groups.send(channel, message) for message in (_RETRACT, flush, *then))
 
     def tell(self, request: Any) -> None:
         """Send a request that changes no answers to the groups that take it from this frontend."""

@@ -33,6 +33,7 @@ from sglang_kevlar.frontend.emptied_groups import EmptiedGroups
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.frontend.hand_overs import HandOvers
 from sglang_kevlar.frontend.in_flight import Call, TokenizedRequest
+from sglang_kevlar.frontend.kv_discards import KvDiscards
 from sglang_kevlar.frontend.outcome import Failure, RequestOutcome
 from sglang_kevlar.frontend.outputs import Outputs
 from sglang_kevlar.frontend.requests import Requests
@@ -90,7 +91,8 @@ class Failover:
         # Where a group has several parts, only the request itself says which one it goes to.
         early = plan.attention_parts == 1
         self.hand_overs = HandOvers(self.requests, self.groups, HandOverRecord(metrics), early)
-        opinions = SecondOpinions(groups, self.groups.router, self.requests)
+        discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
+        opinions = SecondOpinions(groups, self.groups.router, self.requests, discards)
         self.outputs = Outputs(clients, opinions, self.requests, self.hand_overs, events, self._turn)
 
     # ---- requests ------------------------------------------------------------------------------------------------

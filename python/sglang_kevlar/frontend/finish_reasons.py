@@ -6,7 +6,7 @@ from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.control.journal import Entry
-from sglang_kevlar.protocol.resume import CULPRIT
+from sglang_kevlar.protocol.resume import CULPRIT, NON_FINITE_LOGITS
 
 #: Errors with status 500 that begin like this mean that the KV pool is full. The group is healthy then, and starting it
 #: anew would give it no more room.
@@ -26,6 +26,11 @@ def is_internal_error(reason: Reason) -> bool:
         and reason is not None
         and not str(reason.get("message", "")).startswith(_CAPACITY)
     )
+
+
+def is_non_finite(reason: Reason) -> bool:
+    """Whether the request's logits were NaN or infinite (`upstream.impossible`)."""
+    return reason is not None and reason.get("err_type") == NON_FINITE_LOGITS
 
 
 def is_refused_resume(entry: Entry, reason: Reason) -> bool:

@@ -162,6 +162,11 @@ class InFlight:
             message.mm_inputs, self._features = media.for_attempt(message.mm_inputs, by_value=other_host)
         return message if resume is None else as_resumed(message, resume)
 
+    def avoid_cached_kv(self) -> None:
+        """Let later attempts find no KV but their own, in any radix tree, pool or shadow."""
+        self.message.cache_salt = f"kevlar-retry-{secrets.token_hex(16)}"
+        self._blocks = None
+
     @property
     def leaves_kv(self) -> bool:
         """Whether the client lets other groups find the KV of this request."""

@@ -146,7 +146,9 @@ class Outputs:
                     channel.life.has_delivered |= request.waits_since is not None  # or it is a health probe
                 self._write_down(request, batch, i, now)
                 batch.rids[i] = entry.rid
-                if request.direct is not None and request.line is None and not request.replaying:
+                # Until a retry has settled its doubt, its outputs have to pass `SecondOpinions`.
+                is_watched = request.replaying or (request.doubt is not None and not request.doubt.settled)
+                if request.direct is not None and request.line is None and not is_watched:
                     request.line = DirectLine(
                         self._requests.journal, request, request.direct, self.latency, self._clients.count_tokens
                     )

@@ -1,22 +1,30 @@
-"""Lets another worker group answer a request that its own group has failed with an internal error.
+"""Retries a request that its worker group has failed with an internal error, to find out what the cause was.
 
-Either the group or the request is the cause, and only another group can tell. If that one answers, the client does not
-learn of the failure, and it counts against the first group (`control.detection`). If it fails, too, the client gets its
-error, and no group is blamed.
+* After most errors the cause is the group or the request, and only another group can tell. If that group answers, the
+  client does not learn of the failure, and it counts against the first group (`control.detection`).
+* After NaN logits the cause may also be corrupt KV, which restarts preserve and other groups copy. So the retry has a
+  cache salt of its own and recomputes everything, in another group if there is one. If the retry gets past the failed
+  position, the cached KV is discarded (`frontend.kv_discards`).
+
+If the retry fails too, the client gets the error. No group is blamed and no cache is touched.
 """
 
 from __future__ import annotations
 
 import logging
+import time
+from array import array
 from dataclasses import dataclass
+from http import HTTPStatus
 
 from sglang.srt.managers.io_struct import BatchEmbeddingOutput
 
 from sglang_kevlar.control.routing import RequestRouter
 from sglang_kevlar.frontend.client_side import BatchOutput
-from sglang_kevlar.frontend.finish_reasons import Reason, is_internal_error
+from sglang_kevlar.frontend.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.frontend.groups import WorkerGroups
 from sglang_kevlar.frontend.in_flight import InFlight
+from sglang_kevlar.frontend.kv_discards import KvDiscards
 from sglang_kevlar.frontend.requests import Requests
 from sglang_kevlar.upstream.adapter import outputs_api
 
@@ -25,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class Doubt:
-    """A failure of which it is not known yet whether the group or the request was the cause."""
+    """A failure whose cause is not known yet."""
 
     group: int
     epoch: int
@@ -33,45 +41,84 @@ class Doubt:
     reason: Reason
     #: whether the group failed before it had made a token
     at_once: bool
-    #: whether another group has answered, so that the group was the cause
+    #: monotonic time
+    failed_at: float
+    #: all output tokens before the failed position, also those that the client has not got
+    output_ids: array[int]
+    #: whether the retry has shown that the request was not the cause
     settled: bool = False
 
 
 class SecondOpinions:
-    def __init__(self, groups: WorkerGroups, router: RequestRouter, requests: Requests) -> None:
+    def __init__(self, groups: WorkerGroups, router: RequestRouter, requests: Requests, discards: KvDiscards) -> None:
         self._groups = groups
         self._router = router
         self._requests = requests
+        self._discards = discards
 
     def asks_another(self, request: InFlight, batch: BatchOutput, i: int) -> bool:
-        """Look at output ``i`` of a batch. Returns True if it is a failure that another group has to judge, so that the
-        client does not get it."""
+        """Look at output ``i`` of a batch. Returns True if it is a failure after which the request is retried, so that
+        the client does not get it."""
         reason = batch.finished_reasons[i]
-        tokens = 0 if isinstance(batch, BatchEmbeddingOutput) else len(outputs_api.tokens(batch, i))
-        if request.doubt is not None:
-            self._judge(request, request.doubt, tokens, reason)
-            return False
-        return is_internal_error(reason) and self._ask(request, tokens, reason)
+        tokens = array("q") if isinstance(batch, BatchEmbeddingOutput) else array("q", outputs_api.tokens(batch, i))
+        doubt = request.doubt
+        if doubt is not None and not doubt.settled:
+            self._judge(request, doubt, tokens, reason)
+        if not is_non_finite(reason):
+            return doubt is None and is_internal_error(reason) and self._retry(request, tokens, reason)
+        assert reason is not None
+        # A retry that has got past the last NaN may meet corruption that came later.
+        has_failed_afresh = doubt is not None and is_non_finite(doubt.reason) and not doubt.settled
+        if not has_failed_afresh:
+            if self._retry(request, tokens, dict(reason)):
+                return True
+            reason["status_code"] = HTTPStatus.INTERNAL_SERVER_ERROR  # nothing shows that the request is to blame
+        is_clients = reason["status_code"] == HTTPStatus.BAD_REQUEST
+        reason["err_type"] = "BadRequestError" if is_clients else "InternalServerError"
+        return False
 
-    def _ask(self, request: InFlight, tokens: int, reason: Reason) -> bool:
+    def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
         # The latency of a health probe is not measured. It asks about its own group.
         if request.waits_since is None or not self._requests.journal.may_go_on_elsewhere(entry):
             return False
         serving = self._router.having(self._requests.weights_for(entry))
-        others = {group: load for group, load in serving.items() if group != attempt.group}
-        if not others:
+        others = [group for group in serving if group != attempt.group]
+        if not others and not is_non_finite(reason):
             return False
-        logger.warning("Request %r failed on worker group %d; retrying on another group", entry.rid, attempt.group)
-        request.doubt = Doubt(attempt.group, attempt.epoch, reason, at_once=not (entry.had_token or tokens))
+        target = min(others, key=lambda group: (serving[group].tokens, group), default=attempt.group)
+        how = ""
+        if is_non_finite(reason):
+            request.avoid_cached_kv()
+            how = " without cached KV"
+        logger.warning(
+            "Request %r failed on worker group %d; retrying on group %d%s", entry.rid, attempt.group, target, how
+        )
+        at_once = not (entry.had_token or tokens)
+        request.doubt = Doubt(attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens)
         self._requests.take_away(entry)
-        self._requests.move(request, min(others, key=lambda group: (others[group].tokens, group)))
+        self._requests.move(request, target)
         return True
 
-    def _judge(self, request: InFlight, doubt: Doubt, tokens: int, reason: Reason) -> None:
+    def _judge(self, request: InFlight, doubt: Doubt, tokens: array[int], reason: Reason) -> None:
+        if is_non_finite(doubt.reason):
+            self._judge_kv(request, doubt, tokens)
+            return
         ended_well = reason is not None and reason.get("type") != "abort"
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
-        if not doubt.settled and (ended_well or (doubt.at_once and tokens)):
+        if ended_well or (doubt.at_once and tokens):
             doubt.settled = True
             self._groups.on_internal_error(doubt.group, doubt.epoch, request.likeness)
+
+    def _judge_kv(self, request: InFlight, doubt: Doubt, tokens: array[int]) -> None:
+        entry, position = request.entry, len(doubt.output_ids)
+        if len(entry.delivered) + len(tokens) <= position:
+            return
+        doubt.settled = True
+        if (entry.delivered + tokens)[:position] != doubt.output_ids:
+            return  # the retry sampled other tokens, so it proves nothing; a client could flush caches this way
+        if self._discards.recurs(doubt.failed_at) and entry.attempt is not None and entry.attempt.group != doubt.group:
+            self._groups.on_internal_error(doubt.group, doubt.epoch, request.likeness)
+        evidence = f"Request {entry.rid!r} got NaN logits on worker group {doubt.group}, and none without cached KV"
+        self._discards.request(doubt.failed_at, evidence)

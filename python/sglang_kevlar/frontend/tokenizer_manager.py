@@ -427,6 +427,15 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             # Otherwise /metrics would go on showing the last values of the dead ranks.
             forget_dead_processes(self.paths.prometheus)
 
+    async def discard_kv(self, _: None = None) -> str | None:
+        try:
+            if self.others is not None and not self.others.is_first:
+                problem: str | None = await self.others.ask_first("discard_kv", None)
+                return problem
+            return await self._control.flush_under_load()
+        except fastapi.HTTPException as error:
+            return str(error.detail)
+
     async def prepare_group(self, channel: Channel) -> str | None:
         if isinstance(self.rolling, Follower):
             await self.rolling.prepare(channel)

@@ -41,6 +41,7 @@ FailureKind = Literal[
     "timeout",
     "internal",
 ]
+DiscardOutcome = Literal["done", "failed"]
 #: Why an answer of a plain server would not go on elsewhere: what the frontend lacks to read the request.
 Unprotected = Literal["files", "chat", "tools", "field", "route"]
 #: upper bounds in seconds for a copy of weights from one group to another
@@ -106,6 +107,9 @@ class NoMetrics:
         """A request of ``group``, which computed its prompt, has its next token from another group."""
 
     def refused(self, kind: str) -> None: ...
+
+    def kv_discard(self, outcome: DiscardOutcome) -> None:
+        """All cached KV was to be discarded, because some of it was corrupt."""
 
     def unprotected(self, why: Unprotected) -> None:
         """A request went to a plain server as it was."""
@@ -186,6 +190,7 @@ class PrometheusMetrics(NoMetrics):
             "hand_over_pause_seconds", "From the last token before a hand-over to the next one.", STALL_BUCKETS
         )
         self._refused = counter("refused_requests_total", "Requests ended with an error by the failover.", ("kind",))
+        self._discards = counter("kv_discards_total", "Times that corrupt KV was discarded everywhere.", ("outcome",))
         self._unprotected = counter(
             "unprotected_requests_total",
             "Requests that a plain server answered alone, by what we cannot read.",
@@ -237,6 +242,8 @@ class PrometheusMetrics(NoMetrics):
         self.held(0)
         for kind in get_args(FailureKind):
             self._refused.labels(kind)
+        for result in get_args(DiscardOutcome):
+            self._discards.labels(result)
         for why in get_args(Unprotected):
             self._unprotected.labels(why)
         for outcome in get_args(TransferOutcome):
@@ -334,6 +341,9 @@ class PrometheusMetrics(NoMetrics):
         self._introduce(group)
         for name, value in values.items():
             self._kv[name].labels(group).set(value)
+
+    def kv_discard(self, outcome: DiscardOutcome) -> None:
+        self._discards.labels(outcome).inc()
 
     def formed(self, group: int, how: str, seconds: float) -> None:
         self._formed.labels(group, how).inc()

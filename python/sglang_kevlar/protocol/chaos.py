@@ -29,11 +29,15 @@ class HarmFramesOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, t
     seed: int
 
 
+class CorruptOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="corrupt"):
+    """The rank writes NaN over all KV that it holds, as a faulty kernel might."""
+
+
 class ReportOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="report"):
     """The rank only answers, and changes nothing."""
 
 
-Order = RaiseOrder | SleepOrder | HarmFramesOrder | ReportOrder
+Order = RaiseOrder | SleepOrder | HarmFramesOrder | CorruptOrder | ReportOrder
 
 
 class Obeyed(msgspec.Struct, frozen=True):

@@ -10,6 +10,8 @@ import msgspec
 MOVED = "+;"
 #: the type of the error with which a group tells that a request ends the scheduler that computes it
 CULPRIT = "culprit"
+#: ``err_type`` of a request that a scheduler has ended because its logits were NaN or infinite
+NON_FINITE_LOGITS = "NonFiniteLogits"
 
 
 class ResumeState(msgspec.Struct, frozen=True, kw_only=True):

@@ -49,10 +49,10 @@ def leave_only(tokens: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
 
 
 def on_accepted_paths(flags: torch.Tensor | None, accepted: torch.Tensor, counts: torch.Tensor) -> torch.Tensor | None:
-    """Pick from a flag for each node those of each request's accepted path: (requests, the longest path)."""
+    """Pick the flags of the nodes on each request's accepted path, and 0 behind it: (requests, the longest path)."""
     if flags is None:
         return None
-    return flags.view(-1)[accepted.clamp(min=0).long()] & first_columns(counts, accepted.shape[1])
+    return flags.view(-1)[accepted.clamp(min=0).long()] * first_columns(counts, accepted.shape[1])
 
 
 def first_columns(counts: torch.Tensor, width: int) -> torch.Tensor:

@@ -4,7 +4,7 @@ Grammars, biases, penalties, logit processors and overflows can leave a request 
 next. Upstream samples all requests of a batch in one call. For such a row that call raises an error, or on a GPU makes
 the device unusable, and the scheduler ends with all its requests.
 
-Here such a row gets a token that does not matter, and the sampled one is replaced by `IMPOSSIBLE` in the result. This
+Here such a row gets a token that does not matter, and the sampled one is replaced by a marker in the result. This
 travels with the tokens, so all ranks and stages find it in the same place, where each of them ends the request.
 
 Nothing here waits for a GPU. Each step has a few more operations there, the largest of which read the logits once and
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from sglang.srt.managers.schedule_batch import FINISH_ABORT
 
+from sglang_kevlar.protocol.resume import NON_FINITE_LOGITS
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.logit_processors import error_of, refuse_unreadable
 from sglang_kevlar.upstream.slow_requests import grammar_of
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 #: stands for the token that a request could not get
 IMPOSSIBLE = -1
+#: The same if a logit was NaN or infinite. Masks and biases keep that in every token that they allow, so the cause lies
+#: in the model's raw logits: in the request's embeddings or adapter, or in corrupt KV.
+NON_FINITE = -2
 #: These logits decide against or for a token, whatever the model says. They are finite, so that a token that is
 #: forbidden by one of them is still possible if everything else has minus infinity.
 UNLIKELY, CERTAIN = -1e29, 1e29
@@ -63,23 +67,23 @@ def check_parameters(req: Req) -> None:
 
 
 def guard(logits: torch.Tensor) -> torch.Tensor | None:
-    """Make a token possible in each row. Returns which rows had none, or None if there are no such rows.
+    """Make a token possible in each row. Returns a marker for each row that had none, and 0 for the others.
 
-    The result has the shape (rows, 1). On a GPU it is never None, because nobody waits there to know.
+    The result has the shape (rows, 1). It is None if all rows are good, but never on a GPU, where nobody waits to know.
     """
-    possible = logits.amax(dim=-1, keepdim=True).abs() < _LIMIT  # also false for what is not a number
+    peak = logits.amax(dim=-1, keepdim=True)
+    possible = peak.abs() < _LIMIT  # also false for what is not a number
     if logits.device.type == "cpu" and possible.all():
         return None
-    impossible = ~possible
-    logits.masked_fill_(impossible, 0.0)
-    return impossible
+    logits.masked_fill_(~possible, 0.0)
+    return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
 
 
 # --- in the result
 
 
 def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any], None]], None]) -> None:
-    """Let the results of ``model_worker`` have `IMPOSSIBLE` where no token was possible.
+    """Let the results of ``model_worker`` have a marker where no token was possible.
 
     ``when_sampled`` is the function of `scheduler_api`.
     """
@@ -94,13 +98,14 @@ def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any],
 
 
 def _mark(result: Any) -> None:
-    impossible: torch.Tensor | None = getattr(result.logits_output, "kevlar_impossible", None)
-    if impossible is None or result.next_token_ids is None:
+    markers: torch.Tensor | None = getattr(result.logits_output, "kevlar_impossible", None)
+    if markers is None or result.next_token_ids is None:
         return
     result.logits_output.kevlar_impossible = None  # upstream may use the object for another step
     # A new tensor, because the next pass may have been given this one.
-    tokens = result.next_token_ids.clone().view(len(impossible), -1)
-    tokens[:, : impossible.shape[1]].masked_fill_(impossible, IMPOSSIBLE)
+    tokens = result.next_token_ids.clone().view(len(markers), -1)
+    sampled = tokens[:, : markers.shape[1]]
+    sampled.copy_(torch.where(markers < 0, markers, sampled))
     result.next_token_ids = tokens.view(-1)
 
 
@@ -121,41 +126,40 @@ def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indi
 
 def end_impossible(original: Callable[..., bool], req: Req, new_tokens: Sequence[int]) -> bool:
     """The hook that runs in place of ``Req._check_vocab_boundary_finish``. Returns whether the request has ended."""
-    if IMPOSSIBLE not in new_tokens:
+    if IMPOSSIBLE not in new_tokens and NON_FINITE not in new_tokens:
         return original(req, new_tokens)
-    end = len(req.output_ids) - len(new_tokens) + new_tokens.index(IMPOSSIBLE)
+    at, marker = next((at, token) for at, token in enumerate(new_tokens) if token < 0)
+    end = len(req.output_ids) - len(new_tokens) + at
     for place in range(end, len(req.output_ids)):
         req.output_ids[place] = 0
     req.finished_len = end
-    req.finished_reason = FINISH_ABORT(*_reason(req, end))
+    req.finished_reason = FINISH_ABORT(*_reason(req, end, marker))
     return True
 
 
-def _reason(req: Req, length: int) -> tuple[str, HTTPStatus, str]:
-    params = req.sampling_params
-    causes = [grammar_of(req)] if req.grammar is not None else []
-    if params.logit_bias:
-        causes.append("logit_bias")
+def _reason(req: Req, length: int, marker: int) -> tuple[str, HTTPStatus, str]:
+    """After NaN the status says who is to blame if a retry without cached KV fails too (`frontend.second_opinion`)."""
+    restrictions = [grammar_of(req)] if req.grammar is not None and marker == IMPOSSIBLE else []
+    if req.sampling_params.logit_bias:
+        restrictions.append("logit_bias")
     if req.custom_logit_processor:
         error = error_of(req)
-        causes.append("custom_logit_processor" + (f" ({error})" if error else ""))
+        restrictions.append("custom_logit_processor" + (f" ({error})" if error else ""))
     where = f"after {length} token{'s' * (length > 1)} of the answer" if length else "at the beginning of the answer"
-    if causes:
-        exclude = "excludes" if len(causes) == 1 else "exclude"
-        message = f"No token is possible {where}: the {' and '.join(causes)} of this request {exclude} all."
+    if restrictions and marker == IMPOSSIBLE:
+        exclude = "excludes" if len(restrictions) == 1 else "exclude"
+        message = f"No token is possible {where}: the {' and '.join(restrictions)} of this request {exclude} all."
         return message, HTTPStatus.BAD_REQUEST, "BadRequestError"
-    own = [name for name in _OWN if getattr(req, name) is not None]
-    message = f"The model has computed something that is not a number {where}."
-    if own:
-        message = f"{message[:-1]}, from the {' and '.join(own)} of this request."
-        return message, HTTPStatus.BAD_REQUEST, "BadRequestError"
-    return message, HTTPStatus.INTERNAL_SERVER_ERROR, "InternalServerError"
+    message = f"The model has computed something that is not a number {where}"
+    if own := [*(name for name in _OWN if getattr(req, name) is not None), *restrictions]:
+        return f"{message}, from the {' and '.join(own)} of this request.", HTTPStatus.BAD_REQUEST, NON_FINITE_LOGITS
+    return f"{message}.", HTTPStatus.INTERNAL_SERVER_ERROR, NON_FINITE_LOGITS
 
 
-def possible_part(tokens: int | list[int]) -> list[int] | None:
-    """The tokens before the first `IMPOSSIBLE`; None if there is no such token.
+def split_at_marker(tokens: int | list[int]) -> tuple[list[int], int] | None:
+    """The tokens before the first marker, and that marker; None if there is none.
 
-    A grammar would refuse that token, and SGLang would then end the request with another reason.
+    A grammar would refuse a marker, and SGLang would then end the request with another reason.
     """
     listed = [tokens] if isinstance(tokens, int) else tokens
-    return listed[: listed.index(IMPOSSIBLE)] if IMPOSSIBLE in listed else None
+    return next(((listed[:at], token) for at, token in enumerate(listed) if token < 0), None)

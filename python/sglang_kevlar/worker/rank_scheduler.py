@@ -134,5 +134,5 @@ class RankScheduler(KevlarScheduler):
 
     def ingest_requests(self, *args: Any, **kwargs: Any) -> list[Any]:
         if self._epoch.orders is not None:
-            self._epoch.orders.obey()
+            self._epoch.orders.obey(self.token_to_kv_pool_allocator)
         return super().ingest_requests(*args, **kwargs)

@@ -1,7 +1,7 @@
 """Makes a rank fail on purpose, for tests with ``--allow-chaos``. Without that flag, this module is not imported.
 
 The program `sglang_kevlar.chaos` sends orders. They can make the scheduler's loop raise an error or sleep, and can
-damage what the rank sends to the shadow.
+damage the rank's KV, or what the rank sends to the shadow.
 """
 
 from __future__ import annotations
@@ -12,12 +12,22 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
 import zmq
 
-from sglang_kevlar.protocol.chaos import HARMS, HarmFramesOrder, Obeyed, Order, RaiseOrder, ReportOrder, SleepOrder
+from sglang_kevlar.protocol.chaos import (
+    HARMS,
+    CorruptOrder,
+    HarmFramesOrder,
+    Obeyed,
+    Order,
+    RaiseOrder,
+    ReportOrder,
+    SleepOrder,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +45,23 @@ class Sabotage(Exception):
     """The scheduler's loop raises this when it is ordered to."""
 
 
+def _corrupt(allocator: Any) -> None:
+    """Fill the allocated pages with bytes that are NaN in every floating-point format."""
+    import torch
+
+    from sglang_kevlar.pool_memory.allocation import buffers_of, is_plain_pool
+
+    pool = allocator.get_kvcache()
+    if not is_plain_pool(pool):
+        logger.warning("CHAOS: KV in a %s cannot be corrupted", type(pool).__name__)
+        return
+    pages = allocator.size // allocator.page_size + 1
+    allocated = torch.ones(pages, dtype=torch.bool, device=allocator.device)
+    allocated[0] = allocated[allocator.free_pages] = False
+    for buffer in buffers_of(pool):
+        buffer[: len(buffer) // pages * pages].view(torch.uint8).view(pages, -1)[allocated] = 0xFF
+
+
 class OrderTaker:
     """Receives orders in a thread of its own. The scheduler's thread and the shadow's thread then carry them out."""
 
@@ -42,7 +69,7 @@ class OrderTaker:
         self.frames = FrameHarm()
         self._decoder = msgspec.json.Decoder(Order)
         #: The newest order for the scheduler's loop. It replaces an earlier one that was not carried out yet.
-        self._waiting: RaiseOrder | SleepOrder | None = None
+        self._waiting: RaiseOrder | SleepOrder | CorruptOrder | None = None
         self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_ORDER_BYTES)
@@ -55,13 +82,15 @@ class OrderTaker:
         self._stopping = True
         self._thread.join()
 
-    def obey(self) -> None:
-        """Carry out the order for the scheduler's loop, which calls this in each turn."""
+    def obey(self, allocator: Any = None) -> None:
+        """Carry out the order for the scheduler's loop, which calls this in each turn with its KV allocator."""
         order, self._waiting = self._waiting, None
         if isinstance(order, RaiseOrder):
             raise Sabotage("the scheduler's loop was ordered to raise (--allow-chaos)")
         if isinstance(order, SleepOrder):
             time.sleep(order.seconds)
+        if isinstance(order, CorruptOrder):
+            _corrupt(allocator)
 
     def _run(self) -> None:
         while not self._stopping:

@@ -8,7 +8,6 @@ from typing import Any
 
 from sglang_kevlar.upstream import impossible
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
-from sglang_kevlar.upstream.impossible import IMPOSSIBLE
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 from sglang_kevlar.upstream.v0_5 import penalties
 
@@ -57,13 +56,14 @@ def _sample(original: Callable[..., Any], sampler: Any, logits_output: Any, *arg
 
 
 def _accept_possible(original: Callable[..., list[int]], processor: Any, req: Any, tokens: int | list[int]) -> Any:
-    if (possible := impossible.possible_part(tokens)) is None:
+    if (split := impossible.split_at_marker(tokens)) is None:
         return original(processor, req, tokens)
+    possible, marker = split
     accepted = original(processor, req, possible)
-    return accepted if len(accepted) < len(possible) or req.grammar.is_terminated() else [*accepted, IMPOSSIBLE]
+    return accepted if len(accepted) < len(possible) or req.grammar.is_terminated() else [*accepted, marker]
 
 
 def _accept_first(original: Callable[..., None], processor: Any, *, req: Any, next_token_id: int, **more: bool) -> None:
-    if next_token_id == IMPOSSIBLE:
+    if next_token_id < 0:
         more["already_advanced"] = True
     original(processor, req=req, next_token_id=next_token_id, **more)

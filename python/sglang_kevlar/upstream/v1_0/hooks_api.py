@@ -7,7 +7,6 @@ from typing import Any
 
 from sglang_kevlar.upstream import impossible
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
-from sglang_kevlar.upstream.impossible import IMPOSSIBLE
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 
 _REQ = "sglang.srt.managers.req.Req"
@@ -52,17 +51,18 @@ def _guard_and_sample(
 
 
 def _accept_possible(original: Callable[..., Any], processor: Any, req: Any, tokens: int | list[int]) -> Any:
-    if (possible := impossible.possible_part(tokens)) is None:
+    if (split := impossible.split_at_marker(tokens)) is None:
         return original(processor, req, tokens)
+    possible, marker = split
     accepted, rejected = original(processor, req, possible)
     ends_before = len(accepted) < len(possible) or req.grammar.is_terminated()
-    return (accepted if ends_before else [*accepted, IMPOSSIBLE]), rejected
+    return (accepted if ends_before else [*accepted, marker]), rejected
 
 
 def _accept_first(
     original: Callable[..., None], processor: Any, *, req: Any, next_token_id: int, advance: bool
 ) -> None:
-    original(processor, req=req, next_token_id=next_token_id, advance=advance and next_token_id != IMPOSSIBLE)
+    original(processor, req=req, next_token_id=next_token_id, advance=advance and next_token_id >= 0)
 
 
 def _key_media_by_tokens(original: Callable[..., None], req: Any, *, cache_page_size: int = 0) -> None:

@@ -1,0 +1,124 @@
+"""NaN in one worker group's KV changes no response, and is gone afterwards from every pool and shadow."""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+from cases import Case, answered, check, native
+from safetensors.torch import load_file, save_file
+from server import Server
+from streams import Streams
+from test_chaos import run_chaos
+from test_shadow import tokens, wait_linked
+
+from sglang_kevlar.chaos.processes import ask
+from sglang_kevlar.protocol.chaos import CorruptOrder
+from sglang_kevlar.protocol.launch import Paths
+
+PREFIX = "def main():\n    return the value of a list\n" * 40
+SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}
+KINDS: list[dict] = [
+    {},
+    {"sampling": {"json_schema": json.dumps(SCHEMA)}},
+    {"sampling": {"logit_bias": {"70": 2.0}}},
+    {"lora_path": "adapter"},
+]
+
+
+def streams_with_a_shared_prefix(count: int) -> list[Case]:
+    kinds = (KINDS[number % len(KINDS)] for number in range(count))
+    return [
+        native(
+            f"stream {number}",
+            prompt=f"{PREFIX}x{number} =",
+            **{**kind, "sampling": {"max_new_tokens": 120, **kind.get("sampling", {})}},
+        )
+        for number, kind in enumerate(kinds)
+    ]
+
+
+@contextmanager
+def serving(models: Path, tmp_path: Path, *more: str, groups: int = 2) -> Iterator[Server]:
+    broken = shutil.copytree(models / "lora", tmp_path / "nan")
+    for file in broken.glob("*.safetensors"):
+        save_file({name: tensor * math.nan for name, tensor in load_file(file).items()}, file)
+    flags = ["--allow-chaos", "--enable-metrics", *more]
+    flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", f"nan={broken}", "--max-lora-rank", "16"]
+    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=groups) as server:
+        yield server
+
+
+def corrupt(server: Server, group: int) -> None:
+    pids = server.group(group)["pids"]
+    arguments = Path(f"/proc/{pids['supervisor']}/cmdline").read_bytes().decode().split("\0")
+    paths = Paths(arguments[arguments.index("--run-dir") + 1])
+    ask(paths.channel(group, server.group(group)["epoch"], "chaos0"), CorruptOrder())
+
+
+def discards(server: Server) -> float:
+    lines = server.get("/metrics").text.splitlines()
+    return sum(float(each.split()[-1]) for each in lines if each.startswith("sglang_kevlar_kv_discards_total"))
+
+
+def survives_corruption(server: Server, count: int) -> None:
+    expected = answered(server.url, streams_with_a_shared_prefix(count))
+    streams = Streams(server, [case for case, _ in expected])
+    streams.wait(5)
+    group = max(server.status()["groups"], key=lambda each: each["running"])["id"]
+    corrupt(server, group)
+    answers = streams.answers()
+    check(expected, answers)
+    assert any(answer.redirects for answer in answers)
+    server.wait(lambda _: "Discarded the KV cache of all worker groups" in server.log.read_text(), "the discard", 30)
+    assert discards(server) == 1
+
+    # Neither the group's next rank nor a copy brings the bad pages back.
+    server.kill(group)
+    server.wait_ready()
+    again = Streams(server, [case for case, _ in expected[: len(KINDS)]]).answers()
+    check(expected[: len(KINDS)], again)
+    assert not any(answer.redirects for answer in again) and discards(server) == 1
+
+
+def test_sixteen_streams_survive_nan_in_one_of_two_groups(models: Path, tmp_path: Path) -> None:
+    with serving(models, tmp_path) as server:
+        wait_linked(server)
+        survives_corruption(server, 16)
+
+        # A request that causes NaN by itself gets 400, and flushes nothing.
+        cached = {"input_ids": tokens(300, 300), "sampling_params": {"max_new_tokens": 1}}
+        httpx.post(f"{server.url}/generate", json=cached, timeout=60).raise_for_status()
+        guilty = {**cached, "lora_path": "nan"}
+        refusal = httpx.post(f"{server.url}/generate", json=guilty, timeout=60)
+        assert refusal.status_code == 400 and "from the lora_id of this request" in refusal.text
+        assert httpx.post(f"{server.url}/generate", json=cached, timeout=60).json()["meta_info"]["cached_tokens"] > 250
+        assert discards(server) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "groups"),
+    [
+        pytest.param([], 1, id="lone group"),
+        pytest.param(["--keep-kv", "off"], 2, id="shadows"),
+        pytest.param(["--pp-size", "2"], 1, id="pipeline"),
+        pytest.param(["--tokenizer-worker-num", "2"], 2, id="two frontends"),
+    ],
+)
+def test_other_layouts_survive_nan(models: Path, tmp_path: Path, flags: list[str], groups: int) -> None:
+    with serving(models, tmp_path, *flags, groups=groups) as server:
+        survives_corruption(server, 16)
+
+
+@pytest.mark.slow
+def test_the_chaos_scenario_corrupts_kv_and_no_client_notices(models: Path, tmp_path: Path) -> None:
+    with serving(models, tmp_path) as server:
+        verdict = run_chaos(server, "corrupt", tmp_path / "out", "--minutes", "0.3", timeout=300)
+        assert verdict["faults"] == {"corrupt rank": 1} and discards(server) == 1
