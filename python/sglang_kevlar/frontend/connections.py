@@ -35,7 +35,7 @@ class PacedConnection(HttpProtocol):
     #: what has arrived and not been read
     _unread = b""
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         _open.add(self)
         if _ending:

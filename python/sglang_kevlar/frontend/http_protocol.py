@@ -42,7 +42,7 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
     #: the deadline of the head, or the end of lingering
     _timer: asyncio.TimerHandle | None = None
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._start_head_timer()
 
