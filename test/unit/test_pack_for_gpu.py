@@ -26,7 +26,7 @@ def test_what_sglang_compares_at_its_start_has_the_version_for_it() -> None:
     module = pack_script()
     assert {"flashinfer-python==0.7.2", "sglang==0.5.23"} <= set(module.pins("0.4.10", [], "0.5.23"))
     assert {"flashinfer-python==0.7.7", "sglang==1.0.1"} <= set(newest := module.pins("0.4.12", [], "1.0.1"))
-    assert not [pin for pin in newest if "orjson" in pin]
+    assert not [pin for pin in newest if pin.startswith(("orjson", "-"))]
     assert {"flashinfer-python==0.6.18", "sglang==0.5.21"} <= set(module.pins("0.4.7", [], "0.5.21"))
 
 
