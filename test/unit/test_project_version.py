@@ -21,7 +21,13 @@ UNRELATED = (":!docs/img", ":!*requirements*.txt")
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    for name in (VERSION_FILE, *MANIFESTS, "scripts/project_version.py", "docker/build_cpu.sh"):
+    for name in (
+        VERSION_FILE,
+        *MANIFESTS,
+        "scripts/project_version.py",
+        "docker/build_cpu.sh",
+        "docker/Dockerfile.cpu",
+    ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     return tmp_path
