@@ -190,6 +190,16 @@ class Server:
             for pid in pids:
                 os.kill(pid, sig)
 
+    @contextlib.contextmanager
+    def without_restarts(self) -> Iterator[None]:
+        """A group that is lost meanwhile stays away, because its supervisor is stopped."""
+        supervisors = [self.kill(group, "supervisor", signal.SIGSTOP) for group in range(self.groups)]
+        try:
+            yield
+        finally:
+            for pid in supervisors:
+                os.kill(pid, signal.SIGCONT)
+
     def frontend_pid(self) -> int:
         """Of the one that serves. The next one, which waits, is younger."""
         found = [pid for pid in self.descendants() if b"frontend.main" in Path(f"/proc/{pid}/cmdline").read_bytes()]

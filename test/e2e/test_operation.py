@@ -237,13 +237,13 @@ def test_with_no_group_requests_wait_and_then_end_clearly(server: Server) -> Non
     """Beyond the hold queue and beyond the hold time: 503 with Retry-After; after the first token no [DONE]."""
     server.wait_ready()
     streaming = native("cut", sampling={"max_new_tokens": 3000})
-    with ThreadPoolExecutor(16) as pool:
+    with ThreadPoolExecutor(16) as pool, contextlib.ExitStack() as outage:
         begun = pool.submit(streaming.run, server.url)
         server.serving_group()
         time.sleep(0.5)
-        # Nobody comes back in time.
+        outage.enter_context(server.without_restarts())
         server.kill_all_at_once()
-        server.wait(lambda s: not any(g["state"] == "ready" for g in s["groups"]), "loss of both groups", 30)
+        server.wait(lambda s: all(g["state"] == "down" for g in s["groups"]), "loss of both groups", 30)
         body = {"text": PROMPT, "sampling_params": {"max_new_tokens": 4}}
         waiting = [pool.submit(post, server, "/generate", **body, stream=i % 2 == 0) for i in range(8)]
         refused = [one.result() for one in waiting]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,9 +19,8 @@ pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    # Without its group for longer than HAProxy takes to notice.
-    away = ("--next-epoch", "off", "--reform", "off", "--restart-backoff", "5", "--restart-backoff-max", "5")
-    with Server(models / "llama-f32", tmp_path_factory.mktemp("server") / "log", *away, groups=1) as server:
+    flags = ("--next-epoch", "off", "--reform", "off")
+    with Server(models / "llama-f32", tmp_path_factory.mktemp("server") / "log", *flags, groups=1) as server:
         yield server
 
 
@@ -33,12 +31,12 @@ def generate(tokens: int, **fields: object) -> dict[str, object]:
 def test_a_request_waits_for_the_only_group(server: Server) -> None:
     with Balancer({"a": ("127.0.0.1", server.port)}) as balancer, ThreadPoolExecutor() as clients:
         balancer.wait({"a": "UP"})
-        server.kill(0)
-        balancer.wait({"a": "DOWN"})
-        assert [server.get(path).status_code for path in ("/ready", "/ready/frontend")] == [503, 200]
-        waiting = clients.submit(httpx.post, f"{balancer.url}/generate", json=generate(8), timeout=120)
-        time.sleep(0.5)
-        assert server.status()["held"] == 1
+        with server.without_restarts():
+            server.kill(0)
+            balancer.wait({"a": "DOWN"})
+            assert [server.get(path).status_code for path in ("/ready", "/ready/frontend")] == [503, 200]
+            waiting = clients.submit(httpx.post, f"{balancer.url}/generate", json=generate(8), timeout=120)
+            server.wait(lambda status: status["held"] == 1, "the held request", 30)
         assert waiting.result().status_code == 200
         balancer.wait({"a": "UP"})
 
