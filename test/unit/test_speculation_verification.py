@@ -20,6 +20,7 @@ from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 from test_resume_penalties import VOCAB, Batch, batch_of, expected, orchestrator
 
 from sglang_cpu.speculation import trees
+from sglang_kevlar.upstream.impossible import IMPOSSIBLE
 from sglang_kevlar.upstream.v0_5 import penalties, verification
 
 NODES = 6
@@ -131,7 +132,7 @@ def test_an_accepted_token_is_marked_if_its_node_had_none() -> None:
     assert logits.isfinite().all(), "there is something to sample behind each node"
     accepted, counts = torch.tensor([[0, 1, -1], [3, 4, 5]]), torch.tensor([2, 2])
     flags = guarded.on_paths(accepted, counts)
-    assert flags is not None and flags.tolist() == [[False, True, False], [False, False, False]]
+    assert flags is not None and flags.tolist() == [[0, IMPOSSIBLE, 0], [0, 0, 0]]
     free = verification._Guarded(None)
     free.apply(torch.zeros(6, 4))
     assert free.on_paths(accepted, counts) is None
