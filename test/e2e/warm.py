@@ -97,6 +97,7 @@ _READ_LATER = {
     BROKEN,
     "KEVLAR_TEST_SERVER",
     "KEVLAR_TEST_FULL_GPU",
+    "SIMULATED_GPU_LEDGER",
     "SGLANG_KEVLAR_CLUSTER_KEY",
     "OMP_NUM_THREADS",
     "SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY",
@@ -417,7 +418,8 @@ class _Subprocess:
 
     @staticmethod
     def Popen(command: Sequence[str], **options: Any) -> Any:
-        if list(command[:2]) != _PYTHON or command[2] not in MODULES:
+        # Only a process that is executed preloads a library.
+        if list(command[:2]) != _PYTHON or command[2] not in MODULES or "LD_PRELOAD" in (options.get("env") or ()):
             return subprocess.Popen(command, **options)
         stderr = options.get("stderr")
         with open(os.devnull) as nothing:
