@@ -225,6 +225,10 @@ FLAGS: dict[str, Flag] = {
         at_least(1),
         "MIB",
     ),
+    "media_device": Flag(
+        "Where the frontend decodes and scales images and video. gpu: on the first GPU, as SGLang does; if that GPU "
+        "fails, requests with images fail for all worker groups. auto: cpu with several worker groups, otherwise gpu.",
+    ),
     "allow_chaos": Flag(
         "For staging servers: ranks take orders of python -m sglang_kevlar.chaos to raise, to hang, and to harm "
         "frames of the shadow.",

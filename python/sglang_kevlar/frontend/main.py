@@ -57,6 +57,8 @@ def main() -> None:
     gc.disable()  # `serve` enables the garbage collector again when everything is imported
     paths, status = Paths(args.run_dir, args.number), StatusWriter(args.status_fd)
     plan = read_json(paths.plan, LaunchPlan)
+    if plan.hides_gpus_from_frontends:  # before torch is imported
+        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["HIP_VISIBLE_DEVICES"] = ""
     from sglang_kevlar.upstream.releases import UpstreamMismatch
 
     try:

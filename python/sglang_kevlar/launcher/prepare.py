@@ -31,6 +31,7 @@ from sglang_kevlar.launcher import (
     frontend_count,
     given_flags,
     group_count,
+    media_device,
     roles,
     upstream_check,
     wrong_flags,
@@ -210,6 +211,9 @@ def prepare(
     plan = msgspec.structs.replace(plan, frontends=frontends)
     if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
         plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
+    if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
+        hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
+        plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     if frontend is not None:
         plan = msgspec.structs.replace(plan, unread=frontend.unread, init_info=frontend.init_info)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))

@@ -75,6 +75,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     stream_retention: float = 60.0
     stream_memory: int = 256
     media_memory: int = 8192
+    media_device: Literal["auto", "cpu", "gpu"] = "auto"
     allow_chaos: bool = False
     admin_port: int = 0
     admin_host: str = "127.0.0.1"
@@ -197,6 +198,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     node_configuration: Configuration | None = None
     #: variables that have to be set before a rank's interpreter starts, such as ``LD_PRELOAD``
     rank_environment: dict[str, str] = {}
+    #: whether frontends see no GPU, so that they preprocess images on the CPU (``--media-device``)
+    hides_gpus_from_frontends: bool = False
     #: flags of SGLang that configure another launch like this one
     argv: list[str] = []
     #: how many frontends answer clients at ``port`` (upstream's ``--tokenizer-worker-num``)
