@@ -1,12 +1,12 @@
 # SGLang-Kevlar on upstream's own image, for NVIDIA GPUs. From the repository's root:
 #
 #   version=$(scripts/project_version.py)
-#   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version-sglang0.5 .
+#   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version-sglang1.0 .
 #
 # docs/docker.md says how to run it, and why it is as it is.
 
 # the SGLang release
-ARG UPSTREAM=0.5.23
+ARG UPSTREAM=1.0.1
 ARG BASE=lmsysorg/sglang:v${UPSTREAM}
 # hadolint ignore=DL3006
 FROM ${BASE}

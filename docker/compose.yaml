@@ -11,7 +11,7 @@
 name: sglang-kevlar
 
 x-process: &process
-  image: ${IMAGE:-sglang-kevlar:0.1.0-sglang0.5}
+  image: ${IMAGE:-sglang-kevlar:0.2.0-sglang1.0}
   # Longer than the launcher takes to drain and to end its groups; the default is 10 s, and then SIGKILL.
   stop_grace_period: 100s
   restart: unless-stopped

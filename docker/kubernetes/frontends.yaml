@@ -66,7 +66,7 @@ spec:
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
       containers:
         - name: frontend
-          image: sglang-kevlar:0.1.0-sglang0.5
+          image: sglang-kevlar:0.2.0-sglang1.0
           # So `kubectl describe pod` says why it has ended.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

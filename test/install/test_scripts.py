@@ -32,9 +32,9 @@ def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedPr
 def test_a_gpu_whose_driver_is_too_old_does_not_become_a_cpu_without_a_word(tmp_path: Path) -> None:
     put_gpu(tmp_path, cuda=12040)
     done = serve(tmp_path)
-    assert done.returncode == 78 and "runs CUDA up to 12.4, and CUDA 13.0 is needed" in done.stderr, done.stderr
+    assert done.returncode == 78 and "runs CUDA up to 12.4, and CUDA 13.2 is needed" in done.stderr, done.stderr
     # It is for a CPU where somebody says so.
     for flags, variables in ((["--device", "cpu"], {}), ([], {"KEVLAR_DEVICE": "cpu"})):
         done = serve(tmp_path, *flags, **variables)
-        assert done.returncode == 1 and "==> SGLang 0.5.23 for cpu" in done.stderr, done.stderr
+        assert done.returncode == 1 and "==> SGLang 1.0.1 for cpu" in done.stderr, done.stderr
     assert "KEVLAR_DEVICE gpu: must be" in serve(tmp_path, KEVLAR_DEVICE="gpu").stderr

@@ -69,7 +69,7 @@ spec:
                   matchLabels: {app: kevlar-router}
       containers:
         - name: router
-          image: sglang-kevlar:0.1.0-sglang0.5
+          image: sglang-kevlar:0.2.0-sglang1.0
           # So `kubectl describe pod` says why it has ended.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
