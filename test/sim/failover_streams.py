@@ -157,8 +157,8 @@ class Stream:
                 sent += len(text)
                 if text or self._text_field == "text":
                     event = {"id": self.client.rid, self._text_field: text, "finish_reason": None}
-                    await send({"body": b"data: %b\n\n" % msgspec.json.encode(event)})
-        await send({"body": DONE})
+                    await send({"type": "http.response.body", "body": b"data: %b\n\n" % msgspec.json.encode(event)})
+        await send({"type": "http.response.body", "body": DONE})
 
     def _endpoint_done(self, task: asyncio.Task[None]) -> None:
         self._sim.streams.remove(self)
