@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import os
 import pickle
+import re
 import signal
 from pathlib import Path
 
@@ -138,3 +139,28 @@ def test_a_rank_outlives_its_epoch(models: Path, tmp_path: Path) -> None:
             )
             assert server.group(0)["pids"]["ranks"] == before["ranks"]
             assert differences(expected, run_all(server, cases)) == [None, None]
+
+
+@pytest.mark.timeout(600)
+def test_the_kv_pool_keeps_its_size_through_restarts_on_a_gpu_of_limited_memory(models: Path, tmp_path: Path) -> None:
+    """SGLang sizes the pool by the free memory, of which the persistent weights and KV cache already take a part."""
+    pytest.importorskip("cuda.bindings")
+    if reason := compiled.why_not():
+        pytest.skip(reason)
+    compiled.library()
+    (ledger := tmp_path / "ledger").mkdir()
+    flags = [*FLAGS, "--max-total-tokens", "1000000", "--mem-fraction-static", "0.05", "--keep-kv", "on"]
+    env = {warm.BROKEN: "on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
+    env["SIMULATED_GPU_LEDGER"] = str(ledger)
+    with Server(models / "llama-bf16", tmp_path / "log", *flags, groups=1, env=env) as server:
+        cases = [request(tokens(length, length), 100) for length in (40, 300)]
+        expected = run_all(server, cases)
+        assert sum(file.stat().st_size for file in ledger.iterdir()) > 32 << 20
+        assert differences(expected, run_through_a_kill(server, cases)) == [None, None]
+        epoch = server.group(0)["epoch"]
+        post(server, "/kevlar/groups/0/restart")
+        server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the restart")
+        assert differences(expected, run_all(server, cases)) == [None, None]
+        first, *later = map(int, re.findall(r"max_total_num_tokens=(\d+)", server.log.read_text()))
+        assert first < 1_000_000, "the free memory decides, and not the flag"
+        assert len(later) >= 2 and all(0.97 * first <= size <= first for size in later), (first, later)

@@ -46,7 +46,7 @@ class DeviceMemory:
 
     def allocate(self, size: int) -> tuple[Piece, int]:
         """New memory, and the descriptor that keeps it, which the caller closes."""
-        handle = self._do(self._cuda.cuMemCreate(self._room(size), self._what, 0))
+        handle = self._do(self._cuda.cuMemCreate(self.rounded(size), self._what, 0))
         try:
             descriptor = self._do(self._cuda.cuMemExportToShareableHandle(handle, self._kind, 0))
             address = self._addresses(size)
@@ -61,7 +61,7 @@ class DeviceMemory:
         try:
             self.place(piece, descriptor, size, writes)
         except OSError:
-            self._cuda.cuMemAddressFree(piece.address, self._room(size))
+            self._cuda.cuMemAddressFree(piece.address, self.rounded(size))
             raise
         return piece
 
@@ -94,7 +94,7 @@ class DeviceMemory:
 
     def release(self, piece: Piece) -> None:
         """Unmap it. What it holds stays while anybody has the descriptor. No operation may use it any more."""
-        room = self._room(piece.size)
+        room = self.rounded(piece.size)
         self._do(self._cuda.cuMemUnmap(piece.address, room))
         self._do(self._cuda.cuMemAddressFree(piece.address, room))
 
@@ -109,20 +109,20 @@ class DeviceMemory:
         access, kinds = self._cuda.CUmemAccessDesc(), self._cuda.CUmemAccess_flags
         access.location = self._what.location
         access.flags = kinds.CU_MEM_ACCESS_FLAGS_PROT_READWRITE if writes else kinds.CU_MEM_ACCESS_FLAGS_PROT_READ
-        self._do(self._cuda.cuMemSetAccess(piece.address, self._room(piece.size), [access], 1))
+        self._do(self._cuda.cuMemSetAccess(piece.address, self.rounded(piece.size), [access], 1))
 
     def _addresses(self, size: int) -> int:
-        return self._do(self._cuda.cuMemAddressReserve(self._room(size), self.unit, 0, 0))
+        return self._do(self._cuda.cuMemAddressReserve(self.rounded(size), self.unit, 0, 0))
 
     def _map(self, address: int, handle: int, size: int, writes: bool = True) -> None:
-        self._do(self._cuda.cuMemMap(address, self._room(size), 0, handle, 0))
+        self._do(self._cuda.cuMemMap(address, self.rounded(size), 0, handle, 0))
         try:
             self.allow(Piece(address, size), writes)
         except OSError:  # as between GPUs without peer access; the mapping would keep the other GPU's memory
-            self._cuda.cuMemUnmap(address, self._room(size))
+            self._cuda.cuMemUnmap(address, self.rounded(size))
             raise
 
-    def _room(self, size: int) -> int:
+    def rounded(self, size: int) -> int:
         return -(-size // self.unit) * self.unit
 
     def _do(self, result: tuple[Any, ...]) -> int:
@@ -159,6 +159,11 @@ class DeviceTensors:
             assert self._memory is not None
             self._memory.release(piece)
         self.pieces = []
+
+    @property
+    def allocated_bytes(self) -> int:
+        """The GPU memory that these tensors take. The driver rounds each allocation up to its granularity."""
+        return 0 if self._memory is None else sum(self._memory.rounded(piece.size) for piece in self.pieces)
 
     def is_left(self) -> bool:
         """Whether an earlier rank has left tensors, which take memory of the GPU."""

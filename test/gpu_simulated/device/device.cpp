@@ -511,9 +511,12 @@ void sleep_on_device() {
   issue(stream_of(here), {"sleep", from, {}, {}});
 }
 
+size_t shareable_bytes(int device); // of the driver
+
 size_t free_memory(int device) {
+  size_t shareable = shareable_bytes(device);
   Locked locked;
-  return CAPACITY - used[device];
+  return CAPACITY - std::min(CAPACITY, used[device] + shareable);
 }
 
 size_t all_memory() { return CAPACITY; }

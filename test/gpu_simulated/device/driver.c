@@ -4,12 +4,20 @@
 // It has the calls of virtual memory management, by which memory outlives the process that made it: a descriptor keeps
 // it. They hold to the rules of cuda.h that matter for that: nothing may be touched before cuMemSetAccess, sizes and
 // addresses are multiples of the granularity, and what is mapped lies in a reservation.
+//
+// If SIMULATED_GPU_LEDGER names a folder, shareable memory is in files there, and counts against the free memory of its
+// device in every process. A file is locked for as long as a descriptor or a mapping keeps it.
 #define _GNU_SOURCE
 #include <cuda.h>
 #undef cuGetProcAddress
+#include <dirent.h>
 #include <dlfcn.h>
+#include <fcntl.h>
+#include <limits.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
@@ -37,13 +45,45 @@ CUresult cuMemGetAllocationGranularity(size_t *granularity, const CUmemAllocatio
     return CUDA_SUCCESS;
 }
 
+size_t shareable_bytes(int device) {
+    const char *ledger = getenv("SIMULATED_GPU_LEDGER");
+    DIR *folder = ledger ? opendir(ledger) : NULL;
+    size_t bytes = 0;
+    for (struct dirent *entry; folder && (entry = readdir(folder));) {
+        int file = entry->d_name[0] == '0' + device ? openat(dirfd(folder), entry->d_name, O_RDONLY | O_CLOEXEC) : -1;
+        struct stat memory;
+        if (file < 0)
+            continue;
+        if (!fstat(file, &memory) && memory.st_size) { // a file without a size is being created
+            if (flock(file, LOCK_SH | LOCK_NB))
+                bytes += memory.st_size;
+            else
+                unlinkat(dirfd(folder), entry->d_name, 0);
+        }
+        close(file);
+    }
+    if (folder)
+        closedir(folder);
+    return bytes;
+}
+
+static int new_memory(const CUmemAllocationProp *what) {
+    const char *ledger = getenv("SIMULATED_GPU_LEDGER");
+    if (!ledger || !what->requestedHandleTypes)
+        return memfd_create("simulated device memory", MFD_CLOEXEC);
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/%d.XXXXXX", ledger, what->location.id);
+    int descriptor = mkostemp(path, O_CLOEXEC);
+    return descriptor < 0 || flock(descriptor, LOCK_EX) ? -1 : descriptor;
+}
+
 // A handle is a descriptor, and what is exported or imported is another one of the same memory.
 CUresult cuMemCreate(CUmemGenericAllocationHandle *handle, size_t size, const CUmemAllocationProp *what,
                      unsigned long long flags) {
     if (flags || !size || size % GRANULARITY || what->type != CU_MEM_ALLOCATION_TYPE_PINNED ||
         what->location.type != CU_MEM_LOCATION_TYPE_DEVICE || what->location.id >= DEVICES)
         return CUDA_ERROR_INVALID_VALUE;
-    int descriptor = memfd_create("simulated device memory", MFD_CLOEXEC);
+    int descriptor = new_memory(what);
     if (descriptor < 0 || ftruncate(descriptor, size))
         return CUDA_ERROR_OUT_OF_MEMORY;
     *handle = descriptor;

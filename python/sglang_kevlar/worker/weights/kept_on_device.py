@@ -105,7 +105,7 @@ class KeptWeights:
         loaded, were_there = self._take_model(owner, load, without_weights)
         if were_left:
             # SGLang sizes the KV pool by the memory that was free before loading, when these weights took theirs.
-            loaded.loader.preloaded_weights_bytes = sum(piece.size for piece in self._tensors.pieces)
+            loaded.loader.preloaded_weights_bytes = self._tensors.allocated_bytes
         return loaded, were_there
 
     def _take_model(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
