@@ -46,7 +46,7 @@ class WithoutToolkit(Environment):
             name: value for name, value in self.variables.items() if name not in ("CUDA_HOME", "CUDA_PATH")
         }
         # As where it was never installed: no kernels of an earlier run.
-        self.variables["SGLANG_JIT_CACHE_DIR"] = str(caches)
+        self.variables["SGLANG_JIT_CACHE_DIR"] = self.variables["FLASHINFER_WORKSPACE_BASE"] = str(caches)
 
     def run(self, command: str, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
         hide: list[str] = []
@@ -78,9 +78,10 @@ def test_kernels_are_compiled_by_what_pip_brings(wheel: Path, models: Path, tmp_
 
         compiled = environment.run("python", str(COMPILE), timeout=1800)
         assert compiled.returncode == 0, compiled.stderr[-3000:]
-        home, module, linked = compiled.stdout.splitlines()
+        home, module, linked, sampler = compiled.stdout.splitlines()
         assert home == str(environment.packages / "nvidia/cu13") and "Module" in module
         assert linked == "all kernels are loaded" or "libcuda.so.1: cannot open shared object file" in linked
+        assert sampler == "sampler"
 
         # This environment also serves without a GPU.
         command = ["sglang-kevlar", "serve", str(models / "llama-f32"), "--dtype", "float32", "--device", "cpu"]

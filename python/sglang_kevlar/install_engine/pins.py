@@ -47,8 +47,11 @@ def cpu_pins(version: str) -> CpuPins:
 
 
 def cuda_wanted(version: str) -> list[str]:
-    """What to install for a GPU. The toolkit compiles SGLang's kernels, and has the release of PyTorch's CUDA."""
-    return [f"sglang=={version}", "cuda-toolkit[nvcc,cccl]"]
+    """What to install for a GPU. The toolkit compiles SGLang's kernels, and has the release of PyTorch's CUDA.
+
+    FlashInfer's sampler includes cuRAND's headers, which PyTorch 2.15 no longer brings.
+    """
+    return [f"sglang=={version}", "cuda-toolkit[nvcc,cccl,curand]"]
 
 
 def cuda_pins(version: str) -> list[str]:
