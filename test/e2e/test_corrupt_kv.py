@@ -24,6 +24,8 @@ from sglang_kevlar.protocol.launch import Paths
 
 PREFIX = "def main():\n    return the value of a list\n" * 40
 SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}
+TOOLS = [{"type": "function", "function": {"name": "f", "parameters": SCHEMA}}]
+TOOL_CALL = {"tools": TOOLS, "tool_choice": "required", "temperature": 0, "max_tokens": 120, "stream": True}
 KINDS: list[dict] = [
     {},
     {"sampling": {"json_schema": json.dumps(SCHEMA)}},
@@ -33,8 +35,16 @@ KINDS: list[dict] = [
 
 
 def streams_with_a_shared_prefix(count: int) -> list[Case]:
-    kinds = (KINDS[number % len(KINDS)] for number in range(count))
-    return [
+    kinds = (KINDS[number % len(KINDS)] for number in range(count - 2))
+    tool_calls = [
+        Case(
+            f"tool call {number}",
+            "/v1/chat/completions",
+            {**TOOL_CALL, "messages": [{"role": "user", "content": f"{PREFIX}{number}"}]},
+        )
+        for number in range(2)
+    ]
+    completions = [
         native(
             f"stream {number}",
             prompt=f"{PREFIX}x{number} =",
@@ -42,6 +52,7 @@ def streams_with_a_shared_prefix(count: int) -> list[Case]:
         )
         for number, kind in enumerate(kinds)
     ]
+    return completions + tool_calls
 
 
 @contextmanager
@@ -49,7 +60,7 @@ def serving(models: Path, tmp_path: Path, *more: str, groups: int = 2) -> Iterat
     broken = shutil.copytree(models / "lora", tmp_path / "nan")
     for file in broken.glob("*.safetensors"):
         save_file({name: tensor * math.nan for name, tensor in load_file(file).items()}, file)
-    flags = ["--allow-chaos", "--enable-metrics", *more]
+    flags = ["--allow-chaos", "--enable-metrics", "--tool-call-parser", "qwen", *more]
     flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", f"nan={broken}", "--max-lora-rank", "16"]
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=groups) as server:
         yield server
@@ -67,7 +78,7 @@ def discards(server: Server) -> float:
     return sum(float(each.split()[-1]) for each in lines if each.startswith("sglang_kevlar_kv_discards_total"))
 
 
-def survives_corruption(server: Server, count: int) -> None:
+def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
     expected = answered(server.url, streams_with_a_shared_prefix(count))
     streams = Streams(server, [case for case, _ in expected])
     streams.wait(5)
@@ -77,14 +88,14 @@ def survives_corruption(server: Server, count: int) -> None:
     check(expected, answers)
     assert any(answer.redirects for answer in answers)
     server.wait(lambda _: "Discarded the KV cache of all worker groups" in server.log.read_text(), "the discard", 30)
-    assert discards(server) == 1
 
     # Neither the group's next rank nor a copy brings the bad pages back.
     server.kill(group)
     server.wait_ready()
     again = Streams(server, [case for case, _ in expected[: len(KINDS)]]).answers()
     check(expected[: len(KINDS)], again)
-    assert not any(answer.redirects for answer in again) and discards(server) == 1
+    assert not any(answer.redirects for answer in again)
+    assert 1 <= discards(server) <= frontends, "each frontend whose requests failed discards once"
 
 
 def test_sixteen_streams_survive_nan_in_one_of_two_groups(models: Path, tmp_path: Path) -> None:
@@ -114,7 +125,7 @@ def test_sixteen_streams_survive_nan_in_one_of_two_groups(models: Path, tmp_path
 )
 def test_other_layouts_survive_nan(models: Path, tmp_path: Path, flags: list[str], groups: int) -> None:
     with serving(models, tmp_path, *flags, groups=groups) as server:
-        survives_corruption(server, 16)
+        survives_corruption(server, 16, frontends=2 if "--tokenizer-worker-num" in flags else 1)
 
 
 @pytest.mark.slow

@@ -78,8 +78,11 @@ ROLLING = "a weight update goes from group to group; see `weights` in /kevlar/st
 #: the ``rid`` of a flush that does not wait for running requests
 _UNDER_LOAD = "kevlar-under-load"
 _RETRACT = PauseGenerationReqInput(mode="retract")
+_CONTINUE = ContinueGenerationReqInput(torch_empty_cache=False)
 #: A group refuses even that flush while a grammar is being compiled, or KV is on its way from or to it.
 FLUSH_ATTEMPTS, FLUSH_RETRY_S = 5, 0.5
+#: how long the stages of a pipeline may take to become idle for a flush under load
+PIPELINE_FLUSH_S = 5.0
 
 
 def _is_under_load(request: Any) -> bool:
@@ -103,8 +106,10 @@ class ControlRequests:
         timeout: float,
         metrics: NoMetrics,
         parts: int = 1,
+        pipelined: bool = False,
     ) -> None:
-        """``parts``: how many answers each group gives."""
+        """``parts``: how many answers each group gives. ``pipelined``: groups have several pipeline stages."""
+        self._pipelined = pipelined
         self._failover = failover
         self._groups = failover.groups
         self._worker_groups = groups
@@ -216,7 +221,12 @@ class ControlRequests:
         problem = None
         for attempt in range(FLUSH_ATTEMPTS):
             await asyncio.sleep(FLUSH_RETRY_S if attempt else 0)
-            answers = await self._communicators[FlushCacheReqOutput](FlushCacheReqInput(rid=_UNDER_LOAD))
+            flush = FlushCacheReqInput(rid=_UNDER_LOAD, timeout_s=PIPELINE_FLUSH_S if self._pipelined else None)
+            try:
+                answers = await self._communicators[FlushCacheReqOutput](flush)
+            finally:
+                for channel in self._up_to_date().values():
+                    self.continue_pipeline(channel)
             problem = next((messages_api.error_message(each) for each in answers if not each.success), None)
             if problem is None:
                 break
@@ -225,8 +235,14 @@ class ControlRequests:
     def _send_under_load(self, channel: Channel, flush: FlushCacheReqInput) -> bool:
         """SGLang flushes only when idle, or paused with its requests retracted. All three messages leave at once, so
         neither an operator's call nor the end of this frontend can leave a group paused."""
-        then = [] if self._changes.paused else [ContinueGenerationReqInput(torch_empty_cache=False)]
+        then = [] if self._changes.paused or self._pipelined else [_CONTINUE]
         return all(self._groups.send(channel, message) for message in (_RETRACT, flush, *then))
+
+    def continue_pipeline(self, channel: Channel) -> None:
+        """End the pause of a flush under load. A pipeline flushes only after its stages have voted, so it continues
+        when it has answered, or when the next frontend finds it."""
+        if self._pipelined and not self._changes.paused and channel.refusal(_CONTINUE) is None:
+            self._groups.send(channel, _CONTINUE)
 
     def tell(self, request: Any) -> None:
         """Send a request that changes no answers to the groups that take it from this frontend."""

@@ -202,6 +202,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             args.control_timeout,
             self.metrics,
             self.plan.attention_parts,
+            pipelined=self.plan.pp_size > 1,
         )
         self.failover.requests.journal.weights = self.changes.content
         if self.others is not None and not self.others.is_first:
@@ -443,6 +444,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         if not channel.remote:
             # Nobody knows those of an earlier frontend any more, and their KV would stay for ever.
             self.failover.groups.send(channel, CloseSessionsReq())
+        self._control.continue_pipeline(channel)
         return await self._control.prepare(channel)
 
     # ---- groups, and the end ------------------------------------------------------------------------------------
