@@ -254,7 +254,7 @@ def public_names(file):
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = [ast.unparse(each) for each in (node.targets if isinstance(node, ast.Assign) else [node.target])]
             names = dict.fromkeys(ast.literal_eval(node.value) if targets == ["__all__"] else targets) | names
-    return {name: parameters for name, parameters in names.items() if not name.startswith("_")}
+    return {name: parameters for name, parameters in names.items() if not name.startswith("_") and "." not in name}
 
 
 @pytest.mark.parametrize("api", adapter.__all__)

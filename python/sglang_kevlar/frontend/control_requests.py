@@ -106,10 +106,10 @@ class ControlRequests:
         timeout: float,
         metrics: NoMetrics,
         parts: int = 1,
-        pipelined: bool = False,
+        pp_size: int = 1,
     ) -> None:
-        """``parts``: how many answers each group gives. ``pipelined``: groups have several pipeline stages."""
-        self._pipelined = pipelined
+        """``parts``: how many answers each group gives."""
+        self._pipelined = pp_size > 1
         self._failover = failover
         self._groups = failover.groups
         self._worker_groups = groups
@@ -117,7 +117,7 @@ class ControlRequests:
         changes.channels = failover.groups.channels
         self.timeout = timeout
         self._parts = PartAnswers(parts)
-        self.update_groups = UpdateGroups(tp_size, lambda: groups.ids())
+        self.update_groups = UpdateGroups(tp_size, pp_size, lambda: groups.ids())
         self._transfers = WeightTransfers(failover.groups, changes, self.weights_change, timeout, metrics)
         #: The key is the type of the answer to the request.
         self._communicators: dict[type, GroupCommunicator] = {}

@@ -157,7 +157,8 @@ class GroupsEngine(frontend_api.Engine):
         if load_format == "flattened_bucket" or not all(_is_on_cpu(tensor) for _, tensor in named):
             return list(super().serialize_tensors_per_rank(tensors, load_format))
         plan = type(self).plan
-        return [pickle.dumps(tensors, pickle.HIGHEST_PROTOCOL)] * self.tensor_readers(plan.tp_size, plan.pp_size)
+        readers = frontend_api.tensor_readers(plan.tp_size, plan.pp_size)
+        return [pickle.dumps(tensors, pickle.HIGHEST_PROTOCOL)] * readers
 
 
 def _is_on_cpu(tensor: Any) -> bool:

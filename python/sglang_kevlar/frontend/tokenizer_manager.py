@@ -202,7 +202,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             args.control_timeout,
             self.metrics,
             self.plan.attention_parts,
-            pipelined=self.plan.pp_size > 1,
+            self.plan.pp_size,
         )
         self.failover.requests.journal.weights = self.changes.content
         if self.others is not None and not self.others.is_first:

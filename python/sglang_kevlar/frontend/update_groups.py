@@ -21,15 +21,18 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromTensorReqInput,
 )
 
+from sglang_kevlar.upstream.adapter import frontend_api
+
 GroupEpoch = tuple[int, int]
 
 
 class UpdateGroups:
     """Remembers which worker groups are in which process group."""
 
-    def __init__(self, tp_size: int, ids: Callable[[], list[int]]) -> None:
+    def __init__(self, tp_size: int, pp_size: int, ids: Callable[[], list[int]]) -> None:
         """``ids``: of all groups, also of those that are lost."""
         self._tp_size = tp_size
+        self._tensor_readers = frontend_api.tensor_readers(tp_size, pp_size)
         self._ids = ids
         #: name of the process group -> the worker groups in it, each with its epoch
         self._members: dict[str, frozenset[GroupEpoch]] = {}
@@ -62,7 +65,7 @@ class UpdateGroups:
 
     def _tensors(self, request: Any, serving: Collection[GroupEpoch]) -> dict[GroupEpoch, Any]:
         """``request`` has a part for each rank of one group, which all groups get, or for each rank of all groups."""
-        parts, ids, size = request.serialized_named_tensors, self._ids(), self._tp_size
+        parts, ids, size = request.serialized_named_tensors, self._ids(), self._tensor_readers
         if len(parts) == size or len(ids) == 1:
             return dict.fromkeys(serving, request)
         if len(parts) != len(ids) * size:

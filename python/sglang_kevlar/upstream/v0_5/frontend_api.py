@@ -18,14 +18,15 @@ class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc
 
 
 class Engine(engine.Engine):  # type: ignore[misc]
-    def tensor_readers(self, tp_size: int, pp_size: int) -> int:
-        return tp_size
-
     def serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         return list(super()._serialize_tensors_per_rank(tensors, load_format))
 
     def _serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         return self.serialize_tensors_per_rank(tensors, load_format)
+
+
+def tensor_readers(tp_size: int, pp_size: int) -> int:
+    return tp_size
 
 
 def guard_endpoints() -> None:

@@ -6,12 +6,24 @@ from collections.abc import Awaitable
 from typing import Any
 
 from sglang.srt.entrypoints import engine
-from sglang.srt.managers import tokenizer_manager
+from sglang.srt.managers import tokenizer_control_mixin, tokenizer_manager
 from sglang.srt.managers.utils import get_input_length_error
+from sglang.srt.runtime_context import get_parallel
 
 # SGLang wakes every waiting request every few seconds to ask whether its client has left, and ten thousand requests
 # would wake in one loop iteration. `OutcomeMiddleware` ends the request of a client that leaves. A hundred days:
 tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = 8_640_000
+_check_payloads = tokenizer_control_mixin.check_one_payload_per_engine_rank
+
+
+def _check_payloads_of_all_groups(payloads: list[bytes]) -> None:
+    """A trainer may send a payload for each rank of every worker group. `frontend.update_groups` divides them."""
+    parallel = get_parallel()
+    ranks = tensor_readers(parallel.tp_size, parallel.pp_size)
+    _check_payloads(payloads if len(payloads) % ranks else payloads[:ranks])
+
+
+tokenizer_control_mixin.check_one_payload_per_engine_rank = _check_payloads_of_all_groups
 
 
 class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc]
@@ -35,9 +47,10 @@ class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc
 class Engine(engine.Engine):  # type: ignore[misc]
     """SGLang's offline engine. A subclass may override ``serialize_tensors_per_rank``."""
 
-    def tensor_readers(self, tp_size: int, pp_size: int) -> int:
-        """How many payloads ``serialize_tensors_per_rank`` returns."""
-        return tp_size * pp_size
+
+def tensor_readers(tp_size: int, pp_size: int) -> int:
+    """How many payloads one worker group takes in an update from tensors."""
+    return tp_size * pp_size
 
 
 def guard_endpoints() -> None:
