@@ -382,7 +382,8 @@ class Publisher(Trainer):
         repeats = {"min_version": self.version}
         asking = [self.generate(one, weight_version=waits if one is samples[0] else repeats) for one in samples]
         await asyncio.gather(*asking)
-        assert {part.version for sample in samples for part in sample.parts} == {str(self.version)}
+        versions = {part.version for sample in samples for part in sample.parts}
+        assert versions == {str(self.version)}, f"asked for version {self.version}, got {versions}"
         self.samples += samples
 
 

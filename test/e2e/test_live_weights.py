@@ -44,7 +44,8 @@ def post(server: Server, path: str, **body: object) -> Any:
 def update(server: Server, tensors: list[tuple[str, torch.Tensor]], version: str) -> None:
     payload = base64.b64encode(pickle.dumps(tensors)).decode()
     post(server, "/begin_weight_update")
-    body = {"serialized_named_tensors": [payload] * server.tp_size, "weight_version": version}
+    ranks = server.get("/server_info").json()["num_gpus"]  # of all groups, as trainers count them
+    body = {"serialized_named_tensors": [payload] * ranks, "weight_version": version}
     post(server, "/update_weights_from_tensor", **body)
     post(server, "/end_weight_update")
 
@@ -57,6 +58,9 @@ def test_a_restarted_group_serves_what_only_live_processes_received(server: Serv
     update(server, [("model.norm.weight", norm)], "live")
     new = CASE.run(server.url)
     assert old.difference(new) is not None
+    for version, status in (("live", 200), ("default", 409)):
+        body = {"text": "Hi", "sampling_params": {"max_new_tokens": 1}, "weight_version": {"exact_version": version}}
+        assert httpx.post(f"{server.url}/generate", json=body, timeout=60).status_code == status
 
     with Repeated(server.url, [(CASE, new)] * 2) as asking:
         for group in (1, 0):

@@ -351,7 +351,7 @@ def test_every_override_takes_the_parameters_of_sglangs_method(tree):
 #: brackets is the expression for an object whose attribute is named by a variable.
 NOT_OF_SGLANG = {
     *("loader", "fget", "keywords", "argv", "seconds", "group", "session", "long_prompts", "rolling", "_multiprocess"),
-    *("name", "path", "endpoint", "headers", "detail", "_json", "chunked_encoding", "itemsize", "dtype", "torch_dtype"),
+    *("name", "path", "endpoint", "headers", "detail", "_body", "chunked_encoding", "itemsize", "dtype", "torch_dtype"),
     *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "chat_template"),
     *("quantization_config", "<torch>", "<type(owner)>"),
 }

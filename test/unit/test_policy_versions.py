@@ -74,7 +74,7 @@ def asking(**wish: Any) -> tuple[Any, RequestOutcome]:
 
     outcome = RequestOutcome()
     request = fastapi.Request({"type": "http", SCOPE_KEY: outcome, "headers": []}, receive)
-    request._json = {"weight_version": wish}
+    request._body = json.dumps({"weight_version": wish}).encode()
     return request, outcome
 
 

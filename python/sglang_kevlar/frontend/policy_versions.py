@@ -56,11 +56,12 @@ class PolicyVersions:
 
     async def admit(self, request: fastapi.Request | None) -> Wish | None:
         """Wait until the request may begin, if it wishes for a version. Raises Unsendable when it may not."""
-        # FastAPI has parsed the body, and keeps it here.
-        body = None if request is None else getattr(request, "_json", None)
+        # Starlette keeps a JSON body's bytes here. SGLang drops the parsed body, so it may have to be parsed again.
+        if request is None or FIELD.encode() not in getattr(request, "_body", b""):
+            return None
+        body = await request.json()
         if not isinstance(body, dict) or body.get(FIELD) is None:
             return None
-        assert request is not None
         try:
             wish = wish_of(body[FIELD])
         except ValueError as error:
