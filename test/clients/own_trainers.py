@@ -1,8 +1,8 @@
 """The frameworks' own rollout clients, each from a checkout that its variable names, such as KEVLAR_SLIME.
 
 Mocks stand in for packages that are not installed and that a rollout does not need, such as Ray. AReaL needs some more:
-aiofiles, colorlog, flask, hydra-core, lark, tabulate, tenacity, torchdata. verl needs cachetools, codetiming,
-hydra-core, ray, tensordict, torchdata.
+aiofiles, colorlog, flask, hydra-core, lark, tabulate, tenacity, torchdata. verl needs cachetools, cloudpickle,
+codetiming, hydra-core, ray, tensordict, torchdata.
 """
 
 from __future__ import annotations
@@ -264,7 +264,7 @@ class OwnVerl(Trainer):
         rollout = OmegaConf.load(defaults / "rollout" / "rollout.yaml")
         model = OmegaConf.load(defaults / "model" / "hf_model.yaml")
         flags = dict(
-            attention_backend="torch_native", random_seed=7, enable_memory_saver=False,
+            attention_backend="torch_native", random_seed=7, enable_memory_saver=False, admin_key_optional=True,
             restart_backoff=0.1, restart_backoff_max=0.5, poison_deaths=5, max_redirects=50,
         )  # fmt: skip
         rollout.merge_with(dict(

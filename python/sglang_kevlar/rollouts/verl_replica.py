@@ -14,15 +14,19 @@ from concurrent.futures import Future
 from typing import Any
 
 import ray
-from verl.utils.net_utils import get_free_port
-from verl.workers.rollout.sglang_rollout import async_sglang_server, sglang_rollout
-from verl.workers.rollout.sglang_rollout.async_sglang_server import SGLangHttpServer, SGLangReplica
-from verl.workers.rollout.sglang_rollout.http_server_engine import AsyncHttpServerAdapter
-from verl.workers.rollout.sglang_rollout.sglang_rollout import ServerAdapter
 
 from sglang_kevlar import config
 from sglang_kevlar.launcher import started
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp
+from sglang_kevlar.upstream.adapter import trainer_api
+
+trainer_api.prepare_for_verl()
+
+from verl.utils.net_utils import get_free_port  # noqa: E402
+from verl.workers.rollout.sglang_rollout import async_sglang_server, sglang_rollout  # noqa: E402
+from verl.workers.rollout.sglang_rollout.async_sglang_server import SGLangHttpServer, SGLangReplica  # noqa: E402
+from verl.workers.rollout.sglang_rollout.http_server_engine import AsyncHttpServerAdapter  # noqa: E402
+from verl.workers.rollout.sglang_rollout.sglang_rollout import ServerAdapter  # noqa: E402
 
 __all__ = ["KevlarReplica", "ServerAdapter"]
 
@@ -66,7 +70,7 @@ class KevlarHttpServer(SGLangHttpServer):
         except _Flags as asked:
             flags = asked.flags
         else:
-            raise RuntimeError("this verl starts SGLang in a way that SGLang-Kevlar does not know; use verl 0.10")
+            raise RuntimeError("this verl starts SGLang in a way that SGLang-Kevlar does not know; use verl 0.9.1")
         if not flags.get("enable_dp_attention"):
             # Each of them is a worker group with the whole model, and verl counts the ranks of all.
             flags["tp_size"] //= flags["dp_size"]
@@ -119,6 +123,10 @@ class _Adapter(AsyncHttpServerAdapter):
 
     async def end_weight_update(self) -> None:
         """As above."""
+
+    def serialize_tensors_per_rank(self, tensors: list[tuple[str, Any]], load_format: str | None) -> list[bytes]:
+        """SGLang 1.0 asks the engine for the payloads. Each tensor has a handle for each rank."""
+        return [pickle.dumps(tensors)] * len(tensors[0][1].values)
 
     async def update_weights_from_tensor(self, req: Any) -> Any:
         """verl gives each rank the handles for all, and a rank takes the one with its number in its worker group. So

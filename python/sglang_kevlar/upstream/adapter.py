@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         messages_api,
         outputs_api,
         scheduler_api,
+        trainer_api,
     )
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "messages_api",
     "outputs_api",
     "scheduler_api",
+    "trainer_api",
 ]
 
 
