@@ -125,6 +125,7 @@ def tools(url: str) -> Any:
         parallel_tool_calls=False,
         temperature=0,
         max_tokens=600,
+        logit_bias=_ends_calls(url),
     )
     calls = [(call.function.name, call.function.arguments) for call in answer.choices[0].message.tool_calls]
     # As they were written: a model with random weights makes numbers that are infinite once they are read.

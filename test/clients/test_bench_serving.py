@@ -1,4 +1,4 @@
-"""`python -m sglang.bench_serving` against a server whose groups are killed all the time: it does not notice.
+"""`python -m sglang.benchmark.serving` against a server whose groups are killed all the time: it does not notice.
 
 ./scripts/test test/clients/test_bench_serving.py -m slow -s
 """

@@ -97,7 +97,8 @@ class Streams:
 
 
 def _tokens(events: list[dict[str, Any]]) -> int:
-    return len(events[-1].get("output_ids", ())) if events else 0
+    """An event of an OpenAI stream, which has no token ids, counts as one token."""
+    return len(events[-1].get("output_ids", events)) if events else 0
 
 
 def through_a_kill(server: Server, cases: list[Case], tokens: int = BEFORE) -> list[Answer]:

@@ -81,7 +81,7 @@ def discards(server: Server) -> float:
 def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
     expected = answered(server.url, streams_with_a_shared_prefix(count))
     streams = Streams(server, [case for case, _ in expected])
-    streams.wait(5)
+    streams.wait(1)  # the parser holds back a tool call's next events
     group = max(server.status()["groups"], key=lambda each: each["running"])["id"]
     corrupt(server, group)
     answers = streams.answers()

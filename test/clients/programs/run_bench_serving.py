@@ -1,4 +1,4 @@
-"""`python -m sglang.bench_serving` in an installation without CUDA."""
+"""`python -m sglang.benchmark.serving` in an installation without CUDA."""
 
 import importlib.util
 import runpy
@@ -13,4 +13,4 @@ torchvision_shim.install()
 if importlib.util.find_spec("datasets") is None:
     sys.modules["datasets"] = types.ModuleType("datasets")
     sys.modules["datasets"].load_dataset = None
-runpy.run_module("sglang.bench_serving", run_name="__main__", alter_sys=True)
+runpy.run_module("sglang.benchmark.serving", run_name="__main__", alter_sys=True)
