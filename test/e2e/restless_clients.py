@@ -67,7 +67,7 @@ class RestlessClients:
             self.silence = max(self.silence, events.silence)
             if problem:
                 said = f"moved {answer.redirects} times, silent for {events.silence:.1f} s: {problem[:400]}"
-                self.problems.append(f"{case.name}, {said}")
+                self.problems.append(f"{case.name}, {said}; finish reasons: {answer.finish}")
 
     def end(self) -> None:
         self._over.set()

@@ -62,7 +62,8 @@ def test_deaths_under_load(
 ) -> None:
     logs = [tmp_path / f"server-{i}" for i in range(3)]
     servers = [PlainServer(models / model, free_port(), log, dtype=dtype, usual=flags) for log in logs]
-    router = Server(None, tmp_path / "log", behind=[server.url for server in servers])
+    # Two kills before a request's next token would make it a poison request.
+    router = Server(None, tmp_path / "log", "--poison-deaths", "5", behind=[server.url for server in servers])
     chance = random.Random(1)
     try:
         router.wait_ready()
@@ -83,6 +84,5 @@ def test_deaths_under_load(
         for server in servers:
             server.stop()
     print(f"{model}: {kills} deaths, {clients.moved} moves: {dict(clients.results)}")
-    assert not clients.results["wrong"], "\n".join(clients.problems)
-    assert clients.results["error"] <= clients.results.total() / 100, "\n".join(clients.problems)
+    assert not clients.problems, "\n".join(clients.problems)
     assert clients.moved > kills
