@@ -103,6 +103,13 @@ class StandIn:
         self.unready = self.ends = False
         #: whether it refuses requests because its queue is full
         self.full = False
+        #: whether generation is paused: requests and health checks wait
+        self.paused = False
+        #: the status with which a proxy in front of it answers requests to /generate, if it does
+        self.proxy_status: int | None = None
+        #: further fields of ``meta_info`` in streams, and the headers of each request to /generate
+        self.more_meta: dict[str, Any] = {}
+        self.headers: list[Any] = []
         self._answers: list[web.Request] = []
         self._running = 0
         self._cached: set[bytes] = set()
@@ -137,7 +144,7 @@ class StandIn:
         runner, self._runner = self._runner, None
         if runner is None:
             return
-        self.hangs = self.silent = False
+        self.hangs = self.silent = self.paused = False
         for site in list(runner.sites):
             await site.stop()
         assert runner.server is not None
@@ -170,10 +177,12 @@ class StandIn:
         return handler
 
     async def _makes_tokens(self, _: web.Request) -> web.Response:
+        while self.paused:
+            await asyncio.sleep(0.01)
         return web.Response(status=503 if self.hangs or self.ends else 200)
 
     async def _is_ready(self, _: web.Request) -> web.Response:
-        return web.Response(status=503 if self.unready or self.ends else 200)
+        return web.Response(status=503 if self.unready or self.ends or self.paused else 200)
 
     async def _abort(self, request: web.Request) -> web.Response:
         self.aborted.append((await request.json())["rid"])
@@ -244,6 +253,9 @@ class StandIn:
     async def _generate(self, request: web.Request) -> web.StreamResponse:
         body = await request.json()
         self.asked.append(body)
+        self.headers.append(request.headers)
+        if self.proxy_status is not None:
+            return web.Response(status=self.proxy_status, text="<html>Bad Gateway</html>")
         prompt, params = body["input_ids"], body["sampling_params"]
         if self.full:
             if not body.get("stream"):
@@ -272,7 +284,7 @@ class StandIn:
             while len(made) < params["max_new_tokens"]:
                 async with self._computing:  # so nobody gets a token while a prompt is computed
                     pass
-                while self.hangs:
+                while self.hangs or self.paused:
                     await asyncio.sleep(0.01)
                 made.append(next_token(context, self.differs))
                 context.append(made[-1])
@@ -285,6 +297,7 @@ class StandIn:
                     "completion_tokens": len(made),
                     "cached_tokens": cached,
                     "weight_version": self._info.get("weight_version"),
+                    **self.more_meta,
                 }
                 event = {"text": Letters().decode(shown), "output_ids": shown, "meta_info": meta}
                 written = json.dumps(event, separators=(",", ":"), ensure_ascii=False)

@@ -73,9 +73,11 @@ def add_settings(group: argparse._ArgumentGroup, names: Collection[str], default
                 option(field.name), type=flag.each, nargs="+", default=default, metavar=flag.metavar, help=text
             )
             continue
-        kind = str if field.default is None else type(field.default)
+        kind = type(field.default)
+        if field.default is None:
+            kind = float if float in get_args(field.type) else str
         literal = next((each for each in (field.type, *get_args(field.type)) if get_origin(each) is Literal), None)
-        default_text = flag.otherwise or (f"{field.default:g}" if kind is float else field.default)
+        default_text = flag.otherwise or (f"{field.default:g}" if type(field.default) is float else field.default)
         shown = "" if field.default is None else f" Default: {default_text}."
         group.add_argument(
             option(field.name),

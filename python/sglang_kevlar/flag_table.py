@@ -46,8 +46,8 @@ def _labels(values: Sequence[str]) -> str | None:
     return next((f"must be KEY=VALUE, got {each!r}" for each in values if "=" not in each), None)
 
 
-def _share(value: float) -> str | None:
-    return None if 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
+def _share(value: float | None) -> str | None:
+    return None if value is None or 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
 
 
 def _usable_lease(value: float) -> str | None:
@@ -304,7 +304,8 @@ FLAGS: dict[str, Flag] = {
         "has computed the beginning of the request, unless that is much busier than another one.",
     ),
     "cache_threshold": Flag(
-        "With cache_aware: which share of a prompt must be there, or the least busy group gets the request.",
+        "With cache_aware: which share of a prompt must be there, or the least busy group gets the request. "
+        "Default: 0.3 at a router, otherwise 0.",
         _share,
         "SHARE",
     ),

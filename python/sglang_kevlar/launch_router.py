@@ -10,7 +10,8 @@ import sys
 from collections.abc import Sequence
 
 from sglang_kevlar import config, engine_required
-from sglang_kevlar.launcher import signals, wrong_flags
+from sglang_kevlar.install_engine import pins
+from sglang_kevlar.launcher import given_flags, signals, wrong_flags
 from sglang_kevlar.router import RouterArgs, launch_router, parse_router_args
 from sglang_kevlar.router.arguments import parsed
 from sglang_kevlar.router.launch import ALWAYS, split, surprises
@@ -64,7 +65,13 @@ def run(argv: Sequence[str]) -> int:
         config.refuse(translation.problem)
     flags = [*ALWAYS, *translation.argv, *others]
     if "--check" in argv:
-        wrong_flags.exit_on_mistake(config.split_args(flags)[1], needs_model=False)
+        kevlar, upstream_flags = config.split_args(flags)
+        wrong_flags.exit_on_mistake(upstream_flags, needs_model=False)
+        if (own := pins.installed_version()) is not None:
+            from sglang_kevlar.plain_servers import release  # which needs packages that SGLang brings
+
+            for line in release.check(own, kevlar, given_flags.value(upstream_flags, "--api-key")):
+                print(line)
         return 0
     if "--version" not in given:
         engine_required.exit_without_engine()

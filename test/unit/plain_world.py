@@ -20,6 +20,7 @@ from sglang_kevlar.frontend.pass_through.servers import RelayTargets
 from sglang_kevlar.frontend.plain import ServersOfFrontend
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.plain_servers.client_request import ClientRequest
 from sglang_kevlar.plain_servers.model import Model
 from sglang_kevlar.plain_servers.watch import PlainServers
 from sglang_kevlar.protocol.launch import KevlarArgs, Paths
@@ -63,7 +64,10 @@ class PlainWorld(ClientSide):
         metrics.approximate = self._count_approximate  # type: ignore[method-assign]
         self.events = FailoverEvents(metrics)
         named = named_by_flags(args, key)
-        plain = PlainServers(args, 0, named, self._on_event, lambda: Model(Letters()), lambda rid: self.original)
+        #: the id and the headers that the client of each request has given
+        self.client_rid: str | None = None
+        self.headers: list[tuple[bytes, bytes]] = []
+        plain = PlainServers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
         self.paths = Paths(str(run_dir))
         self.groups = WorkerGroups(plan(args), self.paths, self._on_event, None, plain)
         self.actor = Failover(
@@ -74,6 +78,9 @@ class PlainWorld(ClientSide):
         # what `frontend.plain` needs of a manager
         self.failover, self.served_model_name, self.server_args = self.actor, "m", SimpleNamespace(api_key=key)
         self.servers = ServersOfFrontend(self, plain, RelayTargets(plain.table.groups, self.load))
+
+    def _client_request(self, _: str) -> ClientRequest:
+        return ClientRequest(self.original, self.client_rid, self.headers)
 
     def load(self, group: int) -> int:
         known = self.actor.groups.router.groups.get(group)

@@ -8,9 +8,11 @@ import json
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from importlib.metadata import version
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from plain_http import CHUNKED, Asked, Write, chunk, dead_url, head, plain_http
 from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
@@ -18,11 +20,11 @@ from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip
 
 from asgi_exchange import Exchange
-from sglang_kevlar.control.plain_servers import PlainServerTable, named_by_flags
+from sglang_kevlar.control.plain_servers import NamedServer, PlainServerTable, named_by_flags
 from sglang_kevlar.frontend.endpoints import FRONTEND_READY
 from sglang_kevlar.frontend.kept.registry import KeptRuns
 from sglang_kevlar.frontend.pass_through import compared, middleware, ways
-from sglang_kevlar.frontend.pass_through.middleware import PlainSide
+from sglang_kevlar.frontend.pass_through.side import PlainSide
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.plain_servers.facts import fields_of
 from sglang_kevlar.protocol.launch import KevlarArgs, Unread
@@ -75,7 +77,7 @@ async def frontend(
     **flags: Any,
 ) -> AsyncIterator[Frontend]:
     kevlar = KevlarArgs(worker_groups=0, worker_urls=urls, **{"hold_timeout": 0.0, **flags})
-    plan: Any = SimpleNamespace(kevlar=kevlar, unread=unread)
+    plan: Any = SimpleNamespace(kevlar=kevlar, unread=unread, worker_settings={"chat_template": None})
     table = PlainServerTable(kevlar, 0)
     for named in named_by_flags(kevlar, key):
         table.answers(table.add(named), 1000, 0.0)
@@ -427,5 +429,136 @@ def test_a_server_is_asked_for_its_tokens():
         async with frontend(dead_url(), unread=Unread()) as ours:
             await ours.side.compare(ours.app)
             assert not ours.side.status()["because"]
+
+    asyncio.run(main())
+
+
+# ---- what the worker decides
+
+
+def answer_with(status: int, body: bytes = b"{}", headers: bytes = b""):
+    async def respond(asked: Asked, write: Write) -> None:
+        await write(b"HTTP/1.1 %d X\r\n%bcontent-length: %d\r\n\r\n%b" % (status, headers, len(body), body))
+
+    return respond
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_worker_gets_what_the_routers_sglang_refuses(stream):
+    async def main() -> None:
+        new_value = {"model": "m", "messages": [{"role": "narrator", "content": "a"}], "stream": stream}
+        async with plain_http(answer_json) as accepts, frontend(accepts.url, unread=Unread()) as ours:
+            answer = await ours.ask("/v1/chat/completions", new_value)
+            assert (answer.status, answer.headers[HEADER]) == (200, "refused")
+            assert json.loads(accepts.asked[0].body) == new_value and ours.relay.passed == {"refused": 1}
+        refusal = answer_with(400, b'{"object": "error", "message": "its own words", "code": 400}')
+        async with plain_http(refusal) as refuses, frontend(refuses.url, unread=Unread()) as ours:
+            answer = await ours.ask("/v1/chat/completions", new_value)
+            assert answer.status == 400 and json.loads(answer.body)["error"]["message"] == "its own words"
+            assert HEADER not in answer.headers and not ours.relay.passed
+        async with frontend(unread=Unread()) as ours:
+            assert (await ours.ask("/v1/chat/completions", new_value)).status == 400, "it does not wait for a worker"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/generate", {"text": ""}),
+        ("/generate", {"text": ["a", ""]}),
+        ("/generate", {"input_ids": [[1], [-1]]}),
+        ("/generate", {"text": "a", "logprob_start_len": -2}),
+        ("/generate", {"text": "a", "sampling_params": [{"regex": 5}]}),
+        ("/v1/completions", {"prompt": [1, 1 << 40]}),
+        ("/v1/completions", {"prompt": "a", "min_tokens": 2, "stop_token_ids": [-5]}),
+    ],
+)
+def test_a_request_that_would_crash_a_worker_does_not_pass_through(path, body):
+    async def main() -> None:
+        async with plain_http(answer_json) as server, frontend(server.url) as ours:
+            assert (await ours.ask(path, body)).status == 400 and not server.asked
+            assert (await ours.ask("/generate", {"text": "", "image_data": "a"})).status == 200
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("status", "path", "method"),
+    [
+        (502, "/generate", "POST"),
+        (504, "/generate", "POST"),
+        (503, "/generate", "POST"),
+        (404, "/v1/responses/r", "GET"),
+    ],
+)
+def test_another_worker_is_asked_after_a_refusal_that_concerns_one(status, path, method):
+    """A proxy's worker has crashed, a queue is full, or another worker has the stored response."""
+
+    async def main() -> None:
+        async with plain_http(answer_with(status)) as bad, plain_http(answer_json) as good:
+            async with frontend(bad.url, good.url) as ours:
+                answers = [await ours.ask(path, {"text": "a"}, method) for _ in range(4)]
+                assert [answer.status for answer in answers] == [200] * 4 and bad.asked
+
+    asyncio.run(main())
+
+
+def test_no_redirect_leads_past_the_router():
+    async def main() -> None:
+        async def redirect(asked: Asked, write: Write) -> None:
+            await answer_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
+
+        async with plain_http(redirect) as server, frontend(server.url, unread=Unread()) as ours:
+            assert (await ours.ask("/v2/new/?a=1", {})).headers["location"] == "/v2/new?a=1"
+            own = await ours.ask("/v1/chat/completions/", {})
+            assert own.status == 307 and server.url not in own.headers["location"] and len(server.asked) == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("path", ["/checkpoint/prepare", "/plugin_weight_update", "/unified-cache/external-linker"])
+def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
+    async def main() -> None:
+        async with plain_http(answer_json) as server, frontend(server.url, unread=Unread()) as ours:
+            assert (await ours.ask(path, {})).status == 400 and not server.asked
+
+    asyncio.run(main())
+
+
+def test_chats_pass_through_to_workers_with_another_template():
+    async def main() -> None:
+        async with plain_http(answer_json) as a, plain_http(answer_json) as b:
+            async with frontend(a.url, b.url, unread=Unread()) as ours:
+
+                async def marks_after_start(url: str, template: str | None) -> list[str | None]:
+                    await ours.side.joins(
+                        NamedServer(url=url), {"version": version("sglang"), "chat_template": template}
+                    )
+                    ours.side.follow_workers()
+                    paths = "/v1/chat/completions", "/v1/completions"
+                    return [(await ours.ask(path, REQUESTS[path])).headers.get(HEADER) for path in paths]
+
+                await marks_after_start(b.url, None)
+                await marks_after_start(a.url, "new")
+                mixed = [await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"]) for _ in range(4)]
+                assert sorted(answer.headers.get(HEADER, "") for answer in mixed) == ["", "", "settings", "settings"]
+                assert await marks_after_start(b.url, "new") == ["settings", None]
+                assert "--chat-template is new" in ours.side.status()["because"]["settings"]
+                await marks_after_start(b.url, None)
+                assert await marks_after_start(a.url, None) == [None, None], "a rollback"
+
+    asyncio.run(main())
+
+
+def test_a_later_release_and_its_new_setting_are_named(caplog):
+    async def main() -> None:
+        async with plain_http(answer_json) as server, frontend(server.url, unread=Unread()) as ours:
+            await ours.side.joins(NamedServer(url=server.url), {"version": "9.0.0", "brand_new": "on", "unset": None})
+            ours.side.follow_workers()
+            answer = await ours.ask("/generate", REQUESTS["/generate"])
+            assert answer.headers["x-kevlar-sglang-version"] == version("sglang") and HEADER not in answer.headers
+            for said in (ours.side.status()["other_release"], caplog.text):
+                assert "SGLang 9.0.0" in said and "brand_new" in said and "unset" not in said
 
     asyncio.run(main())

@@ -55,6 +55,18 @@ def test_a_long_answer_is_not_decoded_again_with_each_token(monkeypatch) -> None
     assert len(whole) <= 2
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_tokens_that_an_event_has_before_it_counts_them_come_once_with_their_logprobs(seed) -> None:
+    chance, data = random.Random(seed), b""
+    for count in range(1, 13):
+        ids = list(range(min(12, count + chance.choice([0, 1, 1, 2]))))
+        meta = {"completion_tokens": count, "output_token_logprobs": [[-0.5, token, None] for token in ids]}
+        data += b"data: " + msgspec.json.encode({"text": "a" * count, "output_ids": ids, "meta_info": meta}) + b"\n\n"
+    events = read(data, len(data))
+    got = [(event.text, event.output_ids, event.meta_info.output_token_logprobs[-1][1]) for event in events]
+    assert got == [("a", [token], token) for token in range(12)]
+
+
 def test_tokens_that_a_server_leaves_out_are_noticed() -> None:
     """Old versions did that when two steps became one event."""
     events = stream(9, repeats=False)[0].split(b"\n\n")

@@ -18,7 +18,9 @@ from plain_stand_in import Letters, StandIn, answer
 from sglang_kevlar.control import plain_servers as table
 from sglang_kevlar.control.prompt_memory import BLOCK
 from sglang_kevlar.plain_servers import channel, tls, watch
+from sglang_kevlar.plain_servers.client_request import ClientRequest
 from sglang_kevlar.plain_servers.turns import AT_ONCE, PromptTurns
+from sglang_kevlar.plain_servers.wire_ids import WireIds
 from sglang_kevlar.protocol.launch import KevlarArgs
 from sglang_kevlar.protocol.resume import MOVED
 
@@ -225,7 +227,7 @@ def test_a_request_goes_to_the_rank_that_has_computed_its_beginning(tmp_path) ->
         prompts, kinds = [[kind] * 2 * BLOCK for kind in range(2)], [0, 1, 1, 0, 0, 0, 1, 1]  # not in turns
         clients = [world.ask(f"{i}-", [*prompts[kind], i], 5, group=0) for i, kind in enumerate(kinds)]
         await world.until(lambda: all(client.ended.is_set() for client in clients))
-        ranks = {asked["rid"][0]: asked["routed_dp_rank"] for asked in servers[0].asked}
+        ranks = {asked["rid"][1]: asked["routed_dp_rank"] for asked in servers[0].asked}
         assert [ranks[str(i)] for i in range(8)] == kinds
         named = world.ask("named", [1, 2], 5, group=0, routed_dp_rank=1)
         await world.until(named.ended.is_set)
@@ -247,7 +249,7 @@ def test_an_aborted_request_ends_at_the_server(tmp_path) -> None:
         world.actor.abort(AbortReq(rid="r"))
         await world.until(client.ended.is_set)
         await world.until(lambda: servers[0].aborted)
-        assert [asked["rid"][0] for asked in servers[0].asked if asked["rid"].startswith(servers[0].aborted[0])] == [
+        assert [asked["rid"][1] for asked in servers[0].asked if asked["rid"].startswith(servers[0].aborted[0])] == [
             "r"
         ]
         await world.until(other.ended.is_set)
@@ -424,9 +426,10 @@ def test_a_full_server_is_asked_again_for_an_embedding(monkeypatch) -> None:
 
     monkeypatch.setattr(channel, "BUSY_PAUSE", 0)
     one = object.__new__(channel.PlainServerChannel)
-    one.http, one.put = SimpleNamespace(ask=ask, url=""), got.append
-    asyncio.run(one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}))
-    assert got[0].embeddings == [[0.5]]
+    one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
+    one._known_as, one._wire_ids = {}, WireIds()
+    asyncio.run(one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest()))
+    assert got[-1].embeddings == [[0.5]]
 
 
 def test_few_events_repeat_an_answer_that_is_wanted_as_a_whole(tmp_path) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from plain_http import dead_url
 
 import flag_reference
 from sglang_kevlar import config, launch_router, launch_server
@@ -172,7 +173,7 @@ def test_only_a_router_waits_for_servers(capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_check_says_what_becomes_of_each_flag(capsys: pytest.CaptureFixture[str]) -> None:
-    assert launch_router.run(["--check", "--worker-urls", "http://a", "--host=::", "--history-backend=none"]) == 0
+    assert launch_router.run(["--check", "--worker-urls", dead_url(), "--host=::", "--history-backend=none"]) == 0
     obeyed, different, without = capsys.readouterr().out.split(":\n")[1:]
     assert "--worker-urls" in obeyed and "--host" in obeyed
     assert "--request-timeout-secs" in different and "--host" not in different

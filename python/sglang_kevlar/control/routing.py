@@ -18,6 +18,8 @@ from sglang_kevlar.protocol.launch import KevlarArgs
 
 #: for how many routing keys it is remembered where their requests go
 MOST_KEYS = 1 << 18
+#: as in sglang-router; otherwise one short system prompt would send all requests to one worker
+ROUTER_CACHE_THRESHOLD = 0.3
 
 
 _USUAL = KevlarArgs()
@@ -139,11 +141,17 @@ class RequestRouter:
         for group, load in groups.items():
             if (hits := load.prompts.matched(blocks)) > matched:
                 best, matched = group, hits
-        if matched <= self._args.cache_threshold * len(blocks):
+        if matched <= self._cache_threshold * len(blocks):
             return least
         if best != least and (self._much_busier(best, least) or self._only_fits(least, best, tokens)):
             return least
         return best
+
+    @property
+    def _cache_threshold(self) -> float:
+        if (given := self._args.cache_threshold) is not None:
+            return given
+        return ROUTER_CACHE_THRESHOLD if self._args.only_routes else 0.0
 
     def _without_prefix(self, groups: Collection[int]) -> int | None:
         """The choice of a policy that does not look at prompts; None if this one does."""

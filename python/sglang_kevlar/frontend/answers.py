@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from operator import length_hint
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, GenerateReqInput
 from sglang.srt.managers.tokenizer_manager import ReqState
@@ -22,6 +22,9 @@ from sglang_kevlar.frontend.weights_under_way import WeightsUnderWay
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.upstream.state import unlisted_attributes
+
+if TYPE_CHECKING:
+    from sglang_kevlar.frontend.pass_through.side import PlainSide
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
@@ -70,6 +73,8 @@ class AnswerSide(frontend_api.TokenizerManager, ClientSide):
 
     failover: Failover
     rolling: WeightsUnderWay
+    #: None without external workers
+    plain: PlainSide | None = None
 
     @cached_property
     def _unrestored_state(self) -> str:
@@ -79,7 +84,7 @@ class AnswerSide(frontend_api.TokenizerManager, ClientSide):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
-        marked = self.failover.requests.redirected or self.rolling.under_way
+        marked = self.failover.requests.redirected or self.rolling.under_way or self.plain is not None
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
             # Upstream calls `update_request_meta_info`, where we add to the answers, only if there is such a value.
             batch.customized_info = {}
@@ -188,6 +193,9 @@ class AnswerSide(frontend_api.TokenizerManager, ClientSide):
         if entry is not None and (version := self.rolling.version_of(entry.weights)) is not None:
             # Upstream has put in the version that new requests begin with. This request may have begun with another.
             meta_info["weight_version"] = version
+        request = self.failover.requests.in_flight.get(meta_info["id"])
+        if request is not None and request.worker_meta is not None:
+            request.worker_meta.add_to(meta_info)
         if entry is not None and entry.redirects:
             meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
             if approximate := entry.approximate or self._unrestored_state:

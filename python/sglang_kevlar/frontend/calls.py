@@ -129,3 +129,13 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
         self._counters.pop(lora_id, None)
         if self._others is not None:
             await self._others.too("forget_adapter", lora_id)
+
+
+class WorkersAdapters(AdapterRegistry):
+    """The registry of a router. Adapters are loaded at the workers, so every name is sent on, and is its own id."""
+
+    async def get_unregistered_loras(self, lora_name: Any) -> list[str]:
+        return []
+
+    async def acquire(self, lora_name: Any) -> Any:
+        return lora_name

@@ -57,6 +57,8 @@ MESSAGES_AT_ONCE = 32
 
 #: What a client sends in X-SMG-Routing-Key. Upstream reads it only in some of its endpoints.
 routing_key: contextvars.ContextVar[str | None] = contextvars.ContextVar("routing_key", default=None)
+#: the group that was chosen for a request before the request was parsed
+chosen_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("chosen_group", default=None)
 
 
 class Failover:
@@ -111,7 +113,8 @@ class Failover:
         """
         request = self.requests.open(message, outcome, pinned_group, call)
         key = message.routing_key if isinstance(message, TokenizedGenerateReqInput) else None
-        request.heir = self.groups.router.of_key(key or routing_key.get())
+        chosen = chosen_group.get()
+        request.heir = self.groups.router.of_key(key or routing_key.get()) if chosen is None else chosen
         kept = None if outcome is None else outcome.kept
         if kept is not None:
             kept.made_a_request()

@@ -23,6 +23,7 @@ from sglang_kevlar.pool_memory.requests import context_of
 if TYPE_CHECKING:
     from sglang_kevlar.frontend.direct_stream import DirectLine
     from sglang_kevlar.frontend.second_opinion import Doubt
+    from sglang_kevlar.plain_servers.worker_meta import WorkerMeta
 
 TokenizedRequest: TypeAlias = TokenizedGenerateReqInput | TokenizedEmbeddingReqInput
 
@@ -108,6 +109,10 @@ class InFlight:
         self.failed_copies = 0
         #: set when a group has failed this request, which another one then tries
         self.doubt: Doubt | None = None
+        #: the fields of ``meta_info`` that external workers have sent; None before the first
+        self.worker_meta: WorkerMeta | None = None
+        #: the groups whose queues were full for this request
+        self.full_groups: frozenset[int] = frozenset()
         #: what `for_attempt` copies
         self.message = _journalled(message, journal_interval, entry.not_continuable is None)
         self._blocks: array[int] | None = None

@@ -158,6 +158,8 @@ def serve(
         manager.plain = pass_through.install(app, plan, manager.metrics, known, manager.load, choose, pairs)
         servers.on_other_model = partial(plain.take_over, manager, app)
         if plan.kevlar.only_routes:
+            servers.on_join, servers.on_change = manager.plain.joins, manager.plain.follow_workers
+            manager.plain.vocab_size = None if plan.unread.all else manager.model_config.vocab_size
             coming = plain.ServersOfFrontend(manager, servers, manager.plain.relay.servers)
             workers.install(app, coming)
             pods = watches_of(plan.kevlar, coming)

@@ -81,6 +81,7 @@ class OutcomeMiddleware:
             return
         # For a kept request, `kept.run` has put the outcome there already.
         outcome = scope.setdefault(SCOPE_KEY, RequestOutcome())
+        outcome.headers = scope["headers"]
         # Starlette leaves it to this class, then, to notice that a client has left. It would need 0.2 ms for that.
         scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.4"}
         response = _GuardedResponse(scope, outcome, receive, send)
@@ -171,7 +172,7 @@ class _GuardedResponse:
         self._held.append(message)
         self._held_bytes += len(message.get("body", b""))
         if self._refuses and self._complete:
-            self._held = _with_openai_error(self._held)
+            self._held = in_openai_form(self._held)
         may_go = outcome.first_token if self._streams else not self._refuses
         if may_go or self._complete or self._hold_is_full():
             await self.release()
@@ -246,7 +247,8 @@ def _with_retry_header(start: Message) -> Message:
     return {**start, "headers": [*headers, (name.encode(), value.encode())]}
 
 
-def _with_openai_error(response: list[Message]) -> list[Message]:
+def in_openai_form(response: list[Message]) -> list[Message]:
+    """The messages of a complete error response, with the member ``error`` that OpenAI's clients read."""
     start, *pieces = response
     body = b"".join(piece.get("body", b"") for piece in pieces)
     changed = with_openai_error(body)

@@ -5,7 +5,7 @@ Upstream's endpoint code is between the two, and would lose the reason of a fail
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -53,12 +53,16 @@ class RequestOutcome:
     first_token: bool = False
     #: lets the endpoint end as soon as its client leaves; to be called when the whole request was read
     end_with_client: Callable[[], None] | None = None
+    #: the headers of the HTTP request
+    headers: Sequence[tuple[bytes, bytes]] = ()
     #: whether the client has left
     left: bool = False
     #: True when the client has got the beginning of the response, so that the status code is fixed
     delivered: bool = False
     #: whether a sub-request was given to `Failover`
     submitted: bool = False
+    #: whether the request was refused because it could harm a worker, so that it must not pass through to one
+    is_unsafe: bool = False
     #: the error that upstream's code was handling when it made a response with status 500
     cause: BaseException | None = None
     #: ids of the sub-requests in flight, in order (`frontend.requests` keeps them)

@@ -30,7 +30,8 @@ from sglang_kevlar.messages.requests import CopiedKvOutput, StartedReqOutput
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import FailureKind
-from sglang_kevlar.plain_servers.messages import ApproximateOutput
+from sglang_kevlar.plain_servers.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
+from sglang_kevlar.plain_servers.worker_meta import WorkerMeta
 from sglang_kevlar.upstream.adapter import outputs_api
 
 #: Upstream silently skips outputs under such an id, so `Outputs` gives this id to what a fenced attempt sends.
@@ -95,6 +96,16 @@ class Outputs:
             if entry is not None:
                 self._events.approximate(entry.rid, message.why, first=not entry.approximate)
                 entry.approximate = message.why
+        elif isinstance(message, WorkerFieldsOutput):
+            entry = self._requests.journal.accept(message.rid, channel.group, channel.epoch)
+            if entry is not None:
+                request = self._requests.in_flight[entry.rid]
+                request.worker_meta = request.worker_meta or WorkerMeta()
+                request.worker_meta.update(message.fields)
+        elif isinstance(message, QueueFullOutput):
+            entry = self._requests.journal.accept(message.rid, channel.group, channel.epoch)
+            if entry is not None:
+                self._opinions.avoid_full_group(self._requests.in_flight[entry.rid], channel.group)
         elif isinstance(message, CopiedKvOutput):
             self._hand_overs.copied(channel, message)
         else:

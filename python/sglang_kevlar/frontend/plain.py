@@ -17,6 +17,7 @@ from sglang_kevlar.frontend.emptied_groups import RETRY
 from sglang_kevlar.frontend.outcome import Failure
 from sglang_kevlar.frontend.pass_through.servers import RelayTargets
 from sglang_kevlar.frontend.requests import RETRY_AFTER
+from sglang_kevlar.plain_servers.client_request import ClientRequest
 from sglang_kevlar.plain_servers.coming import ComingServers
 from sglang_kevlar.plain_servers.model import Model
 from sglang_kevlar.plain_servers.watch import PlainServers
@@ -32,11 +33,16 @@ def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]
     if not (args.worker_urls or args.only_routes):
         return None
 
-    def original(wire_rid: str) -> Any:
+    def original(wire_rid: str) -> ClientRequest:
         """The client's request behind an attempt."""
-        entry = manager.failover.requests.journal.running(wire_rid)
-        state = None if entry is None else manager.rid_to_state.get(entry.rid)
-        return None if state is None else state.obj
+        requests = manager.failover.requests
+        entry = requests.journal.running(wire_rid)
+        if entry is None or (state := manager.rid_to_state.get(entry.rid)) is None:
+            return ClientRequest()
+        request = requests.in_flight[entry.rid]
+        is_named = request.call is not None and entry.rid in request.call.names
+        headers = () if request.outcome is None else request.outcome.headers
+        return ClientRequest(state.obj, entry.rid if is_named else None, headers)
 
     if os.path.exists(manager.paths.servers):
         named = read_json(manager.paths.servers, list[NamedServer])

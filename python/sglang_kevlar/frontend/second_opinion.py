@@ -77,6 +77,16 @@ class SecondOpinions:
         reason["err_type"] = "BadRequestError" if is_clients else "InternalServerError"
         return False
 
+    def avoid_full_group(self, request: InFlight, group: int) -> None:
+        """Migrate a request for which the queue of ``group`` is full. It tries each group once, then waits."""
+        request.full_groups |= {group}
+        serving = self._router.having(self._requests.weights_for(request.entry))
+        others = serving.keys() - request.full_groups
+        if others and request.waits_since is not None and self._requests.may_move(request):
+            self._requests.abort_attempt(request)
+            self._requests.take_away(request.entry)
+            self._requests.move(request, min(others, key=lambda other: (serving[other].tokens, other)))
+
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
@@ -92,9 +102,8 @@ class SecondOpinions:
         if is_non_finite(reason):
             request.avoid_cached_kv()
             how = " without cached KV"
-        logger.warning(
-            "Request %r failed on worker group %d; retrying on group %d%s", entry.rid, attempt.group, target, how
-        )
+        said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
+        logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
         at_once = not (entry.had_token or tokens)
         request.doubt = Doubt(attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens)
         self._requests.take_away(entry)

@@ -45,7 +45,7 @@ from sglang_kevlar.control.weights import AT_START
 from sglang_kevlar.frontend import checked_schemas, control_calls, large_batches, plain
 from sglang_kevlar.frontend.answers import AnswerSide
 from sglang_kevlar.frontend.call_check import check_call, check_embeddings, check_generates, check_vocabulary
-from sglang_kevlar.frontend.calls import AdapterRegistry, CallsUnderWay
+from sglang_kevlar.frontend.calls import AdapterRegistry, CallsUnderWay, WorkersAdapters
 from sglang_kevlar.frontend.client_sessions import OPEN_AGAIN, OPEN_TIMEOUT
 from sglang_kevlar.frontend.control_requests import ControlRequests
 from sglang_kevlar.frontend.direct_stream import synced_state
@@ -80,6 +80,7 @@ from sglang_kevlar.group_watch.loads import GroupLoadReader
 from sglang_kevlar.messages.requests import CloseSessionsReq, register_wire_types
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes
+from sglang_kevlar.plain_servers.messages import REFUSED_AT_ONCE
 from sglang_kevlar.protocol.launch import LaunchPlan, Paths
 from sglang_kevlar.upstream import contract
 
@@ -132,7 +133,8 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             self.initial_weights_loaded = True
         self.long_prompts = LongPrompts(self)
         self._calls = CallsUnderWay(self.failover.requests.in_flight)
-        self.lora_registry = AdapterRegistry(get_lora().lora_paths, self._calls, _current_call.get, self.others)
+        registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
+        self.lora_registry = registry(get_lora().lora_paths, self._calls, _current_call.get, self.others)
         in_flight = self.failover.requests.in_flight
         self.model_update_lock = UpdateLock(_current_call.get, in_flight, self._control.weights_are_lost)
         transport = server_args.mm_feature_transport
@@ -254,12 +256,17 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
     async def generate_request(
         self, obj: GenerateReqInput | EmbeddingReqInput, request: fastapi.Request | None = None
     ) -> AsyncGenerator[Any]:
-        if request is not None:  # a program may ask its own Engine for as much as it likes
-            refuse_too_many_answers(obj)
-        control_calls.refuse_while_released(self.changes)
-        check_call(obj, self.failover.requests.sessions, self.lora_registry if self.enable_lora else None)
-        self.keep_allowed_labels(obj)
         outcome = outcome_of(request)
+        try:
+            if request is not None:  # a program may ask its own Engine for as much as it likes
+                refuse_too_many_answers(obj)
+            control_calls.refuse_while_released(self.changes)
+            check_call(obj, self.failover.requests.sessions, self.lora_registry if self.enable_lora else None)
+        except Exception:
+            if outcome is not None:
+                outcome.is_unsafe = True
+            raise
+        self.keep_allowed_labels(obj)
         refuse_while_ending(self._is_ending, outcome)
         _current_outcome.set(outcome)
         if request is not None and outcome is not None and not obj.background:
@@ -380,9 +387,13 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         """Upstream looks after each stream whether it has ended. `OutcomeMiddleware` ends it when its client leaves."""
 
     async def _handle_abort_finish_reason(self, out: Json, state: ReqState, is_stream: bool) -> Json | None:
+        # A router's client gets a refusal in the worker's form. SGLang raises it for a request that does not stream.
+        is_routed = self.plan.kevlar.only_routes
+        if out["meta_info"]["finish_reason"].pop(REFUSED_AT_ONCE, False) and is_routed:
+            is_stream = False
         aborted: Json | None = await super()._handle_abort_finish_reason(out, state, is_stream)
         outcome = _current_outcome.get()
-        if aborted is None or outcome is None or outcome.delivered:
+        if aborted is None or outcome is None or outcome.delivered or is_routed:
             return aborted
         reason = aborted["meta_info"]["finish_reason"]
         if reason["status_code"] == 400:

@@ -215,7 +215,9 @@ def prepare(
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     if frontend is not None:
-        plan = msgspec.structs.replace(plan, unread=frontend.unread, init_info=frontend.init_info)
+        plan = msgspec.structs.replace(
+            plan, unread=frontend.unread, init_info=frontend.init_info, worker_settings=frontend.settings
+        )
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
     if join is None:

@@ -43,7 +43,7 @@ FailureKind = Literal[
 ]
 DiscardOutcome = Literal["done", "failed"]
 #: Why an answer of a plain server would not go on elsewhere: what the frontend lacks to read the request.
-Unprotected = Literal["files", "chat", "tools", "field", "route"]
+Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "refused"]
 #: upper bounds in seconds for a copy of weights from one group to another
 TRANSFER_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
 #: "changed": the weights were changed during the transfer, so it does not count

@@ -13,6 +13,7 @@ from sglang.srt.utils.weight_versions import WeightVersionSpan
 
 from sglang_kevlar.plain_servers.answer import LOGPROBS, Row
 from sglang_kevlar.plain_servers.events import Beam, Meta, Version
+from sglang_kevlar.plain_servers.messages import REFUSED_AT_ONCE
 from sglang_kevlar.upstream.adapter import outputs_api
 
 _OPTIONAL = {field.name: None for field in msgspec.structs.fields(BatchStrOutput) if field.required}
@@ -22,6 +23,8 @@ def ended(rid: str, status: int, message: str) -> Row:
     """The end of an answer that a server has refused or failed."""
     kind = "BadRequestError" if status < 500 else "InternalServerError"
     reason = {"type": "abort", "status_code": status, "message": message, "err_type": kind}
+    if status == 400:
+        reason[REFUSED_AT_ONCE] = True
     return Row(rid, "", array("q"), 0, 0, 0, Meta(0), reason)
 
 

@@ -6,6 +6,7 @@ know, and no field of a newer SGLang is dropped. A field that the server's API d
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
@@ -28,6 +29,7 @@ _GIVEN_AS = {"stop_strs": "stop", "stop_regex_strs": "stop_regex"}
 #: ``n`` is the frontend's work, which makes a request of each answer.
 _OWN = {"n", "stop", "stop_regex", "stop_str_max_len", "stop_regex_max_len", "is_normalized"}
 _DEFAULTS = SamplingParams()
+_DEFAULT_VALUES = msgspec.structs.asdict(_DEFAULTS)
 
 #: fields that `asked` handles, or that only this frontend needs
 _HANDLED = {
@@ -58,6 +60,17 @@ def sampling(params: SamplingParams) -> dict[str, Any]:
         if name not in _OWN and value != getattr(_DEFAULTS, name) and value not in ([], set()):
             given[_GIVEN_AS.get(name, name)] = sorted(value) if isinstance(value, set) else msgspec.to_builtins(value)
     return given
+
+
+def explicit(given: Mapping[str, Any], server: ServerFacts) -> Mapping[str, Any]:
+    """The ``given`` sampling parameters, and the defaults for which the server would put in its preferred values.
+
+    The frontend has already applied ``--preferred-sampling-params`` to whatever the client left out.
+    """
+    preferred = server.info.get("preferred_sampling_params")
+    if not isinstance(preferred, dict):
+        return given
+    return {**{name: value for name, value in _DEFAULT_VALUES.items() if name in preferred}, **given}
 
 
 def _refuse(name: str) -> None:
@@ -93,12 +106,28 @@ def asked(
         body["lora_path"] = (original and original.lora_path) or messages_api.adapter_name(message)
     if message.mm_inputs is not None:
         body |= _media(original)
+    if isinstance(original, GenerateReqInput):
+        body |= _for_observability(original, server)
     if isinstance(original, EmbeddingReqInput) and original.is_cross_encoder_request:
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
     missing = body.keys() - server.fields.get(route, body.keys())
     if missing:
         raise CannotSend(f"{', '.join(sorted(missing))}: SGLang {server.version} does not know it")
     return body
+
+
+def _for_observability(original: GenerateReqInput, server: ServerFacts) -> dict[str, Any]:
+    """The fields that only the server's metrics and logs read, which SGLang does not send to a scheduler."""
+    # A label that the server does not allow ends its HTTP process.
+    allowed = server.info.get("tokenizer_metrics_allowed_custom_labels") or ()
+    labels = original.custom_labels if isinstance(original.custom_labels, dict) else {}
+    fields = {
+        "custom_labels": {name: value for name, value in labels.items() if name in allowed} or None,
+        "conversation_id": original.conversation_id,
+        "log_metrics": None if original.log_metrics else False,
+    }
+    known = server.fields.get("/generate", fields)
+    return {name: value for name, value in fields.items() if value is not None and name in known}
 
 
 #: fields of a request with images, video or audio, with the prompt as its client gave it: the server puts in as many

@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -33,15 +34,17 @@ from sglang_kevlar.group_watch.loads import of_parts, together
 from sglang_kevlar.messages.requests import StartedReqOutput, resume_of
 from sglang_kevlar.plain_servers import batches
 from sglang_kevlar.plain_servers.answer import Answer, OtherTokens, Row
-from sglang_kevlar.plain_servers.body import asked
+from sglang_kevlar.plain_servers.body import asked, explicit
+from sglang_kevlar.plain_servers.client_request import ClientRequest
 from sglang_kevlar.plain_servers.events import BadEvent, Event, EventReader, Failed, Meta
 from sglang_kevlar.plain_servers.facts import ServerFacts
-from sglang_kevlar.plain_servers.http import PlainServerHttp, message_of, parsed
-from sglang_kevlar.plain_servers.messages import ApproximateOutput
+from sglang_kevlar.plain_servers.http import BAD_GATEWAY, PlainServerHttp, message_of, parsed
+from sglang_kevlar.plain_servers.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
 from sglang_kevlar.plain_servers.model import Model
 from sglang_kevlar.plain_servers.pairs import Alone, Busy, Pairs, Prompt, PromptFailed, PromptLost, PromptRefused
 from sglang_kevlar.plain_servers.parts import CannotGoOn, Part, next_part
 from sglang_kevlar.plain_servers.turns import PAUSE, PromptTurns
+from sglang_kevlar.plain_servers.wire_ids import WireIds
 from sglang_kevlar.protocol.resume import MOVED
 
 logger = logging.getLogger(__name__)
@@ -72,7 +75,7 @@ class PlainServerChannel(QueuedChannel):
         server: ServerFacts,
         http: PlainServerHttp,
         model: Model,
-        original: Callable[[str], Any],
+        original: Callable[[str], ClientRequest],
         lives: Callable[[], Awaitable[bool]],
         exact_only: bool,
         pairs: Pairs | None = None,
@@ -86,6 +89,11 @@ class PlainServerChannel(QueuedChannel):
         self._original, self._lives, self._exact_only, self._pairs = original, lives, exact_only, pairs
         self._ranks = ranks
         self._runs: dict[str, asyncio.Task[None]] = {}
+        self._wire_ids = WireIds()
+        #: the id under which the server knows each request now
+        self._known_as: dict[str, str] = {}
+        #: the last `WorkerFieldsOutput` of each request
+        self._fields: dict[str, dict[str, Any]] = {}
         self._others: set[asyncio.Task[None]] = set()
         self._rows: dict[str, Row] = {}
         #: how many tokens each request has to compute that has not begun to answer
@@ -127,19 +135,21 @@ class PlainServerChannel(QueuedChannel):
             return
         if isinstance(message, TokenizedGenerateReqInput | TokenizedEmbeddingReqInput):
             generates = isinstance(message, TokenizedGenerateReqInput)
-            original = self._original(message.rid)
+            client = self._original(message.rid)
+            original = client.parsed
             body = asked(message, original, self.server)
             if generates and self.server.repeats and original is not None and not original.stream:
                 params = message.sampling_params = copy.copy(message.sampling_params)
                 params.stream_interval = max(SELDOM, params.stream_interval or 0)
             if generates and (rank := self.choose_rank(message.input_ids or ())) is not None:
                 body.setdefault(self.server.names_rank, rank)
-            self._runs[message.rid] = asyncio.get_running_loop().create_task(self._answer(message, body))
+            self._runs[message.rid] = asyncio.get_running_loop().create_task(self._answer(message, body, client))
         elif isinstance(message, AbortReq):
             # Other clients of the server keep their requests, also when all of ours are aborted.
             for rid in [rid for rid in self._runs if message.abort_all or rid.startswith(message.rid or "\0")]:
                 self._runs.pop(rid).cancel()
-                self._spawn(self._abort(rid))
+                if (wire_rid := self._known_as.get(rid)) is not None:
+                    self._spawn(self._abort(wire_rid))
                 self._rows.pop(rid, None)
                 reason = message.finished_reason or {"type": "abort", "message": message.abort_message or "Aborted"}
                 self.put(AbortReq(rid=rid, finished_reason=reason))
@@ -156,14 +166,17 @@ class PlainServerChannel(QueuedChannel):
     # ---- one request ---------------------------------------------------------------------------------------------
 
     async def _answer(
-        self, message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, body: dict[str, Any]
+        self,
+        message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput,
+        body: dict[str, Any],
+        client: ClientRequest,
     ) -> None:
         rid = message.rid
         try:
             if isinstance(message, TokenizedGenerateReqInput):
-                await self._generate(message, body)
+                await self._generate(message, body, client)
             else:
-                await self._embed(message, body)
+                await self._embed(message, body, client)
         except Exception as error:  # or its client would wait for ever
             logger.exception("the answer of %s to request %r cannot be used", self.http.url, rid)
             self._end(rid, 500, f"the answer of {self.http.url} cannot be used: {type(error).__name__}: {error}")
@@ -171,9 +184,21 @@ class PlainServerChannel(QueuedChannel):
             self._runs.pop(rid, None)
             self._prompts.pop(rid, None)
             self._accepted.pop(rid, None)
+            self._fields.pop(rid, None)
+            self._release_id(rid)
             self._computed(rid)
 
-    async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any]) -> None:
+    def _take_id(self, rid: str, client: ClientRequest, part: int) -> str:
+        self._release_id(rid)
+        wire_rid = self._known_as[rid] = self._wire_ids.take(client.rid, rid, part, time.monotonic())
+        return wire_rid
+
+    def _release_id(self, rid: str) -> None:
+        if (wire_rid := self._known_as.pop(rid, None)) is not None:
+            self._wire_ids.release(wire_rid, time.monotonic())
+
+    async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
+        headers = client.header_lines(self.http.key is not None)
         rid, answer = message.rid, Answer(message, self._model)
         not_again, approximate, breaks, deaths = "", "", 0, 0
         full_since: float | None = None
@@ -190,10 +215,9 @@ class PlainServerChannel(QueuedChannel):
                     self.put(ApproximateOutput(rid, part.approximate))
                     approximate = part.approximate
                 answer.begin(part)
-                # Upstream aborts all ids that begin with the given one, so this ends with the attempt.
-                wire_rid = f"{rid}{number};"
+                wire_rid = self._take_id(rid, client, number)
                 try:
-                    if await self._run(answer, part, wire_rid):
+                    if await self._run(answer, part, wire_rid, headers):
                         return
                     full_since = None
                     if part.behind == 0:
@@ -203,6 +227,7 @@ class PlainServerChannel(QueuedChannel):
                     self._spawn(self._abort(wire_rid))
                 except Busy as full:
                     full_since = time.monotonic() if full_since is None else full_since
+                    self.put(QueueFullOutput(rid))
                     await self._wait_for_room(rid, full_since + MOST_BUSY)
                     if time.monotonic() - full_since > MOST_BUSY:
                         self._end(rid, 503, f"{self.http.url} has had no room for {MOST_BUSY:g} s: {full}")
@@ -245,7 +270,7 @@ class PlainServerChannel(QueuedChannel):
         finally:
             self._without_room.discard(rid)
 
-    async def _run(self, answer: Answer, part: Part, wire_rid: str) -> bool:
+    async def _run(self, answer: Answer, part: Part, wire_rid: str, headers: bytes) -> bool:
         """Returns whether the answer has ended, and not only this part."""
         # What another server could not continue comes as a whole, so that it can run again until then.
         streams, rid, reader = answer.message.stream, answer.message.rid, EventReader()
@@ -270,14 +295,17 @@ class PlainServerChannel(QueuedChannel):
             return None
 
         body = {**part.body, "rid": wire_rid, "stream": streams}
+        body["sampling_params"] = explicit(body["sampling_params"], self.server)
         async with (
             self._prompt(rid, body) as prompt,
-            self.http.stream("/generate", {**body, **prompt.meeting}) as (status, connection),
+            self.http.stream("/generate", {**body, **prompt.meeting}, headers) as (status, connection),
         ):
             if status != 200:
                 said = message_of(parsed(await connection.read()), status)
                 if status in _NO_ROOM:
                     raise Busy(said)
+                if status in BAD_GATEWAY:
+                    raise ConnectionError(f"a proxy answers with status {status}")
                 self._end(rid, status, said)
                 return True
             if answer.lacks_input_logprobs and (computed := await prompt.computed()) is not None:
@@ -311,9 +339,17 @@ class PlainServerChannel(QueuedChannel):
             self._computed(rid, pause=True)
             self._put_recomputed(answer, part, event.meta_info.cached_tokens)
         if (row := answer.read(event)) is not None:
+            self._put_fields(rid, event.worker_fields())
             self._add(row)
         ended = row is not None and row.reason is not None
         return ended if ended or event.meta_info.finish_reason is not None else None
+
+    def _put_fields(self, rid: str, fields: dict[str, Any]) -> None:
+        if fields != self._fields.get(rid):
+            self._fields[rid] = fields
+            if rid in self._rows:
+                self._flush()  # that output has the earlier fields
+            self.put(WorkerFieldsOutput(rid, fields))
 
     def _prompt(self, rid: str, body: Mapping[str, Any]) -> AbstractAsyncContextManager[Prompt]:
         if self._pairs is None:
@@ -368,14 +404,19 @@ class PlainServerChannel(QueuedChannel):
             again = max(0, len(answer.message.input_ids or ()) + part.behind - cached)
             self.put(StartedReqOutput(rid=answer.message.rid, recomputed_tokens=again))
 
-    async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any]) -> None:
+    async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         if "text" not in body and "input_ids" not in body:
             body["input_ids"] = list(message.input_ids or ())
         until = time.monotonic() + MOST_BUSY
+        body["rid"] = self._take_id(message.rid, client, 1)
+        ask = partial(self.http.ask, "/encode", body=body, headers=client.header_lines(self.http.key is not None))
         try:
-            while (answer := await self.http.ask("/encode", body=body))[0] in _NO_ROOM and time.monotonic() < until:
+            while (answer := await ask())[0] in _NO_ROOM and time.monotonic() < until:
+                self.put(QueueFullOutput(message.rid))
                 await asyncio.sleep(BUSY_PAUSE)
             status, said = answer
+            if status in BAD_GATEWAY:
+                raise ConnectionError(f"a proxy answers with status {status}")
             if status != 200:
                 self._end(message.rid, status, message_of(said, status))
             else:

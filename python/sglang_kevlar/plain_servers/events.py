@@ -37,7 +37,7 @@ class Version(msgspec.Struct):
 
 
 class Meta(msgspec.Struct):
-    """What is read of ``meta_info``. The rest stays as it came."""
+    """The fields of ``meta_info`` from which the frontend makes its own. `Event.worker_fields` has the others."""
 
     completion_tokens: int
     finish_reason: dict[str, Any] | None = None
@@ -80,6 +80,17 @@ class Event(msgspec.Struct):
     output_ids: list[int]
     meta_info: Meta
     beams: list[Beam] | None = msgspec.field(default=None, name="beam_results")
+    #: the JSON of ``meta_info``
+    raw_meta: bytes | msgspec.Raw = b"{}"
+
+    def worker_fields(self) -> dict[str, Any]:
+        """The fields of ``meta_info`` that the frontend does not make itself."""
+        fields = _raw_fields.decode(self.raw_meta)
+        return {
+            name: msgspec.json.decode(value)
+            for name, value in fields.items()
+            if name not in _OF_FRONTEND and "logprob" not in name
+        }
 
 
 class _PlainMeta(msgspec.Struct, gc=False):
@@ -105,7 +116,7 @@ class Failed(msgspec.Struct):
 class _Whole(msgspec.Struct):
     text: str = ""
     output_ids: list[int] = []
-    meta_info: Meta | None = None
+    meta_info: msgspec.Raw = msgspec.Raw(b"null")
     error: Any = None
     beam_results: list[Beam] | None = None
 
@@ -113,6 +124,12 @@ class _Whole(msgspec.Struct):
 _whole = msgspec.json.Decoder(_Whole)
 _plain = msgspec.json.Decoder(PlainEvent)
 _meta = msgspec.json.Decoder(Meta)
+_meta_or_none = msgspec.json.Decoder(Meta | None)
+_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
+#: ``weight_versions`` is missing, because `worker_meta` has to know in which events the worker sends it.
+_OF_FRONTEND = {*Meta.__struct_fields__, "id", "e2e_latency", "response_sent_to_client_ts", "kevlar"} - {
+    "weight_versions"
+}
 _ids = msgspec.json.Decoder(list[int])
 _text = msgspec.json.Decoder(str)
 
@@ -134,6 +151,8 @@ class EventReader:
         self._id_bytes = 0
         #: the end of its text, as it came
         self._tail = b""
+        #: whether it had tokens that it did not count yet, so that its length in bytes says nothing
+        self._was_ahead = False
 
     def plain(self, data: bytes) -> PlainEvent | None:
         """The event, if ``data`` is one that only goes on with the answer. `passed` must follow if it counts, and else
@@ -175,7 +194,8 @@ class EventReader:
         if not event or event.startswith(_DONE):
             return ()
         try:
-            read = (self._read_rest(event) if self._repeats else None) or self._read_whole(event)
+            rest = self._read_rest(event) if self._repeats and not self._was_ahead else None
+            read = rest or self._read_whole(event)
         except (msgspec.DecodeError, ValueError) as error:
             raise BadEvent(f"it sent an event that cannot be read: {error}") from error
         if isinstance(read, Event):
@@ -201,32 +221,43 @@ class EventReader:
         # A quotation mark within a text has a backslash before it. So these marks are not part of the text.
         text = _text.decode(b'"' + event[at:text_end] + b'"')
         new = event[ids_begin + self._id_bytes : ids_end].lstrip(b",")
+        raw_meta = event[ids_end + len(_BEHIND) : event.rfind(b"}")]
         try:
-            meta = _meta.decode(event[ids_end + len(_BEHIND) : event.rfind(b"}")])
+            meta = _meta.decode(raw_meta)
         except msgspec.DecodeError:
             return None  # more follows behind it
+        ids = _ids.decode(b"[" + new + b"]")
+        if self._tokens + len(ids) > meta.completion_tokens:
+            return None
         self._note(event, text_end, ids_end)
         self._characters += len(text)
-        return Event(text, _ids.decode(b"[" + new + b"]"), meta)
+        return Event(text, ids, meta, raw_meta=raw_meta)
 
     def _read_whole(self, event: bytes) -> Event | Failed:
         if not event.startswith(_DATA):
             raise BadEvent(f"it sent {event[:80]!r}")
         whole = _whole.decode(event[len(_DATA) :])
-        if self._tokens and whole.meta_info is not None and whole.meta_info.is_aborted_at(self._tokens):
-            return Event("", [], whole.meta_info)  # some of what is there comes again, in a form of its own
-        if self._repeats is False and whole.meta_info is not None and not whole.beam_results:
-            return Event(whole.text, whole.output_ids, whole.meta_info)
+        meta: Meta | None = _meta_or_none.decode(whole.meta_info)
+        if self._tokens and meta is not None and meta.is_aborted_at(self._tokens):
+            # Some of what is there comes again, in a form of its own.
+            return Event("", [], meta, raw_meta=whole.meta_info)
+        if self._repeats is False and meta is not None and not whole.beam_results:
+            return Event(whole.text, whole.output_ids, meta, raw_meta=whole.meta_info)
         if whole.error is not None:
             return failure(whole.error)
         if whole.beam_results:
             best = whole.beam_results[0]
             # It counts the tokens of all, and is told of the first.
-            meta = msgspec.convert({**best.meta_info, "completion_tokens": len(best.output_ids)}, Meta)
-            return Event(best.text, best.output_ids, meta, whole.beam_results)
-        if whole.meta_info is None:
+            of_best = msgspec.convert({**best.meta_info, "completion_tokens": len(best.output_ids)}, Meta)
+            return Event(best.text, best.output_ids, of_best, whole.beam_results)
+        if meta is None:
             raise BadEvent("it sent an event without meta_info")
-        text, ids, count = whole.text, whole.output_ids, whole.meta_info.completion_tokens
+        text, ids, count = whole.text, whole.output_ids, meta.completion_tokens
+        # A busy server adds the next step to these lists before it has sent the event. The step comes again.
+        self._was_ahead = len(ids) > count
+        if self._was_ahead:
+            for entries in (ids, meta.output_token_logprobs, meta.output_top_logprobs, meta.output_token_ids_logprobs):
+                del (entries or [])[count:]
         if self._repeats is None and self._tokens:
             self._repeats = len(ids) == count
         if self._repeats:
@@ -235,7 +266,7 @@ class EventReader:
             self._characters = len(whole.text)
             text_end = event.find(_BETWEEN)
             self._note(event, text_end, event.find(_BEHIND, text_end))
-        return Event(text, ids, whole.meta_info)
+        return Event(text, ids, meta, raw_meta=whole.meta_info)
 
     def _note(self, event: bytes, text_end: int, ids_end: int) -> None:
         self._text_bytes = text_end - len(_HEAD)

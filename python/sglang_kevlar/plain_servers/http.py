@@ -26,6 +26,8 @@ MOST_BYTES = 256 << 20
 CONNECT_TIMEOUT = 5.0
 #: so many connections wait for further requests; a server closes each after some seconds
 MOST_IDLE = 1000
+#: SGLang sends neither status. A proxy does, when the server behind it is gone.
+BAD_GATEWAY = (502, 504)
 
 T = TypeVar("T")
 
@@ -182,7 +184,9 @@ class PlainServerHttp:
         self._idle: list[ServerConnection] = []
         self._is_closed = False
 
-    async def ask(self, *paths: str, body: Any = None, seconds: float | None = None) -> tuple[int, Any]:
+    async def ask(
+        self, *paths: str, body: Any = None, seconds: float | None = None, headers: bytes = b""
+    ) -> tuple[int, Any]:
         """The status and the JSON of an answer; None if it is no JSON. Raises OSError.
 
         Without a ``body`` this is a GET. If the server does not know a path, it is asked for the next one.
@@ -190,23 +194,26 @@ class PlainServerHttp:
         status, said = 0, b""
         async with asyncio.timeout(seconds):
             for path in paths:
-                async with self.stream(path, body) as (status, connection):
+                async with self.stream(path, body, headers) as (status, connection):
                     said = await connection.read()
                 if status != 404:
                     break
         return status, parsed(said)
 
     @asynccontextmanager
-    async def stream(self, path: str, body: Any = None) -> AsyncIterator[tuple[int, ServerConnection]]:
+    async def stream(
+        self, path: str, body: Any = None, headers: bytes = b""
+    ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """The status of the answer, and the connection on which it comes. Raises OSError.
 
-        A connection is closed if its answer is not wanted to its end. The server then ends the request.
+        ``headers``: further header lines. A connection is closed if its answer is not wanted to its end. The server
+        then ends the request.
         """
         method = "GET" if body is None else "POST"
         data = b"" if body is None else msgspec.json.encode(body)
         first = f"{method} {self._path}{path} HTTP/1.1\r\n".encode()
         connection, status = await self._asked(
-            b"%b%bContent-Length: %d\r\n\r\n%b" % (first, self._head, len(data), data)
+            b"%b%b%bContent-Length: %d\r\n\r\n%b" % (first, self._head, headers, len(data), data)
         )
         try:
             yield status, connection

@@ -37,6 +37,7 @@ from sglang_kevlar.control.published_prompts import PublishedPrompts
 from sglang_kevlar.control.shadow_partners import Place
 from sglang_kevlar.group_watch.interface import GroupSource
 from sglang_kevlar.plain_servers.asking import (
+    PATHS,
     PATIENCE,
     RETRY,
     NoServer,
@@ -47,6 +48,7 @@ from sglang_kevlar.plain_servers.asking import (
     why_unreached,
 )
 from sglang_kevlar.plain_servers.channel import PlainServerChannel
+from sglang_kevlar.plain_servers.client_request import ClientRequest
 from sglang_kevlar.plain_servers.facts import ServerFacts, facts_of, first_difference
 from sglang_kevlar.plain_servers.http import PlainServerHttp, ServerConnection
 from sglang_kevlar.plain_servers.model import Model
@@ -63,6 +65,8 @@ INTERVAL = 1.0
 SOON = 0.1
 #: so many tokens of prompts a server computes together (SGLang's --max-prefill-tokens)
 TOGETHER = 16_384
+#: SGLang's health check takes a second on an idle server
+PAUSE_PROBE_S = 3.0
 #: names of the same route, newest first
 _ALIVE = ("/model_info", "/get_model_info")
 
@@ -79,6 +83,8 @@ class _Reached:
     channel: PlainServerChannel | None = None
     #: why it should get no new requests; empty if it should
     unready: str = ""
+    #: since when its generation is paused (monotonic time); None if it is not
+    paused_since: float | None = None
 
 
 class PlainServers(GroupSource):
@@ -89,7 +95,7 @@ class PlainServers(GroupSource):
         named: Sequence[NamedServer],
         on_event: Callable[[Event], None],
         model: Callable[[], Model],
-        original: Callable[[str], Any],
+        original: Callable[[str], ClientRequest],
     ) -> None:
         """``first``: the id of the first server. ``named``: those that are there from the start. ``model`` is asked
         once the first one answers. ``original``: see `PlainServerChannel`."""
@@ -109,6 +115,10 @@ class PlainServers(GroupSource):
         #: Is awaited before a server serves alone that differs from those before it. It is told why that one cannot go
         #: on with their answers; an empty text if it can.
         self.on_other_model: Callable[[NamedServer, str], Awaitable[object]] = _ignore
+        #: is awaited before a server begins to serve, with what it says of itself
+        self.on_join: Callable[[NamedServer, ServerInfo], Awaitable[object]] = _ignore
+        #: is called when a server has begun or ceased to serve
+        self.on_change: Callable[[], None] = lambda: None
 
     def start(self) -> None:
         for g in self.table.groups.values():
@@ -235,11 +245,17 @@ class PlainServers(GroupSource):
                     "%s serves %s in place of %s. %s", g.url, facts.model_path, before.model_path, difference
                 )
                 await self.on_other_model(g.named, difference)
+        await self.on_join(g.named, info)
         if difference := first_difference(facts, self._beside(g)):
             self._leave_out(g, f"its answers cannot go on elsewhere: {difference}")
             return None
         self._before = facts
         return facts
+
+    def act(self, events: list[Event]) -> None:
+        super().act(events)
+        if events:
+            self.on_change()
 
     def _beside(self, g: PlainServer) -> list[tuple[str, ServerFacts]]:
         """What the others are that serve now."""
@@ -302,6 +318,10 @@ class PlainServers(GroupSource):
             # Only time in which we looked counts, and a server that makes tokens lives however slow it is.
             passed, looked_at = min(now - looked_at, MOST_BETWEEN), now
             silent_for = silent_for + passed if silent and look.tokens == tokens else 0.0
+            if look.tokens != tokens:
+                reached.paused_since = None
+            elif reached.paused_since is not None and now - reached.paused_since < self._args.hold_timeout:
+                reached.silence = ServerSilence(self._args)  # a paused server makes no token, and does not hang
             tokens = look.tokens
             if silent_for >= self._args.lease:
                 return Loss("hang", silent, now - silent_for)
@@ -355,6 +375,20 @@ async def _makes_tokens(http: PlainServerHttp) -> bool:
         return False
 
 
+async def _is_paused(http: PlainServerHttp) -> bool:
+    """Whether a server that is not ready holds new requests back while its scheduler responds.
+
+    SGLang reports a pause nowhere. A server that ends refuses the health check at once, and ``/server_info`` needs the
+    scheduler.
+    """
+    try:
+        await http.ask("/health_generate", seconds=PAUSE_PROBE_S)
+    except TimeoutError:
+        with suppress(OSError):
+            return (await http.ask(*PATHS, seconds=PAUSE_PROBE_S))[0] == 200
+    return False
+
+
 async def _ask_whether_ready(server: _Reached) -> NoReturn:
     """Notice when it is told to end: SGLang then waits until it has no request, and goes on taking new ones.
 
@@ -364,8 +398,12 @@ async def _ask_whether_ready(server: _Reached) -> NoReturn:
         await asyncio.sleep(INTERVAL)
         with suppress(OSError):
             status, _ = await server.http.ask("/ready", seconds=INTERVAL)  # older servers have no such route
-            ends = status == 503 and not await _makes_tokens(server.http)
-            server.unready = f"{server.http.url} ends, or is paused" if ends else ""
+            if status == 503 and server.paused_since is None and await _is_paused(server.http):
+                server.paused_since, server.unready = time.monotonic(), f"{server.http.url} is paused"
+            if status != 503 or await _makes_tokens(server.http):
+                server.paused_since, server.unready = None, ""
+            elif server.paused_since is None:
+                server.unready = f"{server.http.url} ends, or fails its health check"
 
 
 async def _end_of_process(http: PlainServerHttp, line: ServerConnection) -> Loss:

@@ -93,7 +93,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     prefill_policy: Policy | None = None
     decode_policy: Policy | None = None
     dp_aware: bool = False  # see `control.part_choice`
-    cache_threshold: float = 0.0  # see `control.routing`
+    cache_threshold: float | None = None  # see `control.routing`
     balance_abs_threshold: int = 16
     balance_rel_threshold: float = 1.5
     moved_answers: Literal["any", "exact"] = "any"
@@ -206,6 +206,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     frontends: int = 1
     #: only with plain servers (``--worker-urls``)
     unread: Unread = Unread()
+    #: the settings that a router has taken from its first worker (`plain_servers.settings`)
+    worker_settings: dict[str, object] = {}
     #: what the first plain server said that a scheduler tells its frontend; None if a group has to do that
     init_info: dict[str, int | str] | None = None
 

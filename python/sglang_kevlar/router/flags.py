@@ -90,7 +90,6 @@ FLAGS: tuple[RouterFlag, ...] = (
         "obeyed",
         default=0.3,
         kind=float,
-        otherwise="any common beginning counts, and not only more than 30 % of a prompt",
     ),
     RouterFlag("--balance-abs-threshold", "obeyed", default=64, kind=int, otherwise="16, and not 64"),
     RouterFlag("--balance-rel-threshold", "obeyed", default=1.5, kind=float),

@@ -66,7 +66,7 @@ def flags_for(kind: type[ServerArgs], values: Mapping[str, Any]) -> tuple[list[s
     unknown = {
         action.dest: values[action.dest]
         for action in given
-        if action.choices is not None and values[action.dest] is not None and values[action.dest] not in action.choices
+        if action.choices is not None and not _are_among(values[action.dest], action.choices)
     }
     known = SimpleNamespace(**{name: value for name, value in values.items() if name not in unknown})
     return [flag for action in given for flag in _flags(action, known)], unknown
@@ -82,6 +82,12 @@ def flags_of_keywords(arguments: Mapping[str, Any]) -> tuple[list[str], dict[str
     ServerArgs.add_cli_args(parser)
     unknown |= {name: arguments[name] for name in arguments.keys() - {action.dest for action in parser._actions}}
     return flags, unknown
+
+
+def _are_among(value: Any, choices: Any) -> bool:
+    """Whether the value, or each of a flag's several values, is one of the ``choices``."""
+    several = value if isinstance(value, list | tuple | set) else [value]
+    return value is None or all(each in choices for each in several)
 
 
 def _is_of(flag: str, action: argparse.Action) -> bool:

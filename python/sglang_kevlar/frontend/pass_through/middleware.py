@@ -3,37 +3,38 @@
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import msgspec
 from starlette.middleware import Middleware
 from starlette.responses import JSONResponse, PlainTextResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.control.plain_servers import NamedServer, PlainServer
+from sglang_kevlar.control.plain_servers import PlainServer
 from sglang_kevlar.frontend.body_limit import BodyRoom
-from sglang_kevlar.frontend.failover import routing_key
+from sglang_kevlar.frontend.failover import chosen_group, routing_key
 from sglang_kevlar.frontend.framing import refusal
+from sglang_kevlar.frontend.middleware import in_openai_form
 from sglang_kevlar.frontend.outcome import Failure, Refused
-from sglang_kevlar.frontend.pass_through import compared
+from sglang_kevlar.frontend.pass_through import crash_guards
+from sglang_kevlar.frontend.pass_through.first_try import FirstTry
 from sglang_kevlar.frontend.pass_through.relay import Relay
-from sglang_kevlar.frontend.pass_through.servers import RelayTargets
+from sglang_kevlar.frontend.pass_through.servers import RelayTarget, RelayTargets
+from sglang_kevlar.frontend.pass_through.side import PlainSide
 from sglang_kevlar.frontend.pass_through.ways import Endpoint, Way, Ways, unread_field
 from sglang_kevlar.frontend.peers.forward import again
-from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
+from sglang_kevlar.plain_servers.http import parsed
 from sglang_kevlar.plain_servers.pairs import Pairs
-from sglang_kevlar.protocol.launch import LaunchPlan, Unread
-
-logger = logging.getLogger(__name__)
+from sglang_kevlar.protocol.launch import LaunchPlan
 
 _KEY = b"x-smg-routing-key"
 
 
 class PassThrough:
-    def __init__(self, app: ASGIApp, ways: Ways, relay: Relay, bodies: BodyRoom) -> None:
+    def __init__(self, app: ASGIApp, ways: Ways, relay: Relay, bodies: BodyRoom, side: PlainSide) -> None:
         self.app = app
+        self._side = side
         self._bodies = bodies
         self._ways = ways
         self._relay = relay
@@ -43,6 +44,7 @@ class PassThrough:
             await self.app(scope, receive, send)
             return
         routing_key.set(next((value.decode("latin-1") for name, value in scope["headers"] if name == _KEY), None))
+        chosen_group.set(None)  # an earlier request on this connection may have left a value
         endpoint = self._ways.endpoint(scope)
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path == "/get_loads":
@@ -50,12 +52,11 @@ class PassThrough:
             return
         decision = self._ways.of(endpoint, path)
         telling = self._ways.telling_fields(endpoint, path) if decision.way is Way.HERE else {}
-        if decision.way is Way.HERE and not telling:
-            await self.app(scope, receive, send)
-            return
-        # Errors are written in the form of this endpoint (`framing_of`).
-        known = {**scope, "endpoint": None if endpoint is None else endpoint.function}
+        known = _with_endpoint(scope, endpoint)
         try:
+            if decision.way is Way.HERE and not telling:
+                await self._here(scope, path, endpoint, receive, send)
+                return
             if decision.way is Way.REFUSED:
                 await self._refuse(known, receive, send)
                 return
@@ -64,14 +65,60 @@ class PassThrough:
                     await self._abort(known, body, receive, send, endpoint)
                 elif decision.way is Way.ALL:
                     await self._at_all(scope, body, receive, send, endpoint)
-                elif decision.way is Way.ONE:
-                    await self._relay.to_one(known, body, receive, send, decision.unprotected)
-                elif (why := unread_field(body, telling)) is not None:
-                    await self._relay.to_one(known, body, receive, send, why)
+                elif (why := decision.unprotected or unread_field(body, telling)) == "settings":
+                    await self._as_its_worker(scope, path, endpoint, body, receive, send)
+                elif why is not None or decision.way is Way.ONE:
+                    await self._to_one(known, path, body, receive, send, why)
                 else:
-                    await self.app(scope, again(body, receive), send)
+                    await self._here(scope, path, endpoint, again(body, receive), send)
         except Refused as full:
             await refusal(known, full.failure)(known, receive, send)
+
+    async def _as_its_worker(
+        self, scope: Scope, path: str, endpoint: Endpoint | None, body: bytes, receive: Receive, send: Send
+    ) -> None:
+        """Choose the worker first, because workers differ. The frontend answers if that worker has its settings."""
+        workers = self._relay.servers.in_order(routing_key.get())
+        if workers and self._side.has_same_settings(workers[0]):
+            chosen_group.set(workers[0].server.id)
+            await self._here(scope, path, endpoint, again(body, receive), send)
+        else:
+            await self._to_one(_with_endpoint(scope, endpoint), path, body, receive, send, "settings", workers)
+
+    async def _here(self, scope: Scope, path: str, endpoint: Endpoint | None, receive: Receive, send: Send) -> None:
+        """Let the frontend answer. What its SGLang refuses, a server decides."""
+        is_resumable = any(name == b"idempotency-key" for name, _ in scope["headers"])
+        if not self._ways.asks_worker_after_refusal(path) or is_resumable:
+            await self.app(scope, receive, send)
+            return
+        first = FirstTry(receive, send, self._side.response_headers)
+        await first.run(self.app, scope)
+        if not first.refusal:
+            return
+        body = first.body
+        if body is None or not self._relay.servers.in_order() or self._crash(path, body) is not None:
+            await first.release()
+            return
+        known = _with_endpoint(scope, endpoint)
+        await self._relay.to_one(known, body, receive, _with_errors_in_openai_form(send), "refused")
+
+    async def _to_one(
+        self,
+        scope: Scope,
+        path: str,
+        body: bytes,
+        receive: Receive,
+        send: Send,
+        why: Unprotected | None,
+        chosen: Sequence[RelayTarget] = (),
+    ) -> None:
+        if (problem := self._crash(path, body)) is not None:
+            raise Refused(400, problem)
+        await self._relay.to_one(scope, body, receive, send, why, chosen)
+
+    def _crash(self, path: str, body: bytes) -> str | None:
+        """Why this request would crash a server; None if that is not known."""
+        return crash_guards.problem(parsed(body), self._side.vocab_size) if path in crash_guards.PATHS else None
 
     def _loads(self) -> JSONResponse:
         """As sglang-router answers."""
@@ -105,6 +152,27 @@ class PassThrough:
             await PlainTextResponse("Done by all servers.\n")(scope, receive, send)
 
 
+def _with_endpoint(scope: Scope, endpoint: Endpoint | None) -> Scope:
+    """Errors are written in the form of this endpoint (`framing_of`)."""
+    return {**scope, "endpoint": None if endpoint is None else endpoint.function}
+
+
+def _with_errors_in_openai_form(send: Send) -> Send:
+    """Gives a server's refusal the form that the frontend's own have."""
+    held: list[Message] = []
+
+    async def send_or_hold(message: Message) -> None:
+        if not held and message.get("status", 0) < 400:
+            await send(message)
+            return
+        held.append(message)
+        if message["type"] == "http.response.body" and not message.get("more_body", False):
+            for each in in_openai_form(held):
+                await send(each)
+
+    return send_or_hold
+
+
 def _named(body: bytes) -> bool:
     """Whether this order to abort names a request. Upstream's servers take an empty name for all."""
     try:
@@ -112,55 +180,6 @@ def _named(body: bytes) -> bool:
     except ValueError:
         return False
     return isinstance(order, dict) and bool(order.get("rid")) and not order.get("abort_all")
-
-
-class PlainSide:
-    """What the rest of the frontend has to do with requests that pass through."""
-
-    def __init__(self, ways: Ways, relay: Relay) -> None:
-        self._ways = ways
-        self._at_start = ways.unread
-        self.relay = relay
-
-    @property
-    def unread(self) -> Unread:
-        """What the frontend cannot read."""
-        return self._ways.unread
-
-    async def compare(self, app: Any) -> None:
-        """Let pass through what the frontend reads in another way than the servers. To be called before it serves."""
-        for server in self.relay.servers.all:
-            if await self.compare_with(app, server.server.named):
-                return
-
-    async def compare_with(self, app: Any, server: NamedServer) -> bool:
-        """The same for one server. Returns whether it has answered."""
-        try:
-            unread, newer = await compared.with_server(self._at_start, app, server)
-        except OSError as error:
-            logger.warning("%s did not say how it reads requests: %s", server.url, error or type(error).__name__)
-            return False
-        for what, why in self._reasons(unread).items():
-            if why not in self._reasons(self._ways.unread).values():
-                logger.error("Requests are read in another way at %s (%s): %s.", server.url, what, why)
-        if self._ways.only_routes:  # otherwise groups of this launch read them as this frontend does
-            self._ways.unread, self._ways.new_fields = unread, newer
-        return True
-
-    @staticmethod
-    def _reasons(unread: Unread) -> dict[str, str]:
-        return {what: why for what, why in msgspec.structs.asdict(unread).items() if why}
-
-    def status(self) -> dict[str, Any]:
-        """Which requests plain servers answer alone, and how many these were."""
-        because = self._reasons(self._ways.unread)
-        if self._ways.new_fields:
-            newer = sorted(frozenset().union(*self._ways.new_fields.values()))
-            because["fields"] = f"only the servers know {', '.join(newer)}"
-        return {"because": because, "requests": self.relay.passed.total()}
-
-    async def close(self) -> None:
-        await self.relay.close()
 
 
 def install(
@@ -183,5 +202,6 @@ def install(
     relay = Relay(RelayTargets(known, load, choose, pairs), kevlar.hold_timeout, kevlar.hold_queue, deaths, metrics)
     ways = Ways(app.router.routes, plan.unread, kevlar.only_routes)
     bodies = BodyRoom(kevlar.max_payload_size)
-    app.user_middleware.insert(0, Middleware(PassThrough, ways=ways, relay=relay, bodies=bodies))
-    return PlainSide(ways, relay)
+    side = PlainSide(ways, relay, plan.worker_settings)
+    app.user_middleware.insert(0, Middleware(PassThrough, ways=ways, relay=relay, bodies=bodies, side=side))
+    return side

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 
 import aiohttp
 from starlette.types import Receive, Scope, Send
@@ -20,6 +20,7 @@ from sglang_kevlar.frontend.outcome import Failure, Refused
 from sglang_kevlar.frontend.pass_through.servers import Died, NotReached, RelayTarget, RelayTargets, headers_of
 from sglang_kevlar.frontend.peers.forward import until_left
 from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
+from sglang_kevlar.plain_servers.http import BAD_GATEWAY
 
 #: the header of an answer that would not have gone on elsewhere; its value says why
 UNPROTECTED = b"x-kevlar-unprotected"
@@ -27,6 +28,7 @@ UNPROTECTED = b"x-kevlar-unprotected"
 RETRY = 0.5
 #: seconds that each server has for what all of them are asked
 ALL_TIMEOUT = 30.0
+_ERROR_EVENT = b'data: {"error"'
 
 
 class Relay:
@@ -47,24 +49,42 @@ class Relay:
         self.passed: Counter[Unprotected] = Counter()
         self._waiting = 0
 
-    async def to_one(self, scope: Scope, body: bytes, receive: Receive, send: Send, why: Unprotected | None) -> None:
-        """Let one server answer. ``why``: the answer is unprotected. None: it only describes the server."""
-        if why is not None:
-            self.passed[why] += 1
-            self._metrics.unprotected(why)
+    async def to_one(
+        self,
+        scope: Scope,
+        body: bytes,
+        receive: Receive,
+        send: Send,
+        why: Unprotected | None,
+        chosen: Sequence[RelayTarget] = (),
+    ) -> None:
+        """Let one server answer. ``why``: the answer is unprotected. None: it only describes the server.
+
+        ``chosen``: the result of `RelayTargets.in_order`, if the caller has asked already.
+        """
+        if why is not None and why != "refused":
+            self._count(why)
 
         def pass_on(answer: BegunAnswer) -> Awaitable[None]:
-            return until_left(self._answer(scope, body, answer, why), receive)
+            return until_left(self._answer(scope, body, answer, why, chosen), receive)
 
         await self.under_way.run(scope, receive, send, pass_on)
 
-    async def _answer(self, scope: Scope, body: bytes, answer: BegunAnswer, why: Unprotected | None) -> None:
+    def _count(self, why: Unprotected) -> None:
+        self.passed[why] += 1
+        self._metrics.unprotected(why)
+
+    async def _answer(
+        self, scope: Scope, body: bytes, answer: BegunAnswer, why: Unprotected | None, chosen: Sequence[RelayTarget]
+    ) -> None:
         deaths, loop = 0, asyncio.get_running_loop()
         until = loop.time() + (0.0 if why is None else self._hold_timeout)
         while True:
-            for server in self.servers.in_order(routing_key.get()):
+            servers, chosen = chosen or self.servers.in_order(routing_key.get()), ()
+            for server in servers:
+                passed_over = () if server is servers[-1] else _ask_next_after(scope, why)
                 try:
-                    return await self._from(server, scope, body, answer, why)
+                    return await self._from(server, scope, body, answer, why, passed_over)
                 except NotReached:
                     continue
                 except Refused as refused:
@@ -84,17 +104,34 @@ class Relay:
                 self._waiting -= 1
 
     async def _from(
-        self, server: RelayTarget, scope: Scope, body: bytes, answer: BegunAnswer, why: Unprotected | None
+        self,
+        server: RelayTarget,
+        scope: Scope,
+        body: bytes,
+        answer: BegunAnswer,
+        why: Unprotected | None,
+        passed_over: Collection[int],
     ) -> None:
-        """Pass on what this server answers. Raises NotReached, Died; the client has got nothing then."""
+        """Pass on what this server answers. Raises NotReached, Died; the client has got nothing then.
+
+        ``passed_over``: statuses after which the next server is asked.
+        """
         try:
             async with (
                 self.servers.while_living(server),
                 self.servers.paired(server, scope, body, lambda: answer.start is None) as asked,
                 await self.servers.ask(server, scope, asked) as response,
             ):
+                if response.status in BAD_GATEWAY:
+                    raise Died(f"a proxy answers with status {response.status}")
+                if response.status in passed_over:
+                    raise NotReached(f"status {response.status}")
                 piece = await response.content.readany()
-                headers = list(headers_of(response))
+                headers = list(headers_of(response, server.url))
+                if why == "refused" and (response.status >= 400 or piece.startswith(_ERROR_EVENT)):
+                    why = None  # the server refuses it too
+                elif why == "refused":
+                    self._count(why)
                 if why is not None:
                     headers.append((UNPROTECTED, why.encode()))
                 await answer.send({"type": "http.response.start", "status": response.status, "headers": headers})
@@ -132,3 +169,10 @@ class Relay:
     async def close(self) -> None:
         with contextlib.suppress(aiohttp.ClientError):
             await self.servers.close()
+
+
+def _ask_next_after(scope: Scope, why: Unprotected | None) -> Collection[int]:
+    """The statuses with which one server refuses what another one may serve."""
+    if "/v1/responses" in scope["path"]:
+        return 404, 503  # only one server has a stored response
+    return () if why == "route" else (503,)  # its queue is full

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
+from urllib.parse import urlsplit, urlunsplit
 
 import aiohttp
 import msgspec
@@ -17,15 +18,12 @@ from sglang_kevlar.control.plain_servers import PlainServer
 from sglang_kevlar.frontend.outcome import Refused
 from sglang_kevlar.frontend.peers.forward import path_of
 from sglang_kevlar.plain_servers import tls
+from sglang_kevlar.plain_servers.client_request import OF_CONNECTION
 from sglang_kevlar.plain_servers.http import CONNECT_TIMEOUT, parsed
 from sglang_kevlar.plain_servers.pairs import Alone, Busy, Pairs, PromptFailed, PromptRefused
 
 #: seconds between two looks for servers that are lost
 LOOK = 0.5
-#: Headers that concern one connection only, or that the HTTP client writes itself.
-_OF_CONNECTION = frozenset(
-    b"connection keep-alive proxy-connection transfer-encoding te trailer upgrade expect host content-length".split()
-)
 #: Our own HTTP server writes these into each answer, or says itself whose pages may read it (--cors-allowed-origins).
 _OF_SERVER = frozenset(
     b"connection keep-alive transfer-encoding trailer date server access-control-allow-origin "
@@ -170,7 +168,7 @@ class RelayTargets:
             path = f"/{path}"
         query = scope.get("query_string", b"").decode("latin-1")
         target = URL(f"{server.url}{path}{'?' if query else ''}{query}", encoded=True)
-        headers = [(name, value) for name, value in scope["headers"] if name not in _OF_CONNECTION]
+        headers = [(name, value) for name, value in scope["headers"] if name not in OF_CONNECTION]
         if (key := server.server.named.key) is not None:
             headers = [each for each in headers if each[0] != b"authorization"]
             headers.append((b"authorization", f"Bearer {key}".encode()))
@@ -211,6 +209,19 @@ def _wants_several(request: Mapping[str, Any]) -> bool:
     return any(isinstance(one, dict) and isinstance(one.get("n"), int) and one["n"] > 1 for one in given)
 
 
-def headers_of(response: aiohttp.ClientResponse) -> Iterable[tuple[bytes, bytes]]:
-    """What the client gets of a server's headers."""
-    return ((name.lower(), value) for name, value in response.raw_headers if name.lower() not in _OF_SERVER)
+def headers_of(response: aiohttp.ClientResponse, url: str) -> Iterable[tuple[bytes, bytes]]:
+    """What the client gets of the headers of the server at ``url``. A redirect to that server leads to the router."""
+    for name, value in response.raw_headers:
+        name = name.lower()
+        if name == b"location":
+            value = _without_server(value.decode("latin-1"), url).encode("latin-1")
+        if name not in _OF_SERVER and (name, value) != (b"vary", b"Origin"):
+            yield name, value
+
+
+def _without_server(location: str, url: str) -> str:
+    server, target = urlsplit(url), urlsplit(location)
+    if target.netloc != server.netloc:
+        return location
+    path = "/" + target.path.removeprefix(server.path).lstrip("/")
+    return urlunsplit(("", "", path, target.query, target.fragment))

@@ -28,10 +28,15 @@ _OF_SERVERS = """
     server_info get_server_info model_info get_model_info available_models retrieve_model ollama_tags ollama_show
     get_loads
 """.split()  # noqa: SIM905
+_PROBES = ("health_generate",)
 #: what each server has to do for itself
 _AT_ALL = ("flush_cache", "abort_request")
 #: Of the operator's endpoints these concern the frontend.
 _OF_FRONTEND = ("configure_logging", "freeze_gc_async", "set_trace_level")
+#: Admin routes of later SGLang releases. They pause a server or change its weights.
+_OF_ONE_SERVER = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
+#: The frontend knows these fields, but cannot send them to a server in a request of its own.
+_NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
 _OURS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
 
 
@@ -69,6 +74,8 @@ class Ways:
         """``routes``: of the frontend's application. ``only_routes``: there are no worker groups but plain servers."""
         self._routes = routes
         self.unread = unread
+        #: the requests that the frontend parses with other settings than some server does
+        self.outdated = Unread()
         #: what only the servers know, by path
         self.new_fields: Fields = {}
         self.only_routes = only_routes
@@ -87,12 +94,16 @@ class Ways:
                 if getattr(route, "path", None) == scope["path"]:  # there are as many of these as routes
                     self._found[asked] = found
                 return found
-        return None
+        # Starlette redirects to the path without a slash at its end.
+        bare = scope["path"].rstrip("/")
+        return self.endpoint({**scope, "path": bare}) if bare not in ("", scope["path"]) else None
 
     def of(self, endpoint: Endpoint | None, path: str) -> Decision:
         """What becomes of a request, as far as its body does not matter."""
         if path.startswith(_OURS):
             return HERE
+        if path.startswith(_OF_ONE_SERVER):
+            return Decision(Way.REFUSED)
         if endpoint is None:
             return Decision(Way.ONE, "route")
         name = endpoint.name
@@ -106,7 +117,13 @@ class Ways:
             return Decision(Way.ONE, "files")
         if self.unread.chat and name in _CHAT_ENDPOINTS:
             return Decision(Way.ONE, "chat")
+        if name not in _PROBES and (self.outdated.all or (self.outdated.chat and name in _CHAT_ENDPOINTS)):
+            return Decision(Way.ONE, "settings")
         return HERE
+
+    def asks_worker_after_refusal(self, path: str) -> bool:
+        """Whether a server gets a request that the frontend's own SGLang refuses."""
+        return self.only_routes and not path.startswith(_OURS)
 
     def concerns_frontend(self, endpoint: Endpoint | None) -> bool:
         """Whether the frontend has to do it, too, when all servers have."""
@@ -119,8 +136,10 @@ class Ways:
         if endpoint is None:
             return {}
         telling: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
-        if self.unread.tools and endpoint.name in _CHAT_ENDPOINTS:
-            telling["tools"] = "tools"
+        if self.only_routes and path in ("/generate", "/encode"):
+            telling |= dict.fromkeys(_NOT_SENT, "field")
+        if (self.unread.tools or self.outdated.tools) and endpoint.name in _CHAT_ENDPOINTS:
+            telling["tools"] = "tools" if self.unread.tools else "settings"
         return telling
 
 
@@ -134,4 +153,6 @@ def unread_field(body: bytes, telling: Mapping[str, Unprotected]) -> Unprotected
         return None  # our own endpoint says what is wrong with it
     if not isinstance(request, dict):
         return None
-    return next((why for field, why in telling.items() if request.get(field) not in (None, [])), None)
+    used = {field for field in telling if request.get(field) not in (None, [])}
+    used -= {field for field in _NOT_SENT if not request.get(field)}
+    return next((why for field, why in telling.items() if field in used), None)

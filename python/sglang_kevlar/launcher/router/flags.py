@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_kevlar.launcher.given_flags import given, value
+from sglang_kevlar.plain_servers import settings
 from sglang_kevlar.plain_servers.asking import NoServer, ServerInfo, model_names
 from sglang_kevlar.protocol.launch import Unread
 from sglang_kevlar.support_matrix import option
@@ -19,33 +20,18 @@ from sglang_kevlar.upstream.server_args_flags import flags_for
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
-#: Fields of SGLang's ``ServerArgs`` by which a frontend reads requests and writes answers. Everything else concerns the
-#: server's own processes. ``trust_remote_code`` is missing: no server decides whose code runs here.
-OF_MODEL = """
-    model_path tokenizer_path tokenizer_mode tokenizer_backend revision context_length is_embedding enable_multimodal
-    json_model_override_args served_model_name weight_version skip_tokenizer_init completion_template
-    preferred_sampling_params sampling_defaults allow_auto_truncate enable_cache_report return_input_ids
-    return_output_ids incremental_streaming_output stream_response_default_include_usage enable_custom_logit_processor
-    enable_return_hidden_states enable_return_routed_experts enable_priority_scheduling default_priority_value
-    enable_lora lora_paths max_lora_rank lora_target_modules mm_process_config limit_mm_data_per_request
-    image_processor_backend disable_fast_image_processor allowed_media_domains media_url_max_file_size_mb
-    enable_deterministic_inference disable_multimodal enable_token_space_processor media_url_timeout
-    allow_local_media_files allowed_local_media_paths allow_private_media_hosts
-""".split()  # noqa: SIM905 - a list of that would be a page long
-OF_CHAT = """
-    chat_template hf_chat_template_name reasoning_parser default_chat_template_kwargs enable_strict_thinking
-    trust_request_chat_template
-""".split()  # noqa: SIM905
-OF_TOOLS = ["tool_call_parser"]
 
-#: what all servers should have in common, because answers depend on it
-_SAME = [*OF_CHAT, *OF_TOOLS, "is_embedding", "context_length", "sampling_defaults", "preferred_sampling_params"]
+def _taken() -> list[str]:
+    from sglang.srt.arg_groups.arg_utils import namespace_of
+    from sglang.srt.server_args import ServerArgs
+
+    return settings.taken(namespace_of(ServerArgs))
 
 
 def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
     """A warning for each setting in which the servers differ. Raises NoServer if they serve different models."""
     (first, known), *others = servers.items()
-    warnings = []
+    warnings, taken = [], _taken()
     for url, info in others:
         if not model_names(known) & model_names(info):
             raise NoServer(
@@ -55,8 +41,8 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
         warnings += [
             f"Answers depend on the server: {option(field)} is {known.get(field)} at {first}, and {info.get(field)} at "
             f"{url}"
-            for field in _SAME
-            if known.get(field) != info.get(field)
+            for field in settings.changed(settings.to_compare({field: known.get(field) for field in info}, taken), info)
+            if field != "served_model_name"
         ]
     return warnings
 
@@ -64,6 +50,8 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
 class Chosen(msgspec.Struct, frozen=True):
     argv: list[str]
     unread: Unread
+    #: the worker's values of the settings that were taken, to notice when workers get other ones
+    settings: dict[str, Any]
 
 
 def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Chosen:
@@ -72,12 +60,13 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
     ``argv``: the operator's, which count more. ``kind``: SGLang's ``ServerArgs``.
     """
     own = given(argv)
+    names = [name for name in _taken() if option(name) not in own]
     values: dict[str, Any] = {
-        name: flags_api.current_value(name, info[name])
-        for name in [*OF_MODEL, *OF_CHAT, *OF_TOOLS]
-        if info.get(name) not in (None, [], {}, "") and option(name) not in own
+        name: flags_api.current_value(name, info[name]) for name in names if info.get(name) not in (None, [], {}, "")
     }
     why: dict[str, str] = {}
+    if info.get("tool_server") and option("tool_server") not in own:
+        why["tools"] = "the servers have a --tool-server; the same flag at the router lets it call the tools itself"
     if values.pop("skip_tokenizer_init", False):
         why["all"] = "the servers read and write no text (--skip-tokenizer-init)"
     if values.get("tokenizer_path") == info["model_path"]:
@@ -94,14 +83,13 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
         values["json_model_override_args"] = json.dumps({**overrides, "quantization_config": None})
     flags, unknown = flags_for(kind, values)
     for name, unheard in unknown.items():
-        part = "tools" if name in OF_TOOLS else "chat" if name in OF_CHAT else "all"
-        why.setdefault(part, f"SGLang here does not know the servers' {option(name)} {unheard}")
-    return Chosen([*flags, *argv], Unread(**why))
+        why.setdefault(settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unheard}")
+    return Chosen([*flags, *argv], Unread(**why), settings.to_compare(info, names))
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:
     """The flags of ``server_args`` that have nothing to do with the model."""
-    of_model = {*OF_MODEL, *OF_CHAT, *OF_TOOLS, "trust_remote_code"}
+    of_model = {*_taken(), "trust_remote_code"}
     fields = [name for name in type(server_args).__struct_fields__ if name not in of_model]
     return flags_for(type(server_args), {name: getattr(server_args, name) for name in fields})[0]
 

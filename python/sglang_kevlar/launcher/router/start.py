@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
@@ -36,6 +36,8 @@ class Frontend(msgspec.Struct, frozen=True):
     argv: list[str]
     unread: Unread
     init_info: dict[str, int | str]
+    #: see `flags.Chosen`
+    settings: dict[str, Any]
 
 
 def as_router(argv: Sequence[str], parse: Parse) -> ServerArgs:
@@ -66,7 +68,7 @@ def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], p
             f"--model-path={_SMALL}",
             f"--served-model-name={info.get('served_model_name') or info['model_path']}",
         ]
-    return Frontend(used, unread, init_info(info))
+    return Frontend(used, unread, init_info(info), chosen.settings)
 
 
 def _read(

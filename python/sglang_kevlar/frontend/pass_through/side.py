@@ -1,0 +1,133 @@
+"""Keeps track of which requests the frontend parses as its external workers do, while these come and go."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib.metadata import version
+from typing import Any
+
+import msgspec
+from sglang.srt.server_args import ServerArgs
+
+from sglang_kevlar.control.plain_servers import NamedServer
+from sglang_kevlar.frontend.pass_through import compared
+from sglang_kevlar.frontend.pass_through.relay import Relay
+from sglang_kevlar.frontend.pass_through.servers import RelayTarget
+from sglang_kevlar.frontend.pass_through.ways import Ways
+from sglang_kevlar.plain_servers import release, settings
+from sglang_kevlar.plain_servers.asking import ServerInfo
+from sglang_kevlar.protocol.launch import Unread
+
+logger = logging.getLogger(__name__)
+
+
+class _Worker(msgspec.Struct, frozen=True):
+    """How one worker differs from the router."""
+
+    outdated: Unread
+    #: see `release.mismatch`
+    mismatch: str
+
+
+class PlainSide:
+    """What the rest of the frontend has to do with requests that pass through."""
+
+    def __init__(self, ways: Ways, relay: Relay, used_settings: Mapping[str, Any]) -> None:
+        """``used_settings``: those that the frontend has taken from its first worker."""
+        self._ways = ways
+        self._at_start = ways.unread
+        self.relay = relay
+        self._used_settings = used_settings
+        self._release = version("sglang")
+        #: by URL, as of each worker's last start
+        self._workers: dict[str, _Worker] = {}
+        self._mismatch = ""
+        #: the application, once it can tokenize
+        self._app: Any = None
+        #: of the workers' model; None if the frontend cannot read the model
+        self.vocab_size: int | None = None
+        #: for every response that the frontend writes itself
+        self.response_headers: list[tuple[bytes, bytes]] = []
+
+    @property
+    def unread(self) -> Unread:
+        """What the frontend cannot read."""
+        return self._ways.unread
+
+    async def compare(self, app: Any) -> None:
+        """Let pass through what the frontend reads in another way than the servers. To be called before it serves."""
+        for server in self.relay.servers.all:
+            if await self.compare_with(app, server.server.named):
+                break
+        self._app = app
+
+    async def joins(self, server: NamedServer, info: ServerInfo) -> None:
+        """Compare the router with a worker that is about to serve, after its first start or a restart."""
+        outdated = settings.outdated(self._used_settings, info)
+        if self._app is not None and not self._reasons(outdated):
+            # The same flags may name a tokenizer or a template whose file has changed.
+            with suppress(OSError):
+                found, _ = await compared.with_server(self.unread, self._app, server)
+                outdated = Unread(**dict(self._reasons(found).items() - self._reasons(self.unread).items()))
+        mismatch = "" if self.unread.all else release.mismatch(self._release, info)
+        if mismatch and (unknown := settings.unknown(info, ServerArgs.__struct_fields__)):
+            mismatch += f". The router does not know these settings of the workers: {', '.join(unknown)}"
+        known = {each.url for each in self.relay.servers.all}
+        self._workers = {url: worker for url, worker in self._workers.items() if url in known}
+        self._workers[server.url] = _Worker(outdated, mismatch)
+
+    def follow_workers(self) -> None:
+        """To be called when a worker has begun or ceased to serve."""
+        serving = (each.url for each in self.relay.servers.all if each.server.life.is_ready)
+        if not (workers := [self._workers[url] for url in serving if url in self._workers]):
+            return
+        outdated = settings.outdated_for_any([worker.outdated for worker in workers])
+        if outdated != self._ways.outdated:
+            self._ways.outdated = outdated
+            for what, why in self._reasons(outdated).items():
+                logger.warning("Requests (%s) for workers with other settings have no failover: %s.", what, why)
+        mismatch = next((worker.mismatch for worker in workers if worker.mismatch), "")
+        if mismatch != self._mismatch:
+            self._mismatch = mismatch
+            self.response_headers = [(release.HEADER.encode(), self._release.encode())] if mismatch else []
+            if mismatch:
+                logger.warning("Responses may differ from the workers' own: %s.", mismatch)
+
+    def has_same_settings(self, worker: RelayTarget) -> bool:
+        """Whether ``worker`` parses every request as the router does."""
+        known = self._workers.get(worker.url)
+        return known is not None and not self._reasons(known.outdated)
+
+    async def compare_with(self, app: Any, server: NamedServer) -> bool:
+        """The same for one server. Returns whether it has answered."""
+        try:
+            unread, newer = await compared.with_server(self._at_start, app, server)
+        except OSError as error:
+            logger.warning("%s did not say how it reads requests: %s", server.url, error or type(error).__name__)
+            return False
+        for what, why in self._reasons(unread).items():
+            if why not in self._reasons(self._ways.unread).values():
+                logger.error("Requests are read in another way at %s (%s): %s.", server.url, what, why)
+        if self._ways.only_routes:  # otherwise groups of this launch read them as this frontend does
+            self._ways.unread, self._ways.new_fields = unread, newer
+        return True
+
+    @staticmethod
+    def _reasons(unread: Unread) -> dict[str, str]:
+        return {what: why for what, why in msgspec.structs.asdict(unread).items() if why}
+
+    def status(self) -> dict[str, Any]:
+        """Which requests plain servers answer alone, and how many these were."""
+        because = self._reasons(self._ways.unread)
+        if self._ways.new_fields:
+            newer = sorted(frozenset().union(*self._ways.new_fields.values()))
+            because["fields"] = f"only the servers know {', '.join(newer)}"
+        for why in self._reasons(self._ways.outdated).values():
+            because["settings"] = why
+        other_release = {"other_release": self._mismatch} if self._mismatch else {}
+        return {"because": because, "requests": self.relay.passed.total(), **other_release}
+
+    async def close(self) -> None:
+        await self.relay.close()

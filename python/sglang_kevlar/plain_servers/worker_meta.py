@@ -1,0 +1,45 @@
+"""Gives clients the fields of ``meta_info`` that only the worker knows, also those of a later SGLang."""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+Json: TypeAlias = dict[str, Any]
+
+_VERSIONS = "weight_versions"
+#: A client's usage stays as its first worker reported it.
+_OF_FIRST_WORKER = ("cached_tokens_details",)
+
+
+class WorkerMeta:
+    """Those fields for one request, through all of its failovers."""
+
+    def __init__(self) -> None:
+        self._fields: Json = {}
+        #: which weights made the tokens so far
+        self._spans: list[Json] = []
+
+    def update(self, fields: Json) -> None:
+        """Note the ``fields`` of a worker's newest event."""
+        first = {name: self._fields[name] for name in _OF_FIRST_WORKER if self._spans and name in self._fields}
+        self._fields = {**fields, **first}
+
+    def add_to(self, meta_info: Json) -> None:
+        """Complete the ``meta_info`` of an output, whose ``weight_versions`` begin at the last failover."""
+        if spans := meta_info.pop(_VERSIONS, None):
+            self._spans = joined(self._spans, spans)
+        meta_info.update(self._fields)
+        if self._spans and (_VERSIONS in self._fields or meta_info["finish_reason"] is not None):
+            meta_info[_VERSIONS] = self._spans
+
+
+def joined(earlier: list[Json], later: list[Json]) -> list[Json]:
+    """The spans of weight versions from token 0 on. ``later`` counts from its first token on."""
+    first, *rest = later
+    before = [span for span in earlier if span["start"] < first["start"]]
+    if not before:
+        return [{**first, "start": 0}, *rest]
+    *before, last = before
+    if last["version"] == first["version"]:
+        return [*before, {**first, "start": last["start"]}, *rest]
+    return [*before, {**last, "end": first["start"]}, *later]

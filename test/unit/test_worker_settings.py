@@ -1,0 +1,79 @@
+"""Which settings a router takes from its workers, and what it does when theirs change."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import sglang
+from sglang.srt.arg_groups.arg_utils import namespace_of
+from sglang.srt.server_args import ServerArgs
+
+from plain_stand_in import StandIn
+from sglang_kevlar.launcher.router.flags import choose
+from sglang_kevlar.plain_servers import release, settings
+from sglang_kevlar.protocol.launch import KevlarArgs, Unread
+
+#: What SGLang's endpoints read although it is the router's own business, or is decided by the worker.
+NOT_FOR_PARSING = """
+    tool_server trust_remote_code disaggregation_mode page_size tp_size dp_size speculative_algorithm dllm_algorithm
+    asr_max_buffer_seconds
+""".split()  # noqa: SIM905
+
+
+def test_a_setting_that_a_later_release_adds_is_taken() -> None:
+    namespaces = {"new_for_chats": "serving", "new_for_images": "mm", "new_kernel": "exec.kernel", "api_key": "serving"}
+    assert settings.taken(namespaces) == ["new_for_chats", "new_for_images"]
+
+
+def test_every_setting_that_sglangs_endpoints_read_is_taken() -> None:
+    namespaces = namespace_of(ServerArgs)
+    endpoints = Path(sglang.__file__).parent / "srt/entrypoints"
+    read = {
+        name
+        for folder in ("openai", "anthropic", "ollama")
+        for file in (endpoints / folder).rglob("*.py")
+        for name in re.findall(r"(?:get_\w+\(\)(?:\.\w+)?|server_args)\.(\w+)", file.read_text(encoding="utf-8"))
+    }
+    assert "enable_cache_report" in read
+    assert read & namespaces.keys() - {*settings.taken(namespaces), *NOT_FOR_PARSING} == set()
+
+
+def test_a_flag_with_several_values_and_choices_is_taken() -> None:
+    info = {"model_path": "org/m", "enable_lora": True, "max_lora_rank": 8, "lora_target_modules": ["q_proj", "v_proj"]}
+    chosen = choose(info, [], ServerArgs)
+    assert chosen.unread == Unread() and "--lora-target-modules q_proj v_proj" in " ".join(chosen.argv)
+    assert "x_proj" in choose({**info, "lora_target_modules": ["q_proj", "x_proj"]}, [], ServerArgs).unread.all
+
+
+def test_the_operators_own_flags_and_the_models_path_are_not_compared_later() -> None:
+    info = {"model_path": "org/m", "context_length": 5, "reasoning_parser": "qwen3", "tp_size": 2}
+    assert choose(info, ["--context-length", "7"], ServerArgs).settings == {"reasoning_parser": "qwen3"}
+
+
+def test_a_changed_setting_concerns_only_the_requests_that_depend_on_it() -> None:
+    used = {"chat_template": "a", "tool_call_parser": "qwen", "allow_auto_truncate": False}
+    same, chat, tools, everything = (
+        settings.outdated(used, change)
+        for change in ({}, {"chat_template": "b"}, {"tool_call_parser": None}, {"allow_auto_truncate": True})
+    )
+    assert settings.outdated_for_any([same, same]) == Unread()
+    assert settings.outdated_for_any([same, tools, chat]) == Unread(chat=chat.chat, tools=tools.tools)
+    assert "--allow-auto-truncate" in settings.outdated_for_any([same, everything]).all
+    assert settings.changed({"served_model_name": "/a"}, {"served_model_name": "/b", "model_path": "/b"}) == []
+
+
+def test_another_release_is_named_with_the_command_that_installs_it() -> None:
+    assert release.mismatch("1.0.1", {"version": "1.0.1+cu130"}) == ""
+    assert "install-engine --sglang 0.5.23" in release.mismatch("1.0.1", {"version": "0.5.23"})
+    assert "Rust server" in release.mismatch("1.0.1", {"version": "1.0.1", "frontend": "rust"})
+
+    async def check() -> list[str]:
+        worker = await StandIn(info={"version": "0.5.23"}).start()
+        lines = await asyncio.to_thread(release.check, "1.0.1", KevlarArgs(worker_urls=(worker.url,)), None)
+        await worker.die()
+        return lines
+
+    (line,) = asyncio.run(check())
+    assert "install-engine --sglang 0.5.23" in line
