@@ -8,12 +8,13 @@
 
 Both servers run on this host, on a GPU if there is one. Exit status 0: each greedy answer was the undisturbed one. 1:
 some were not, which may be a near-tie in half precision. 2: the release could not be installed, or does not start here;
-its last lines are shown.
+its last lines are shown. It also lists how the router's responses differ from that release's own (differential.py).
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import signal
@@ -28,6 +29,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import differential
 from sglang_kevlar.install_engine import host, pins
 from sglang_kevlar.worker.free_port import free_port
 
@@ -145,6 +147,10 @@ def try_release(python: str, model: str, flags: list[str], ended: ExitStack, fol
     print(f"SGLang {version}: {same} of {ANSWERS} answers as undisturbed, {moved} moved, longest pause {pause:.2f} s")
     if not moved:
         raise CannotTry("the server that was killed had no request")
+    # The router has one server left, whose cache both of each comparison find.
+    requests = list(differential.catalogue(servers[0].url))
+    found = differential.compare(servers[0].url, front.url, requests)
+    print(*found, f"{len(found)} of {len(requests)} responses of the router differ from the server's own", sep="\n")
     return same == ANSWERS
 
 
@@ -154,12 +160,11 @@ def main() -> int:
     parser.add_argument("--into", type=Path, metavar="FOLDER")
     parser.add_argument("--python", metavar="FILE", help="of an environment that has SGLang")
     parser.add_argument("--model-path", default=str(BUILT_IN), metavar="MODEL")
-    parser.add_argument("flags", nargs="*", help="for SGLang's server, behind --")
-    args = parser.parse_args()
+    own = list(itertools.takewhile("--".__ne__, sys.argv[1:]))
+    args, flags = parser.parse_args(own), sys.argv[len(own) + 2 :]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the servers end
     if (args.version is None) == (args.python is None):
         parser.error("name either a version or --python")
-    flags = args.flags
     if args.model_path == str(BUILT_IN) and not flags:
         flags = ["--dtype", "float32", "--max-total-tokens", "16384"]
     with tempfile.TemporaryDirectory() as folder, ExitStack() as ended:
