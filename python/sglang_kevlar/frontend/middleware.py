@@ -106,6 +106,7 @@ class OutcomeMiddleware:
             logger.debug("endpoint ended with %s after its request failed", type(error).__name__)
         finally:
             del _running[limit]
+            outcome.has_ended = True
             response.stop_listening()
             outcome.end_with_client = None  # or the two would keep each other, and all of the request
         await response.finish()

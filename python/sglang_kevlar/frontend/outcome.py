@@ -55,6 +55,8 @@ class RequestOutcome:
     end_with_client: Callable[[], None] | None = None
     #: the headers of the HTTP request
     headers: Sequence[tuple[bytes, bytes]] = ()
+    #: whether the endpoint has returned or raised
+    has_ended: bool = False
     #: whether the client has left
     left: bool = False
     #: True when the client has got the beginning of the response, so that the status code is fixed

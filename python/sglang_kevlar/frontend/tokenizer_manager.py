@@ -110,8 +110,8 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         self.plan = plan
         self.paths = paths
         self.started_at = time.monotonic()
-        #: how many HTTP requests and Engine calls are under way, but for those in `kept`
-        self._generating = 0
+        #: the calls under way, but for those in `kept`, each with the HTTP request that it ends with
+        self._generating: dict[int, RequestOutcome | None] = {}
         self._is_ending = False
         #: requests with an Idempotency-Key, which outlive their connection
         self.kept = KeptRuns(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
@@ -285,8 +285,8 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             repeats = not self.incremental_streaming_output
             journal = self.failover.requests.journal
             stream = outcome.direct.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
-        counted = outcome is None or outcome.kept is None
-        self._generating += counted
+        if outcome is None or outcome.kept is None:
+            self._generating[id(call)] = None if obj.background else outcome
         try:
             async for output in stream:
                 call.answered = True
@@ -303,10 +303,14 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             # No request was submitted yet, so upstream's code failed at a value in the client's request.
             raise _refused(Unsendable(misread(error))) from error
         finally:
-            self._generating -= counted
+            self._generating.pop(id(call), None)
             self.failover.requests.call_ended(call)
             self._calls.ended(call)
             await stream.aclose()
+
+    def _count_generating(self) -> int:
+        """An endpoint that raises leaves its generator open until the next garbage collection. That does not count."""
+        return sum(outcome is None or not outcome.has_ended for outcome in self._generating.values())
 
     async def _tokenize_one_request(self, obj: GenerateReqInput | EmbeddingReqInput) -> Any:
         self._calls.tokenizes(_current_call.get(), obj)
@@ -477,7 +481,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         seconds = self.plan.kevlar.drain_timeout
         if self.groups.sessions is not None:
             self.groups.sessions.listener.sessions.ending = True
-        last = LastRequests(self.failover, self.kept, passed, lambda: self._generating, seconds)
+        last = LastRequests(self.failover, self.kept, passed, self._count_generating, seconds)
         self._is_ending = True
         await last.end()
         if self.peers is not None:
