@@ -165,3 +165,15 @@ def test_an_answer_of_no_tokens_has_chances(tokenizer) -> None:
     chances = [[(-0.5, 20, None), (-1.0, 30, None)]]
     row = answer.read(Event("", [], Meta(0, {"type": "length", "length": 0}, output_token_ids_logprobs=chances)))
     assert row is not None and row.logprobs["output_token_ids_logprobs"] == chances
+
+
+@pytest.mark.parametrize(("stop", "position"), [(21, 2), (23, 4), (99, None)])
+def test_an_ignored_stop_token_is_counted_from_the_first_token_before_a_failover(tokenizer, stop, position) -> None:
+    params = SamplingParams(max_new_tokens=4, ignore_eos=True, stop_token_ids=[stop])
+    params.normalize(tokenizer)
+    message = tokenized("r", [5, 6], sampling_params=params)
+    answer = Answer(as_resumed(message, ResumeState(output_ids=array("q", [20, 21]))), Model(tokenizer))
+    answer.begin(Part({}, 2))
+    of_worker = {"type": "length", "length": 2, "ignored_stop": {"position": 2} if stop == 23 else None}
+    row = answer.read(Event("", [22, 23], Meta(2, of_worker)))
+    assert row.reason == {"type": "length", "length": 4, "ignored_stop": position and {"position": position}}

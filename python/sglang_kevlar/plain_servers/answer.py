@@ -128,7 +128,7 @@ class Answer:
         self._at += len(ids)
         reason = meta.finish_reason
         if reason is not None and reason.get("type") == "length":
-            reason = {**reason, "length": self._at} if self._part.last else None
+            reason = self._of_whole_response(reason) if self._part.last else None
         if reason is not None and self._at < len(self.tokens):
             raise OtherTokens  # it ended before it came to all that are there
         new = len(ids) - len(known)
@@ -141,6 +141,15 @@ class Answer:
         if reason is None and (not fresh or not self.message.stream or self._waits(fresh)):
             return None
         return self._row(meta, reason, event.beams)
+
+    def _of_whole_response(self, reason: dict[str, Any]) -> dict[str, Any]:
+        """The finish reason "length" of this part, with positions that count from the response's first token."""
+        whole, params = {**reason, "length": self._at}, self.message.sampling_params
+        if "ignored_stop" in reason and params.ignore_eos and self._part.behind:
+            stops = self._model.ends.union(params.stop_token_ids or ())
+            positions = ({"position": at} for at, token in enumerate(self.tokens, 1) if token in stops)
+            whole["ignored_stop"] = next(positions, None)
+        return whole
 
     def _text_of(self, event: Event, reason: dict[str, Any] | None) -> str:
         """The new text: the server's own, but for events that end within a character, and the next one that does not.
