@@ -7,8 +7,15 @@ compared exactly need `--dtype float32`.
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 from sglang_kevlar.demo import MODEL, PATIENCE, SILENCE
-from sglang_kevlar.demo.fetch import fetch
 
 if __name__ == "__main__":
-    print(fetch(MODEL, PATIENCE, SILENCE))
+    command = [sys.executable, "-m", "sglang_kevlar.demo.fetch", MODEL, str(PATIENCE), str(SILENCE)]
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
+    last_line = done.stdout.strip().rpartition("\n")[2]  # the folder, or why there is none
+    if done.returncode != 0:
+        sys.exit(f"error: {last_line}")
+    print(last_line)
