@@ -25,6 +25,7 @@ from sglang_kevlar.messages.requests import (
     ShadowPlanReq,
     StartedReqOutput,
     TransferKvReq,
+    tag_of,
 )
 from sglang_kevlar.messages.weights import (
     FetchWeightsReq,
@@ -123,7 +124,7 @@ def reads(message: Any) -> bool:
 def read_answered_by(answer: Any) -> type | None:
     """If ``answer`` belongs to a control request that reads: the type of answer that the sender waits for."""
     if isinstance(answer, RefusedReqOutput):
-        return next((expected for asked, expected in READS.items() if asked.__name__ == answer.request), None)
+        return next((expected for asked, expected in READS.items() if tag_of(asked) == answer.request), None)
     return type(answer) if type(answer) in READS.values() else None
 
 

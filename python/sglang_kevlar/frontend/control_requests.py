@@ -41,7 +41,7 @@ from sglang_kevlar.frontend.update_groups import UpdateGroups
 from sglang_kevlar.frontend.weight_transfers import WeightTransfers
 from sglang_kevlar.frontend.wire_check import Unsendable, check_message
 from sglang_kevlar.group_watch.interface import Channel
-from sglang_kevlar.messages.requests import RefusedReqOutput
+from sglang_kevlar.messages.requests import RefusedReqOutput, tag_of
 from sglang_kevlar.observability.metrics import NoMetrics
 
 if TYPE_CHECKING:
@@ -290,7 +290,7 @@ class ControlRequests:
 
     def _asked_for(self, request: str) -> GroupCommunicator | None:
         """The communicator that waits for the answers to a request of this type, or None."""
-        waiting = (one for one in self._communicators.values() if type(one.under_way).__name__ == request)
+        waiting = (one for one in self._communicators.values() if tag_of(type(one.under_way)) == request)
         return next(waiting, None)
 
     def group_lost(self, member: GroupEpoch) -> None:

@@ -21,14 +21,14 @@ _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 _values = attrgetter(*_FIELDS)
 
 
-class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True):  # type: ignore[call-arg, misc]
+class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True, tag="ResumedGenerateReqInput"):  # type: ignore[call-arg, misc]
     """A tokenized request together with what its client was already given of the answer."""
 
     # This must be the last field: upstream encodes a message by the positions of its fields.
     resume: ResumeState | None = None
 
 
-class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class StartedReqOutput(BaseReq, kw_only=True, tag="StartedReqOutput"):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: the request ``rid`` begins to run here.
 
     Before that the request only waits, and is not suspected when the group dies.
@@ -38,7 +38,7 @@ class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     recomputed_tokens: int
 
 
-class CopyKvEarlyReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class CopyKvEarlyReq(BaseReq, kw_only=True, tag="CopyKvEarlyReq"):  # type: ignore[call-arg, misc]
     """Frontend to a group: a request will go on here, so put its KV into the pool.
 
     The group answers with `CopiedKvOutput`. ``rid`` is that of the request in the group that runs it.
@@ -53,7 +53,7 @@ class CopyKvEarlyReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     arrives: bool = False
 
 
-class CopiedKvOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class CopiedKvOutput(BaseReq, kw_only=True, tag="CopiedKvOutput"):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: all KV was copied that could be copied for the request ``rid``."""
 
     #: how many tokens of its context have no KV here, without those of a page that is not full
@@ -62,7 +62,7 @@ class CopiedKvOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     was_full: bool = False
 
 
-class TransferKvReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class TransferKvReq(BaseReq, kw_only=True, tag="TransferKvReq"):  # type: ignore[call-arg, misc]
     """Frontend to two groups: SGLang's transfer shall take the KV of these tokens from one to the other.
 
     The group that gets it answers with `CopiedKvOutput`. ``rid`` is that of the request in the group that runs it.
@@ -78,16 +78,16 @@ class TransferKvReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     room: int
 
 
-class RefusedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class RefusedReqOutput(BaseReq, kw_only=True, tag="RefusedReqOutput"):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: a control request raised an exception there."""
 
-    #: name of the type of that request
+    #: the `tag_of` that request's type
     request: str
     message: str
     success: bool = False
 
 
-class ShadowPlanReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class ShadowPlanReq(BaseReq, kw_only=True, tag="ShadowPlanReq"):  # type: ignore[call-arg, misc]
     """Frontend to a group: which weights its KV belongs to, and which group keeps its shadow. Sent at every change."""
 
     #: Name of the weights that the group serves. While they change it is empty, and the group copies no KV.
@@ -98,7 +98,7 @@ class ShadowPlanReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     flushing: bool = False
 
 
-class CloseSessionsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class CloseSessionsReq(BaseReq, kw_only=True, tag="CloseSessionsReq"):  # type: ignore[call-arg, misc]
     """Frontend to a group of its host: close all sessions of clients. They belong to an earlier frontend."""
 
 
@@ -126,3 +126,8 @@ def resume_of(message: object) -> ResumeState | None:
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:
     """Combine ``tokenized`` and ``resume`` in a copy. The input stays unchanged, because the request may move again."""
     return ResumedGenerateReqInput(**dict(zip(_FIELDS, _values(tokenized), strict=True)), resume=resume)
+
+
+def tag_of(kind: type) -> str:
+    """The name of a type of message on the wire. Ours keep their tags when their classes are renamed."""
+    return str(kind.__struct_config__.tag) if issubclass(kind, BaseReq) else kind.__name__  # type: ignore[attr-defined]

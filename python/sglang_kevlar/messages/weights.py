@@ -31,7 +31,7 @@ MEMORY = (ReleaseMemoryOccupationReqInput, ResumeMemoryOccupationReqInput)
 WRITERS = (*UPDATES, *MEMORY, CheckWeightsReqInput)
 
 
-class ServeWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ignore[call-arg, misc]
     """To a group that has the weights: each rank offers them once, to the same rank of another group.
 
     The weights are those that all earlier requests have made. A later request that changes them ends the transfer.
@@ -43,7 +43,7 @@ class ServeWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     network: bool = False
 
 
-class ServeWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class ServeWeightsReqOutput(BaseReq, kw_only=True, tag="ServeWeightsReqOutput"):  # type: ignore[call-arg, misc]
     ticket: str
     success: bool
     message: str = ""
@@ -53,7 +53,7 @@ class ServeWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, mi
     endpoints: list[str] = msgspec.field(default_factory=list)
 
 
-class FetchWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ignore[call-arg, misc]
     """To a group that does not serve yet: each rank takes the weights from the endpoint with its number."""
 
     ticket: str
@@ -62,7 +62,7 @@ class FetchWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     timeout: float
 
 
-class FetchWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+class FetchWeightsReqOutput(BaseReq, kw_only=True, tag="FetchWeightsReqOutput"):  # type: ignore[call-arg, misc]
     """The answer. ``success``: every rank has the weights, and the digests agree."""
 
     ticket: str

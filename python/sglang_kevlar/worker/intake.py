@@ -26,7 +26,7 @@ from sglang.srt.managers.io_struct import (
     UnloadLoRAAdapterReqInput,
 )
 
-from sglang_kevlar.messages.requests import REQUESTS, RefusedReqOutput
+from sglang_kevlar.messages.requests import REQUESTS, RefusedReqOutput, tag_of
 from sglang_kevlar.messages.weights import MEMORY, UPDATES, FetchWeightsReq
 from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
 from sglang_kevlar.worker.culprit import harmless
@@ -119,7 +119,7 @@ class GuardedIntake:
             self._check_memory(message)
             answer = self._take_in(message)
         except NotBegun as reason:
-            return RefusedReqOutput(request=type(message).__name__, message=str(reason)[:_CAUSE_LENGTH])
+            return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_CAUSE_LENGTH])
         except self._caught as error:
             self._refused_in_a_row += 1
             if isinstance(message, _CHANGES_OF_THE_MODEL):
@@ -151,7 +151,7 @@ class GuardedIntake:
 
     def _tell(self, message: Any, error: Exception) -> None:
         """Answer a request that has changed a part of the model. Its sender cannot know otherwise why this ends."""
-        kind = type(message).__name__
+        kind = tag_of(type(message))
         logger.error("%s failed in the middle, so this group starts again", kind, exc_info=error)
         cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
         answer = RefusedReqOutput(request=kind, message=f"{cause} ({_HALF_DONE})")
@@ -159,7 +159,7 @@ class GuardedIntake:
         time.sleep(TOLD)
 
     def _refusal(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
-        kind = type(message).__name__
+        kind = tag_of(type(message))
         rid = message.rid if isinstance(message, BaseReq) else ""
         logger.error("%s %r cannot be taken in, and is refused", kind, rid, exc_info=error)
         cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
