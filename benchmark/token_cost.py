@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
+import psutil
 
 import report
 from plain_stand_in import text_of
@@ -88,7 +89,8 @@ async def ask(port: int, tokens: int = SHORT, delay: float = 0.0) -> None:
 
 async def burst(port: int, frontends: Callable[[], list[int]], streams: int, tokens: int) -> float:
     """CPU time of the frontends for an answer, in us."""
-    pids = frontends()
+    # A standby frontend imports SGLang some time after the start, and serves nothing.
+    pids = [pid for pid in frontends() if "--turn-fd" not in psutil.Process(pid).cmdline()]
     before = sum(map(cpu_seconds, pids))
     await asyncio.gather(*(ask(port, tokens, SPREAD * number / streams) for number in range(streams)))
     return 1e6 * (sum(map(cpu_seconds, pids)) - before) / streams
