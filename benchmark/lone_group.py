@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Measure how long streams stand still when the only group dies: see README.md beside this file.
 
-    python benchmark/lone_group.py [--quick] [--kills N] [--streams N] [--model DIR] [-- FLAGS of the server]
+    python benchmark/lone_group.py [--quick] [--kills N] [--every SECONDS] [--streams N] [--model DIR] [-- FLAGS]
 
 The rank that serves gets SIGKILL whenever the next epoch waits. Each answer has to be the undisturbed one.
+With ``--every`` the kills do not wait for the warm standby, and the server has its default restart backoff.
 """
 
 from __future__ import annotations
@@ -33,17 +34,9 @@ CONTEXT, TOKENS = 64, 160
 PROMPTS = 4
 #: seconds; two tokens of a stream that are closer say nothing about a kill
 SHORT = 0.03
-#: what a request may live through, and how soon the next epoch is made
-FLAGS = (
-    "--poison-deaths",
-    "1000",
-    "--max-redirects",
-    "1000",
-    "--restart-backoff",
-    "0.1",
-    "--restart-backoff-max",
-    "0.1",
-)
+#: what a request may live through
+FLAGS = ("--poison-deaths", "1000", "--max-redirects", "1000")
+NO_BACKOFF = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.1")
 
 
 class StreamThread(threading.Thread):
@@ -88,12 +81,12 @@ class StreamThread(threading.Thread):
         return answer
 
 
-def kill_when_ready(server: Server, streams: Sequence[StreamThread]) -> float:
+def kill_when_ready(server: Server, streams: Sequence[StreamThread], needs_standby: bool) -> float:
     """Returns when."""
     deadline = time.monotonic() + START_TIMEOUT
     while True:
         group = server.status()["groups"][0]
-        if group["state"] == "ready" and group["next_epoch"] == "ready":
+        if group["state"] == "ready" and (group["next_epoch"] == "ready" or not needs_standby):
             break
         for stream in streams:
             if stream.error:
@@ -117,6 +110,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
     parser.add_argument("--kills", type=int, default=20)
+    parser.add_argument("--every", type=float, metavar="SECONDS", help="between two kills")
     parser.add_argument("--streams", type=int, default=8)
     parser.add_argument("--port", type=int, default=31950)
     parser.add_argument("flags", nargs="*", help="for the server; behind --")
@@ -125,7 +119,8 @@ def main() -> None:
     results: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as directory, report.keeping("lone_group", args, results) as machine:
         log = Path(directory, "log")
-        with Server(args.model or make_model(), args.port, log, *FLAGS, *args.flags, groups=1) as server:
+        flags = [*FLAGS, *(() if args.every else NO_BACKOFF), *args.flags]
+        with Server(args.model or make_model(), args.port, log, *flags, groups=1) as server:
             server.wait_ready()
             undisturbed = [StreamThread(args.port, number) for number in range(args.streams)]
             for stream in undisturbed:
@@ -134,8 +129,8 @@ def main() -> None:
             print(f"the longest pause without a kill: {1e3 * longest:.0f} ms")
             streams = [StreamThread(args.port, number, each.answers) for number, each in enumerate(undisturbed)]
             for _ in range(args.kills):
-                results.append({"killed": kill_when_ready(server, streams)})
-                time.sleep(0.5)
+                results.append({"killed": kill_when_ready(server, streams, needs_standby=not args.every)})
+                time.sleep(args.every or 0.5)
             for stream in streams:
                 stream.ends = True
             for stream in streams:
