@@ -74,10 +74,13 @@ async def frontend(
     key: str | None = None,
     choose: Any = lambda _: None,
     manager: Any = None,
+    has_own_limits: bool = False,
     **flags: Any,
 ) -> AsyncIterator[Frontend]:
     kevlar = KevlarArgs(worker_groups=0, worker_urls=urls, **{"hold_timeout": 0.0, **flags})
-    plan: Any = SimpleNamespace(kevlar=kevlar, unread=unread, worker_settings={"chat_template": None})
+    plan: Any = SimpleNamespace(
+        kevlar=kevlar, unread=unread, worker_settings={"chat_template": None}, has_own_limits=has_own_limits
+    )
     table = PlainServerTable(kevlar, 0)
     for named in named_by_flags(kevlar, key):
         table.answers(table.add(named), 1000, 0.0)
@@ -458,6 +461,8 @@ def test_a_worker_gets_what_the_routers_sglang_refuses(stream):
             assert HEADER not in answer.headers and not ours.relay.passed
         async with frontend(unread=Unread()) as ours:
             assert (await ours.ask("/v1/chat/completions", new_value)).status == 400, "it does not wait for a worker"
+        async with plain_http(answer_json) as lax, frontend(lax.url, unread=Unread(), has_own_limits=True) as ours:
+            assert (await ours.ask("/v1/chat/completions", new_value)).status == 400 and not lax.asked
 
     asyncio.run(main())
 

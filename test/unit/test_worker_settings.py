@@ -52,6 +52,12 @@ def test_the_operators_own_flags_and_the_models_path_are_not_compared_later() ->
     assert choose(info, ["--context-length", "7"], ServerArgs).settings == {"reasoning_parser": "qwen3"}
 
 
+def test_only_the_operators_own_limit_makes_refusals_final() -> None:
+    info = {"model_path": "org/m", "context_length": 5}
+    assert choose(info, ["--allowed-media-domains", "a.example"], ServerArgs).has_own_limits
+    assert not choose(info, ["--chat-template", "chatml"], ServerArgs).has_own_limits
+
+
 def test_a_changed_setting_concerns_only_the_requests_that_depend_on_it() -> None:
     used = {"chat_template": "a", "tool_call_parser": "qwen", "allow_auto_truncate": False}
     same, chat, tools, everything = (

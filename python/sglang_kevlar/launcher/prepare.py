@@ -216,7 +216,11 @@ def prepare(
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     if frontend is not None:
         plan = msgspec.structs.replace(
-            plan, unread=frontend.unread, init_info=frontend.init_info, worker_settings=frontend.settings
+            plan,
+            unread=frontend.unread,
+            init_info=frontend.init_info,
+            worker_settings=frontend.settings,
+            has_own_limits=frontend.has_own_limits,
         )
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))

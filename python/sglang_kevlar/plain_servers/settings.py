@@ -58,6 +58,16 @@ OF_CHAT = frozenset(
     }
 )
 OF_TOOLS = frozenset({"tool_call_parser"})
+#: An operator who gives one of these to the router wants its refusals to hold, whatever a worker would accept.
+LIMITS = frozenset(
+    {
+        "context_length",
+        "allowed_media_domains",
+        "allowed_local_media_paths",
+        "media_url_max_file_size_mb",
+        "limit_mm_data_per_request",
+    }
+)
 #: These may differ between workers of one model. `facts.ServerFacts.difference` compares the model itself.
 _MAY_DIFFER = frozenset({"model_path", "tokenizer_path", "revision", "weight_version", "lora_paths"})
 #: what ``/server_info`` reports beside settings

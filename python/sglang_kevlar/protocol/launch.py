@@ -208,6 +208,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     unread: Unread = Unread()
     #: the settings that a router has taken from its first worker (`plain_servers.settings`)
     worker_settings: dict[str, object] = {}
+    #: whether a router's operator has set limits that its workers may lack
+    has_own_limits: bool = False
     #: what the first plain server said that a scheduler tells its frontend; None if a group has to do that
     init_info: dict[str, int | str] | None = None
 

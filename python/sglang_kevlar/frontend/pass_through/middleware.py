@@ -95,7 +95,7 @@ class PassThrough:
         await first.run(self.app, scope)
         if not first.refusal:
             return
-        body = first.body
+        body = None if self._ways.has_own_limits else first.body
         if body is None or not self._relay.servers.in_order() or self._crash(path, body) is not None:
             await first.release()
             return
@@ -200,7 +200,7 @@ def install(
     kevlar = plan.kevlar
     deaths = min(kevlar.poison_deaths, kevlar.max_redirects + 1)
     relay = Relay(RelayTargets(known, load, choose, pairs), kevlar.hold_timeout, kevlar.hold_queue, deaths, metrics)
-    ways = Ways(app.router.routes, plan.unread, kevlar.only_routes)
+    ways = Ways(app.router.routes, plan.unread, kevlar.only_routes, plan.has_own_limits)
     bodies = BodyRoom(kevlar.max_payload_size)
     side = PlainSide(ways, relay, plan.worker_settings)
     app.user_middleware.insert(0, Middleware(PassThrough, ways=ways, relay=relay, bodies=bodies, side=side))

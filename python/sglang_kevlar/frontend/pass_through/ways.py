@@ -70,7 +70,9 @@ class Endpoint(msgspec.Struct, frozen=True):
 
 
 class Ways:
-    def __init__(self, routes: Sequence[BaseRoute], unread: Unread, only_routes: bool) -> None:
+    def __init__(
+        self, routes: Sequence[BaseRoute], unread: Unread, only_routes: bool, has_own_limits: bool = False
+    ) -> None:
         """``routes``: of the frontend's application. ``only_routes``: there are no worker groups but plain servers."""
         self._routes = routes
         self.unread = unread
@@ -79,6 +81,8 @@ class Ways:
         #: what only the servers know, by path
         self.new_fields: Fields = {}
         self.only_routes = only_routes
+        #: whether the frontend's refusals are final, because they may come from the operator's limits
+        self.has_own_limits = has_own_limits
         self._found: dict[tuple[str, str], Endpoint] = {}
 
     def endpoint(self, scope: Scope) -> Endpoint | None:

@@ -52,6 +52,8 @@ class Chosen(msgspec.Struct, frozen=True):
     unread: Unread
     #: the worker's values of the settings that were taken, to notice when workers get other ones
     settings: dict[str, Any]
+    #: whether the operator has given one of `settings.LIMITS`
+    has_own_limits: bool
 
 
 def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Chosen:
@@ -84,7 +86,8 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
     flags, unknown = flags_for(kind, values)
     for name, unheard in unknown.items():
         why.setdefault(settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unheard}")
-    return Chosen([*flags, *argv], Unread(**why), settings.to_compare(info, names))
+    has_own_limits = any(option(name) in own for name in settings.LIMITS)
+    return Chosen([*flags, *argv], Unread(**why), settings.to_compare(info, names), has_own_limits)
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:

@@ -38,6 +38,7 @@ class Frontend(msgspec.Struct, frozen=True):
     init_info: dict[str, int | str]
     #: see `flags.Chosen`
     settings: dict[str, Any]
+    has_own_limits: bool
 
 
 def as_router(argv: Sequence[str], parse: Parse) -> ServerArgs:
@@ -68,7 +69,7 @@ def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], p
             f"--model-path={_SMALL}",
             f"--served-model-name={info.get('served_model_name') or info['model_path']}",
         ]
-    return Frontend(used, unread, init_info(info), chosen.settings)
+    return Frontend(used, unread, init_info(info), chosen.settings, chosen.has_own_limits)
 
 
 def _read(
