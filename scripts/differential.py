@@ -55,8 +55,13 @@ _SCHEMA = {
 }
 _TOOL = {"name": "f", "description": "Does f.", "parameters": _SCHEMA}
 _TOOLS = [{"type": "function", "function": _TOOL}]
-#: The worker has to obey seeds.
-_SEEDED: list[Json] = [{"temperature": 1}, {"temperature": 0.7, "top_p": 0.9}, {"temperature": 1, "top_k": 5}]
+#: for a worker that obeys seeds
+_SEEDED: list[Json] = [
+    {"temperature": 1},
+    {"temperature": 0.7, "top_p": 0.9},
+    {"temperature": 1, "top_k": 5},
+    {"temperature": 1, "n": 3},
+]
 _SAMPLING: list[Json] = [
     {},
     {"stop": ["e", "self"]},
@@ -90,7 +95,6 @@ _OPENAI: list[Json] = [
     {"max_tokens": 0},
     {"max_tokens": 10**6},
     {"min_tokens": 6},
-    {"n": 3, "temperature": 1, "seed": 1},
     {"n": 0},
     {"stream_options": {"include_usage": True}},
     {"stream_options": {"include_usage": True, "continuous_usage_stats": True}},
@@ -151,11 +155,13 @@ def catalogue(worker: str) -> Iterator[Request]:
     with urllib.request.urlopen(f"{worker}/server_info", timeout=TIMEOUT_S) as response:
         info = json.load(response)
     model = info["served_model_name"] or info["model_path"]
-    extreme = [] if info["version"].startswith("0.") else _EXTREME
+    is_before_1_0 = info["version"].startswith("0.")
+    extreme = [] if is_before_1_0 else _EXTREME
+    seeded = [] if is_before_1_0 and not info.get("enable_deterministic_inference") else _SEEDED
     greedy = {"temperature": 0, "max_new_tokens": 8}
     openai = {"model": model, "temperature": 0, "max_tokens": 8}
-    sampled = [*_SAMPLING, *({**each, "seed": 1} for each in _SEEDED), *_OPENAI]
-    native = [*_SAMPLING, *({**each, "sampling_seed": 1} for each in _SEEDED), {"json_schema": json.dumps(_SCHEMA)}]
+    sampled = [*_SAMPLING, *({**each, "seed": 1} for each in seeded), *_OPENAI]
+    native = [*_SAMPLING, *({**each, "sampling_seed": 1} for each in seeded), {"json_schema": json.dumps(_SCHEMA)}]
     ollama = {"model": model, "options": {"temperature": 0, "num_predict": 8}}
     routes: dict[str, tuple[Json, list[Json]]] = {
         "/generate": (
