@@ -142,7 +142,7 @@ def test_the_endpoint_of_a_stream_ends_with_its_client(kind, ends) -> None:
 
     async def send(message) -> None: ...
 
-    asyncio.run(OutcomeMiddleware(endpoint)({"type": "http"}, receive, send))
+    asyncio.run(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
 
 
 def test_who_cancels_an_endpoint_from_outside_is_told() -> None:
@@ -156,7 +156,7 @@ def test_who_cancels_an_endpoint_from_outside_is_told() -> None:
     async def send(message) -> None: ...
 
     async def main() -> None:
-        task = asyncio.create_task(OutcomeMiddleware(endpoint)({"type": "http"}, receive, send))
+        task = asyncio.create_task(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
         await asyncio.sleep(0.01)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

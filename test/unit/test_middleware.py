@@ -57,7 +57,7 @@ def endpoint(name: str) -> Any:
 
 def run(app: Any, name: str = "openai_v1_completions", exchange: Exchange | None = None) -> Exchange:
     exchange = exchange or Exchange()
-    scope = {"type": "http", "path": "/x", "method": "POST", "endpoint": endpoint(name)}
+    scope = {"type": "http", "path": "/x", "method": "POST", "headers": [], "endpoint": endpoint(name)}
     asyncio.run(OutcomeMiddleware(app)(scope, exchange.receive, exchange.send))
     return exchange
 

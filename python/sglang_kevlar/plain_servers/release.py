@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from sglang_kevlar.install_engine import pins
 from sglang_kevlar.plain_servers import tls
 from sglang_kevlar.plain_servers.asking import NoServer, NotYet, server_info
 from sglang_kevlar.plain_servers.http import PlainServerHttp
 from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 #: on responses that the router's own SGLang has written for workers of another release; names the router's release
 HEADER = "x-kevlar-sglang-version"
@@ -28,9 +28,9 @@ def mismatch(own: str, info: Mapping[str, Any]) -> str:
         return f"workers run SGLang's Rust server, but {gets}, whose server is the Python one"
     if release.partition("+")[0] == own.partition("+")[0]:
         return ""
-    if release in pins.versions():
+    if release in SUPPORTED:
         return f"workers run SGLang {release}, but {gets}; run sglang-kevlar install-engine --sglang {release}"
-    return f"workers run SGLang {release}, but {gets}; a router can match {', '.join(pins.versions())}"
+    return f"workers run SGLang {release}, but {gets}; a router can match {', '.join(SUPPORTED)}"
 
 
 def check(own: str, args: KevlarArgs, api_key: str | None) -> list[str]:
