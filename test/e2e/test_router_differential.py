@@ -158,7 +158,29 @@ def test_chats_get_the_new_template_after_the_workers_restart(models: Path, tmp_
         worker.start()
         worker.wait_ready()
         router.wait(lambda status: status["groups"][0]["state"] == "ready" and status["groups"][0]["epoch"] > 1, "it")
-        own, through = (
-            httpx.post(f"{url}/v1/chat/completions", json=CHAT, timeout=60) for url in (worker.url, router.url)
-        )
-        assert through.json()["usage"] == own.json()["usage"] and through.headers[UNPROTECTED] == "settings"
+        own = httpx.post(f"{worker.url}/v1/chat/completions", json=CHAT, timeout=60)
+
+        def has_failover() -> bool:
+            through = httpx.post(f"{router.url}/v1/chat/completions", json=CHAT, timeout=60)
+            assert through.json()["usage"] == own.json()["usage"], "before, during and after the reload"
+            return UNPROTECTED not in through.headers
+
+        eventually(has_failover, 60)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_router_takes_the_new_settings_after_a_rollout(models: Path, tmp_path: Path) -> None:
+    template = tmp_path / "template.jinja"
+    template.write_text("{% for message in messages %}old {{ message.content }}{% endfor %}")
+    with routed(models, tmp_path, "--chat-template", str(template)) as (old, router):
+        old.stop()
+        flags = (*TRICKY, *PARSERS, "--incremental-streaming-output", "--served-model-name", "renamed")
+        worker = PlainServer(models / "llama-f32", httpx.URL(old.url).port, tmp_path / "new", *flags)
+        try:
+            worker.wait_ready()
+            router.wait(lambda now: now["groups"][0]["state"] == "ready" and now["groups"][0]["epoch"] > 1, "rejoin")
+            eventually(lambda: not router.status()["unprotected"]["because"], 60)
+            assert_same(worker, router)
+        finally:
+            worker.stop()

@@ -40,7 +40,7 @@ def test_an_abort_ends_all_answers_of_a_call_and_no_other_call(manager: Any, cal
         other = Client(manager, text=["a", "b"], rid="other")
         await until(lambda: len(held) == 2)
         aborted = Client(manager, **call, rid="mine")
-        await until(lambda: manager._calls._named.get("mine") if early else len(held) > 2)
+        await until(lambda: manager.calls._named.get("mine") if early else len(held) > 2)
         manager.abort_request("mine")
         await aborted.task
         assert aborted.outputs and all(

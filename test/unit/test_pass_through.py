@@ -79,7 +79,10 @@ async def frontend(
 ) -> AsyncIterator[Frontend]:
     kevlar = KevlarArgs(worker_groups=0, worker_urls=urls, **{"hold_timeout": 0.0, **flags})
     plan: Any = SimpleNamespace(
-        kevlar=kevlar, unread=unread, worker_settings={"chat_template": None}, has_own_limits=has_own_limits
+        kevlar=kevlar,
+        unread=unread,
+        worker_settings={"chat_template": None, "context_length": None},
+        has_own_limits=has_own_limits,
     )
     table = PlainServerTable(kevlar, 0)
     for named in named_by_flags(kevlar, key):
@@ -552,6 +555,61 @@ def test_chats_pass_through_to_workers_with_another_template():
                 assert "--chat-template is new" in ours.side.status()["because"]["settings"]
                 await marks_after_start(b.url, None)
                 assert await marks_after_start(a.url, None) == [None, None], "a rollback"
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("new", "fails", "reloads", "mark"),
+    [
+        pytest.param([{"chat_template": "new"}] * 2, False, 1, None, id="rollout-ended"),
+        pytest.param([{"chat_template": "new"}, {"chat_template": "other"}], False, 0, "settings", id="workers-differ"),
+        pytest.param([{"chat_template": "new"}] * 2, True, 1, "settings", id="reload-fails"),
+        pytest.param([{"context_length": 64}] * 2, False, 0, "settings", id="needs-restart"),
+    ],
+)
+def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, reloads, mark):
+    async def main() -> None:
+        async with plain_http(answer_json) as a, plain_http(answer_json) as b:
+            async with frontend(a.url, b.url, unread=Unread()) as ours:
+                applied = []
+
+                async def reload(values) -> None:
+                    applied.append(values)
+                    if fails:
+                        raise FileNotFoundError("new")
+
+                ours.side.reload = reload
+                for url in (a.url, b.url):
+                    await ours.side.joins(NamedServer(url=url), {"version": version("sglang")})
+                for url, values in zip((a.url, b.url), new, strict=True):
+                    await ours.side.joins(NamedServer(url=url), {"version": version("sglang"), **values})
+                    ours.side.follow_workers()
+                    await asyncio.sleep(0)
+                chat = await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"])
+                assert chat.headers.get(HEADER) == mark and applied == new[:reloads]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("path", "grammar", "status"),
+    [
+        ("/v1/completions", {"json_schema": "{}"}, 200),
+        ("/v1/chat/completions", {"response_format": {"type": "json_object"}}, 200),
+        ("/v1/chat/completions", {"tools": [{}], "tool_choice": "required"}, 200),
+        ("/v1/completions", {"regex": "a"}, 400),
+        ("/v1/completions", {"ebnf": 'root ::= "a"'}, 400),
+    ],
+)
+def test_no_worker_gets_a_minimum_length_beside_a_grammar(path, grammar, status):
+    async def main() -> None:
+        async with plain_http(answer_json) as server, frontend(server.url) as ours:
+            body = REQUESTS[path] | grammar
+            assert (await ours.ask(path, body | {"min_tokens": 9})).status == status
+            assert [json.loads(asked.body) for asked in server.asked] == ([body] if status == 200 else [])
+            await ours.ask(path, REQUESTS[path] | {"min_tokens": 9})
+            assert json.loads(server.asked[-1].body)["min_tokens"] == 9
 
     asyncio.run(main())
 

@@ -49,6 +49,12 @@ class CallsUnderWay:
         for name in call.names:
             del self._named[name]
 
+    async def wait_for_current(self) -> None:
+        """Return when the calls that are in flight now have ended. Later calls do not count."""
+        current = set(self._calls)
+        while current := current & self._calls:
+            await asyncio.sleep(LOOK)
+
     # ---- aborts
 
     @staticmethod

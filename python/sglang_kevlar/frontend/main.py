@@ -159,7 +159,12 @@ def serve(
         servers.on_other_model = partial(plain.take_over, manager, app)
         if plan.kevlar.only_routes:
             servers.on_join, servers.on_change = manager.plain.joins, manager.plain.follow_workers
-            manager.plain.vocab_size = None if plan.unread.all else manager.model_config.vocab_size
+            if not plan.unread.all:
+                manager.plain.vocab_size = manager.model_config.vocab_size
+            if not plan.unread.all and contract.holds_or_warn("settings-reload"):
+                from sglang_kevlar.frontend.pass_through.reload import reload_settings
+
+                manager.plain.reload = partial(reload_settings, manager)
             coming = plain.ServersOfFrontend(manager, servers, manager.plain.relay.servers)
             workers.install(app, coming)
             pods = watches_of(plan.kevlar, coming)

@@ -132,9 +132,9 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for them.
             self.initial_weights_loaded = True
         self.long_prompts = LongPrompts(self)
-        self._calls = CallsUnderWay(self.failover.requests.in_flight)
+        self.calls = CallsUnderWay(self.failover.requests.in_flight)
         registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
-        self.lora_registry = registry(get_lora().lora_paths, self._calls, _current_call.get, self.others)
+        self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, self.others)
         in_flight = self.failover.requests.in_flight
         self.model_update_lock = UpdateLock(_current_call.get, in_flight, self._control.weights_are_lost)
         transport = server_args.mm_feature_transport
@@ -276,7 +276,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         wish = await self.policy_versions.admit(request)
         if outcome is not None and outcome.kept is not None:
             outcome.kept.name(obj)
-        call = self._calls.begins(obj.rid)
+        call = self.calls.begins(obj.rid)
         _current_call.set(call)
         stream = super().generate_request(obj, request)
         if outcome is not None and outcome.kept is not None:
@@ -305,7 +305,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         finally:
             self._generating.pop(id(call), None)
             self.failover.requests.call_ended(call)
-            self._calls.ended(call)
+            self.calls.ended(call)
             await stream.aclose()
 
     def _count_generating(self) -> int:
@@ -313,7 +313,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         return sum(outcome is None or not outcome.has_ended for outcome in self._generating.values())
 
     async def _tokenize_one_request(self, obj: GenerateReqInput | EmbeddingReqInput) -> Any:
-        self._calls.tokenizes(_current_call.get(), obj)
+        self.calls.tokenizes(_current_call.get(), obj)
         self.long_prompts.begin(obj)
         tokenized = await super()._tokenize_one_request(obj)
         if tokenized.mm_inputs is not None:
@@ -339,7 +339,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
                 self._submit(item)
         elif isinstance(obj, AbortReq):
             if obj.abort_all:
-                self._calls.abort_all()
+                self.calls.abort_all()
             self.failover.abort(obj)
         elif isinstance(obj, OpenSessionReqInput):
             try:
@@ -377,13 +377,13 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         if (outcome := _current_outcome.get()) is not None:
             outcome.submitted = True
         self.failover.submit(request, outcome, pinned_group, call)
-        if self._calls.submitted(call, request.rid, state):
+        if self.calls.submitted(call, request.rid, state):
             self.failover.abort(AbortReq(rid=request.rid))
 
     def abort_request(self, rid: str = "", abort_all: bool = False) -> None:
         # The answers of a call with several texts or `n` > 1 have other ids than the one that the client gave.
         upstreams = super().abort_request
-        for part in [] if abort_all else self._calls.abort(rid, self.rid_to_state):
+        for part in [] if abort_all else self.calls.abort(rid, self.rid_to_state):
             endings.enter(partial(upstreams, part))
         upstreams(rid, abort_all)
 

@@ -85,7 +85,7 @@ class PlainServerChannel(QueuedChannel):
         answers. ``exact_only``: an answer that would go on inexactly ends. ``pairs``: where the prompts are computed,
         if this server does not do that. ``ranks``: chooses the rank of each request, if the server does not."""
         super().__init__(life, place)
-        self.server, self.http, self._model = server, http, model
+        self.server, self.http, self.model = server, http, model
         self._original, self._lives, self._exact_only, self._pairs = original, lives, exact_only, pairs
         self._ranks = ranks
         self._runs: dict[str, asyncio.Task[None]] = {}
@@ -199,7 +199,7 @@ class PlainServerChannel(QueuedChannel):
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
-        rid, answer = message.rid, Answer(message, self._model)
+        rid, answer = message.rid, Answer(message, self.model)
         not_again, approximate, breaks, deaths = "", "", 0, 0
         full_since: float | None = None
         try:
@@ -208,7 +208,7 @@ class PlainServerChannel(QueuedChannel):
                 await self._turns.begin(tokens)
                 self._computing[rid] = tokens, time.monotonic()
             for number in range(1, 1_000_000):
-                part = next_part(message, body, answer.tokens, self._model, self.server, not_again)
+                part = next_part(message, body, answer.tokens, self.model, self.server, not_again)
                 if part.approximate and part.approximate != approximate:
                     if self._exact_only:
                         raise CannotGoOn(f"{part.approximate} (--moved-answers exact)")

@@ -88,6 +88,12 @@ def taken(namespaces: Mapping[str, str]) -> list[str]:
     ]
 
 
+def needs_restart(names: Iterable[str], namespaces: Mapping[str, str]) -> list[str]:
+    """Those of ``names`` with which the model's configuration, tokenizer or media processor are loaded at startup."""
+    loads = ("tokenizer_mode", "tokenizer_backend", "skip_tokenizer_init")
+    return [name for name in names if name in loads or namespaces[name] in ("model", "mm")]
+
+
 def scope_of(name: str) -> str:
     """The field of `Unread` for the requests that depend on this setting."""
     return "tools" if name in OF_TOOLS else "chat" if name in OF_CHAT else "all"

@@ -150,6 +150,13 @@ class PlainServers(GroupSource):
         self._reached.pop(g.id, None)
         self.act(events)
 
+    def renew_model(self) -> None:
+        """The router's settings have changed, and with them perhaps the tokens that end the reasoning."""
+        self._model = self._make_model()
+        for reached in self._reached.values():
+            if reached.channel is not None:
+                reached.channel.model = self._model
+
     def open(self, ready: GroupReady) -> PlainServerChannel:
         g, reached = ready.life.known, self._reached[ready.group]
         assert isinstance(g, PlainServer)

@@ -46,6 +46,7 @@ OPTIONAL = {
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",
     "schema-cache": "The schemas of tools are validated again for every request",
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
+    "settings-reload": "After a rollout, the router needs a restart to take the workers' new settings",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
 

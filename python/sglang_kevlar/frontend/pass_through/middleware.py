@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from starlette.middleware import Middleware
@@ -95,8 +96,11 @@ class PassThrough:
         await first.run(self.app, scope)
         if not first.refusal:
             return
-        body = None if self._ways.has_own_limits else first.body
-        if body is None or not self._relay.servers.in_order() or self._crash(path, body) is not None:
+        body = None
+        if first.body is not None and not self._ways.has_own_limits and self._relay.servers.in_order():
+            with suppress(Refused):
+                body = self._made_safe(path, first.body)
+        if body is None:
             await first.release()
             return
         known = _with_endpoint(scope, endpoint)
@@ -112,13 +116,16 @@ class PassThrough:
         why: Unprotected | None,
         chosen: Sequence[RelayTarget] = (),
     ) -> None:
-        if (problem := self._crash(path, body)) is not None:
-            raise Refused(400, problem)
-        await self._relay.to_one(scope, body, receive, send, why, chosen)
+        await self._relay.to_one(scope, self._made_safe(path, body), receive, send, why, chosen)
 
-    def _crash(self, path: str, body: bytes) -> str | None:
-        """Why this request would crash a server; None if that is not known."""
-        return crash_guards.problem(parsed(body), self._side.vocab_size) if path in crash_guards.PATHS else None
+    def _made_safe(self, path: str, body: bytes) -> bytes:
+        """The body for a worker. Raises Refused if the request is known to crash a worker and cannot be repaired."""
+        if path not in crash_guards.PATHS:
+            return body
+        request = parsed(body)
+        if (problem := crash_guards.problem(request, self._side.vocab_size)) is not None:
+            raise Refused(400, problem)
+        return json.dumps(request).encode() if crash_guards.repair(request) else body
 
     def _loads(self) -> JSONResponse:
         """As sglang-router answers."""

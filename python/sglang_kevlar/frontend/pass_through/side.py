@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from importlib.metadata import version
 from typing import Any
 
 import msgspec
+from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.control.plain_servers import NamedServer
@@ -19,6 +21,7 @@ from sglang_kevlar.frontend.pass_through.ways import Ways
 from sglang_kevlar.plain_servers import release, settings
 from sglang_kevlar.plain_servers.asking import ServerInfo
 from sglang_kevlar.protocol.launch import Unread
+from sglang_kevlar.support_matrix import option
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +29,8 @@ logger = logging.getLogger(__name__)
 class _Worker(msgspec.Struct, frozen=True):
     """How one worker differs from the router."""
 
+    server: NamedServer
+    info: ServerInfo
     outdated: Unread
     #: see `release.mismatch`
     mismatch: str
@@ -50,6 +55,11 @@ class PlainSide:
         self.vocab_size: int | None = None
         #: for every response that the frontend writes itself
         self.response_headers: list[tuple[bytes, bytes]] = []
+        #: applies new settings to the frontend (`reload.reload_settings`); None if the frontend cannot read the model
+        self.reload: Callable[[Mapping[str, Any]], Awaitable[None]] | None = None
+        self._reloading: asyncio.Task[None] | None = None
+        #: whether a worker has joined since the last reload began, so that a failed reload is not repeated at once
+        self._may_reload = False
 
     @property
     def unread(self) -> Unread:
@@ -65,6 +75,10 @@ class PlainSide:
 
     async def joins(self, server: NamedServer, info: ServerInfo) -> None:
         """Compare the router with a worker that is about to serve, after its first start or a restart."""
+        await self._compare_worker(server, info)
+        self._may_reload = True
+
+    async def _compare_worker(self, server: NamedServer, info: ServerInfo) -> None:
         outdated = settings.outdated(self._used_settings, info)
         if self._app is not None and not self._reasons(outdated):
             # The same flags may name a tokenizer or a template whose file has changed.
@@ -76,13 +90,15 @@ class PlainSide:
             mismatch += f". The router does not know these settings of the workers: {', '.join(unknown)}"
         known = {each.url for each in self.relay.servers.all}
         self._workers = {url: worker for url, worker in self._workers.items() if url in known}
-        self._workers[server.url] = _Worker(outdated, mismatch)
+        self._workers[server.url] = _Worker(server, info, outdated, mismatch)
 
     def follow_workers(self) -> None:
         """To be called when a worker has begun or ceased to serve."""
         serving = (each.url for each in self.relay.servers.all if each.server.life.is_ready)
         if not (workers := [self._workers[url] for url in serving if url in self._workers]):
             return
+        if self._reloading is not None:
+            return  # the affected requests stay relayed, whichever workers come and go
         outdated = settings.outdated_for_any([worker.outdated for worker in workers])
         if outdated != self._ways.outdated:
             self._ways.outdated = outdated
@@ -94,11 +110,40 @@ class PlainSide:
             self.response_headers = [(release.HEADER.encode(), self._release.encode())] if mismatch else []
             if mismatch:
                 logger.warning("Responses may differ from the workers' own: %s.", mismatch)
+        if self._may_reload and all(self._reasons(worker.outdated) for worker in workers):
+            self._reload_if_agreed(workers)
+
+    def _reload_if_agreed(self, workers: list[_Worker]) -> None:
+        """Every serving worker differs from the router. If all differ in the same way, a rollout has ended."""
+        used = self._used_settings
+        values, *others = ({name: each.info[name] for name in settings.changed(used, each.info)} for each in workers)
+        if self.reload is None or any(other != values for other in others):
+            return
+        self._may_reload = False
+        if fixed := settings.needs_restart(values, namespace_of(ServerArgs)):
+            logger.warning("Restart the router, so that it takes the workers' new %s.", ", ".join(map(option, fixed)))
+        else:
+            self._reloading = asyncio.create_task(self._reload(self.reload(values), values))
+
+    async def _reload(self, applied: Awaitable[None], values: Mapping[str, Any]) -> None:
+        try:
+            await applied
+            self._used_settings = {**self._used_settings, **values}
+            logger.info("The router has taken the workers' new %s.", ", ".join(map(option, values)) or "chat template")
+            compared_again: set[str] = set()
+            while pending := self._workers.keys() - compared_again:  # workers may join meanwhile
+                worker = self._workers[pending.pop()]
+                compared_again.add(worker.server.url)
+                await self._compare_worker(worker.server, worker.info)
+        except Exception as error:
+            logger.warning("The router cannot take the workers' new settings, and relays the requests: %s", error)
+        self._reloading = None
+        self.follow_workers()
 
     def has_same_settings(self, worker: RelayTarget) -> bool:
         """Whether ``worker`` parses every request as the router does."""
         known = self._workers.get(worker.url)
-        return known is not None and not self._reasons(known.outdated)
+        return self._reloading is None and known is not None and not self._reasons(known.outdated)
 
     async def compare_with(self, app: Any, server: NamedServer) -> bool:
         """The same for one server. Returns whether it has answered."""
@@ -130,4 +175,6 @@ class PlainSide:
         return {"because": because, "requests": self.relay.passed.total(), **other_release}
 
     async def close(self) -> None:
+        if self._reloading is not None:
+            self._reloading.cancel()
         await self.relay.close()

@@ -1,0 +1,69 @@
+"""Applies the workers' new settings to a running router, after a rollout has changed them on every worker."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from sglang.srt.entrypoints import http_server
+from sglang.srt.managers.tokenizer_manager import TokenizerManager
+from sglang.srt.parser.template_manager import TemplateManager
+from sglang.srt.runtime_context import get_context, get_serving
+
+from sglang_kevlar.upstream.adapter import flags_api
+
+_SOURCE = "sglang_kevlar.workers"
+
+
+async def reload_settings(manager: Any, values: Mapping[str, Any]) -> None:
+    """Parse requests with these settings from now on, and read the chat template again.
+
+    The caller relays every new request that depends on the settings until this function returns. If it raises, the
+    previous settings stay in force.
+    """
+    await manager.calls.wait_for_current()  # a response must not change its parser halfway
+    own_template = await asyncio.to_thread(_template_of_model, manager)
+    context, tokenizer, templates = get_context(), manager.tokenizer, TemplateManager()
+    values = {name: flags_api.current_value(name, value) for name, value in values.items()}
+    previous, previous_template = {name: context.config_leaf(name) for name in values}, tokenizer.chat_template
+    context.override(_SOURCE, **values)
+    try:
+        tokenizer.chat_template = own_template
+        serving = get_serving()
+        templates.initialize_templates(manager, manager.model_path, serving.chat_template, serving.completion_template)
+    except Exception:
+        context.override(_SOURCE, **previous)
+        tokenizer.chat_template = previous_template
+        raise
+    # The tokenizer manager caches some settings in attributes of the same name.
+    vars(manager).update({name: value for name, value in values.items() if name in vars(manager)})
+    http_server.get_global_state().template_manager = templates
+    _rebuild_handlers(manager.app.state._state, templates)
+    manager.groups.plain.renew_model()
+
+
+def _template_of_model(manager: Any) -> Any:
+    """The template in the model's files. SGLang overwrites the tokenizer's copy with ``--chat-template``."""
+    scratch = object.__new__(TokenizerManager)
+    scratch.server_args, scratch.is_generation = manager.server_args, manager.is_generation
+    scratch.model_config = copy.copy(manager.model_config)
+    scratch.model_config.is_multimodal = False  # a media processor would start a pool of processes
+    scratch.init_tokenizer_and_processor()
+    return scratch.tokenizer.chat_template
+
+
+def _rebuild_handlers(state: dict[str, Any], templates: TemplateManager) -> None:
+    """Construct SGLang's API handlers again, in their original order, because their constructors cache settings."""
+    for name in [name for name in state if "serving" in name]:
+        old = state[name]
+        chat = state["openai_serving_chat"]
+        known = vars(old) | {"template_manager": templates, "openai_serving_chat": chat, "chat_serving": chat}
+        new = type(old)(**{each: known[each] for each in inspect.signature(type(old)).parameters if each in known})
+        # Stored responses (--enable-response-store) outlive the reload.
+        vars(new).update(
+            {each: value for each, value in vars(old).items() if isinstance(value, dict) and "store" in each}
+        )
+        state[name] = new
