@@ -36,7 +36,7 @@ with warnings.catch_warnings():
 
 from options import parse_with_quick
 from servers import exit_on_sigterm
-from sglang_kevlar.protocol.launch import Paths
+from sglang_kevlar.config.plan import Paths
 
 REQUESTS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 CONTEXTS = (256, 512, 1024, 2048, 4096, 8192, 16384)

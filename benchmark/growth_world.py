@@ -1,7 +1,7 @@
 """The frontend's real actor over real sockets, with stand-ins for the worker groups, and what its turns cost.
 
-Everything between `submit` and the sockets is the server's own: `frontend.failover.Failover` with journal, router,
-hold queue, shadow plans and channels, `control.membership`, and for the watching `frontend.groups.WorkerGroups`. Of
+Everything between `submit` and the sockets is the server's own: `core.failover.Failover` with journal, router,
+hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.WorkerGroups`. Of
 the frontend only upstream's side (HTTP, tokenizer, detokenized text) is missing.
 """
 
@@ -37,30 +37,25 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 )
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
-from sglang_kevlar.control.membership import Event, GroupMembership, GroupReady  # noqa: E402
-from sglang_kevlar.control.outages import Outages  # noqa: E402
-from sglang_kevlar.control.routing import RequestRouter  # noqa: E402
-from sglang_kevlar.frontend.client_side import ClientSide  # noqa: E402
-from sglang_kevlar.frontend.failover import Failover  # noqa: E402
-from sglang_kevlar.frontend.groups import WorkerGroups  # noqa: E402
-from sglang_kevlar.frontend.outcome import RequestOutcome  # noqa: E402
-from sglang_kevlar.frontend.outputs import FENCED_RID  # noqa: E402
-from sglang_kevlar.frontend.requests import Requests  # noqa: E402
-from sglang_kevlar.frontend.tokenizer_manager import KevlarTokenizerManager  # noqa: E402
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter  # noqa: E402
-from sglang_kevlar.group_watch.loads import GroupLoadReader  # noqa: E402
-from sglang_kevlar.messages.requests import (  # noqa: E402
-    ResumedGenerateReqInput,
-    ShadowPlanReq,
-    StartedReqOutput,
-    register_wire_types,
-)
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths  # noqa: E402
+from sglang_kevlar.core.dispatcher import Requests  # noqa: E402
+from sglang_kevlar.core.failover import Failover  # noqa: E402
+from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef  # noqa: E402
+from sglang_kevlar.core.groups import WorkerGroups  # noqa: E402
+from sglang_kevlar.core.membership import Event, GroupMembership, GroupReady  # noqa: E402
+from sglang_kevlar.core.outcome import RequestOutcome  # noqa: E402
+from sglang_kevlar.core.output_processor import FENCED_RID  # noqa: E402
+from sglang_kevlar.core.response_sink import ClientSide  # noqa: E402
+from sglang_kevlar.core.routing import RequestRouter  # noqa: E402
+from sglang_kevlar.kv.replication.protocol import ShadowCounters  # noqa: E402
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
-from sglang_kevlar.protocol.group import GroupReportMessage, ProcessRef  # noqa: E402
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths  # noqa: E402
-from sglang_kevlar.protocol.shadow import ShadowCounters  # noqa: E402
+from sglang_kevlar.observability.outages import Outages  # noqa: E402
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter  # noqa: E402
+from sglang_kevlar.runtime.monitor.loads import GroupLoadReader  # noqa: E402
+from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, ShadowPlanReq, StartedReqOutput, register_wire_types  # noqa: E402
 
 #: text of every token, about as long as those of English
 TEXT = "word"

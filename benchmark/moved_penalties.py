@@ -19,7 +19,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from options import parse_with_quick
-from sglang_kevlar.plain_servers import penalties
+from sglang_kevlar.router.external import penalties
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPTS = ("Write a long story about a sailor who finds an island.", "Explain how a computer works, in detail.")

@@ -32,7 +32,7 @@ from network_failover import new_key
 from options import parse_with_quick
 from persistent_client import Answered, Ask, answer
 from servers import START_TIMEOUT, Launch, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 from stock_pair import StockPair
 
 #: tokens of prompts and answers; long prompts have --long tokens

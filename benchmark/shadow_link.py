@@ -37,20 +37,20 @@ from net.link_faults import Faults
 from options import parse_with_quick
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.cluster import keys
-from sglang_kevlar.control.shadow_link import SentSequence
+from sglang_kevlar.kv.replication.link_state import SentSequence
 
 torchvision_shim.install()
 
-from sglang_kevlar.protocol.launch import KevlarArgs  # noqa: E402
-from sglang_kevlar.protocol.shadow import SHADOW_VERSION, Layout, ShadowCounters, StoreAddress  # noqa: E402
-from sglang_kevlar.shadow.counters import CountersFile  # noqa: E402
-from sglang_kevlar.shadow.lines import Lines  # noqa: E402
-from sglang_kevlar.shadow.pool import Staged  # noqa: E402
-from sglang_kevlar.shadow.sender import ShadowSender  # noqa: E402
-from sglang_kevlar.shadow.server import Port, ShadowServer  # noqa: E402
-from sglang_kevlar.shadow.sockets import Network, listen  # noqa: E402
-from sglang_kevlar.shadow.store import ShadowStore  # noqa: E402
-from sglang_kevlar.transport import choose  # noqa: E402
+from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
+from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
+from sglang_kevlar.kv.replication.links import Lines  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
+from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, StoreAddress  # noqa: E402
+from sglang_kevlar.kv.replication.sender import ShadowSender  # noqa: E402
+from sglang_kevlar.kv.replication.server import Port, ShadowServer  # noqa: E402
+from sglang_kevlar.kv.replication.sockets import Network, listen  # noqa: E402
+from sglang_kevlar.kv.replication.store import ShadowStore  # noqa: E402
+from sglang_kevlar.kv.transport import choose  # noqa: E402
 
 BLOCK = 16
 #: of a rank: 8 layers of 2 KV heads of 128 bf16 values, as an eighth of a middling model has

@@ -131,11 +131,11 @@ class Group:
         import msgspec
         import zmq
 
-        from sglang_kevlar.processes.process import identify
-        from sglang_kevlar.protocol.group import GroupReportMessage, ProcessRef
-        from sglang_kevlar.protocol.launch import Paths
-        from sglang_kevlar.worker import group_files
-        from sglang_kevlar.worker.owners import ToOwners, further_frontends
+        from sglang_kevlar.config.plan import Paths
+        from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
+        from sglang_kevlar.runtime.processes.process import identify
+        from sglang_kevlar.runtime.supervisor import group_files
+        from sglang_kevlar.streams.shared_port.output_demux import ToOwners, further_frontends
 
         paths = Paths(run_dir)
         plan = plan_of(run_dir)
@@ -175,7 +175,7 @@ class Group:
     def turn(self, longest: float) -> None:
         import msgspec
 
-        from sglang_kevlar.protocol.group import REPORT_INTERVAL, KillGroupMessage
+        from sglang_kevlar.core.group_messages import REPORT_INTERVAL, KillGroupMessage
 
         if time.monotonic() > self._told + REPORT_INTERVAL:
             self._told = time.monotonic()
@@ -191,14 +191,14 @@ class Group:
 def plan_of(run_dir: str) -> Any:
     import msgspec
 
-    from sglang_kevlar.protocol.launch import LaunchPlan, Paths
+    from sglang_kevlar.config.plan import LaunchPlan, Paths
 
     return msgspec.json.decode(Path(Paths(run_dir).plan).read_bytes(), type=LaunchPlan)
 
 
 def group(run_dir: str, number: int, status_fd: int) -> None:
-    from sglang_kevlar.processes.process import die_with_parent
-    from sglang_kevlar.processes.status import StatusWriter
+    from sglang_kevlar.runtime.processes.process import die_with_parent
+    from sglang_kevlar.runtime.processes.status import StatusWriter
 
     die_with_parent()
     numbers = [number]
@@ -210,7 +210,7 @@ def group(run_dir: str, number: int, status_fd: int) -> None:
     from sglang_cpu import torchvision_shim
 
     torchvision_shim.install()
-    from sglang_kevlar.messages.requests import register_wire_types
+    from sglang_kevlar.worker.messages import register_wire_types
 
     register_wire_types()
     groups = [Group(run_dir, each) for each in numbers]
@@ -267,14 +267,14 @@ def stock(argv: list[str]) -> None:
 
 
 def serve(argv: list[str]) -> int:
-    from sglang_kevlar import config
-    from sglang_kevlar.launcher import main as launcher
+    from sglang_kevlar.config import cli
+    from sglang_kevlar.runtime.launcher import main as launcher
 
-    kevlar, upstream = config.split_args(argv)
+    kevlar, upstream = cli.split_args(argv)
     internal = launcher.Internal()
 
     def make(run_dir: Any) -> launcher.Commands:
-        real = launcher.engine_commands(run_dir, kevlar, internal, upstream, left_open=config.left_open(argv))
+        real = launcher.engine_commands(run_dir, kevlar, internal, upstream, left_open=cli.left_open(argv))
         own = [sys.executable, __file__, "--run-dir", run_dir.path, "--group"]
 
         def command(role: str, number: int) -> list[str]:

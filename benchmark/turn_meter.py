@@ -1,6 +1,6 @@
 """Runs a frontend, and writes down the turns of its event loop that took long.
 
-`stand_in` starts it in place of ``sglang_kevlar.frontend.main``. Each line of the file STAND_IN_TURNS is a JSON object:
+`stand_in` starts it in place of ``sglang_kevlar.server.main``. Each line of the file STAND_IN_TURNS is a JSON object:
 ``cpu``, the seconds of CPU time that the event loop's thread had before it could look at the clock again, ``at``, the
 time of the end (Unix), and ``doing``, what it did in the middle of that.
 """
@@ -15,14 +15,14 @@ import threading
 import time
 import traceback
 
-from sglang_kevlar.processes.process import die_with_parent, end_process
+from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 
 if __name__ == "__main__":
     die_with_parent()
     # This directory has modules with common names.
     sys.path[0] = os.getcwd()
 
-from sglang_kevlar.frontend import main as frontend
+from sglang_kevlar.server import main as frontend
 
 #: seconds between two looks at the clock: so much of other turns may be counted with a long one
 LOOK = 0.005

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
-from sglang_kevlar import config, join_config, shadow_sizing, support_matrix
+from sglang_kevlar import shadow_sizing
 from sglang_kevlar.chaos import __main__ as chaos
-from sglang_kevlar.cluster import serving
+from sglang_kevlar.cluster import join_config, serving
+from sglang_kevlar.config import cli, support_matrix
 from sglang_kevlar.ctl import __main__ as ctl
 from sglang_kevlar.install_engine import __main__ as install_engine
 from sglang_kevlar.router.flags import FLAGS
@@ -59,7 +60,7 @@ of requests whose worker group is lost:
 #: by the heading of their section
 COMMANDS = {
     "launch_server": Command(
-        config.split_args,
+        cli.split_args,
         "serves. It takes [SGLang's flags](#sglangs-flags), too. Times are in seconds.",
     ),
     "launch_worker_group": Command(
@@ -189,7 +190,7 @@ def _positionals(parser: argparse.ArgumentParser) -> list[str]:
 
 
 def page() -> str:
-    server = arguments(parser_of(config.split_args))
+    server = arguments(parser_of(cli.split_args))
     lines = [_INTRODUCTION]
     for name, command in COMMANDS.items():
         lines += _section(name, command, server if name == "launch_worker_group" else [])

@@ -31,7 +31,7 @@ from typing import Any
 
 import differential
 from sglang_kevlar.install_engine import host, pins
-from sglang_kevlar.worker.free_port import free_port
+from sglang_kevlar.runtime.supervisor.free_port import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT_IN = ROOT / "python/sglang_kevlar/demo/model"
@@ -127,7 +127,7 @@ def answers(url: str, kill: Running | None = None) -> list[tuple[list[int], bool
 
 
 def try_release(python: str, model: str, flags: list[str], ended: ExitStack, folder: str) -> bool:
-    module = "sglang.launch_server" if host.device() == "cuda" else "sglang_kevlar.stock"
+    module = "sglang.launch_server" if host.device() == "cuda" else "sglang_kevlar.runtime.stock"
     command = [python, "-m", module, "--model-path", model, *flags]
     servers = []
     for place in (1, 2):  # one after the other, because each measures how much memory is free

@@ -24,9 +24,9 @@ import torch.distributed as dist  # noqa: E402
 from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.layers.sampler import Sampler  # noqa: E402
 
-from sglang_kevlar.control.reforming import LEAVE, LEAVE_WITHIN  # noqa: E402
-from sglang_kevlar.worker import communicators, device_aborts  # noqa: E402
-from sglang_kevlar.worker.free_port import free_port  # noqa: E402
+from sglang_kevlar.reform import communicators, device_aborts  # noqa: E402
+from sglang_kevlar.reform.policy import LEAVE, LEAVE_WITHIN  # noqa: E402
+from sglang_kevlar.runtime.supervisor.free_port import free_port  # noqa: E402
 
 PATIENCE = 120.0
 

@@ -1,4 +1,4 @@
-"""What the frontend's actor (`frontend.failover.Failover`) needs around it, in memory and in virtual time."""
+"""What the frontend's actor (`core.failover.Failover`) needs around it, in memory and in virtual time."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from sglang.srt.managers.io_struct import BatchStrOutput as BatchStrOutput  # no
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput as TokenizedGenerateReqInput  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
-from sglang_kevlar.control.group_life import GroupLife  # noqa: E402
-from sglang_kevlar.control.membership import GroupReady  # noqa: E402
-from sglang_kevlar.control.shadow_partners import Place  # noqa: E402
-from sglang_kevlar.frontend import emptied_groups, failover, hand_overs, kv_discards, outputs, requests, second_opinion  # noqa: E402
-from sglang_kevlar.group_watch.interface import ChannelFull, QueuedChannel  # noqa: E402
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan  # noqa: E402
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan  # noqa: E402
+from sglang_kevlar.core import dispatcher, drain, failover, kv_discards, output_processor, retry  # noqa: E402
+from sglang_kevlar.core.group_lifecycle import GroupLife  # noqa: E402
+from sglang_kevlar.core.group_source import ChannelFull, QueuedChannel  # noqa: E402
+from sglang_kevlar.core.membership import GroupReady  # noqa: E402
+from sglang_kevlar.kv.disaggregation import handoff  # noqa: E402
+from sglang_kevlar.kv.replication.partners import Place  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 
 
@@ -61,7 +62,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 def run_virtual(loop: VirtualLoop, main: Coroutine[Any, Any, Any]) -> Any:
     """Run ``main`` in the time of ``loop``, in which the actor and its helpers live, too."""
     with contextlib.ExitStack() as patches:
-        for module in (emptied_groups, failover, hand_overs, kv_discards, outputs, requests, second_opinion):
+        for module in (drain, failover, handoff, kv_discards, output_processor, dispatcher, retry):
             patches.enter_context(patch.object(module, "time", loop))
         try:
             return loop.run_until_complete(main)

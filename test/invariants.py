@@ -1,4 +1,4 @@
-"""What must hold between any two calls of the books that `sglang_kevlar.control` keeps."""
+"""What must hold between any two calls of the books that `sglang_kevlar.core` keeps."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections import Counter
 from functools import singledispatch
 from typing import Any
 
-from sglang_kevlar.control.directory import Directory
-from sglang_kevlar.control.journal import Journal
-from sglang_kevlar.control.records import Source
-from sglang_kevlar.control.replication import Replication, _bytes
-from sglang_kevlar.control.shadow_index import StoreIndex
-from sglang_kevlar.protocol.records import EndedMessage, OpenedMessage, UnrecordedMessage, name_of
+from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.kv.replication.index import StoreIndex
+from sglang_kevlar.streams.peers.directory import Directory
+from sglang_kevlar.streams.peers.protocol import EndedMessage, OpenedMessage, UnrecordedMessage, name_of
+from sglang_kevlar.streams.peers.record_store import Source
+from sglang_kevlar.streams.peers.replication import Replication, _bytes
 
 
 @singledispatch

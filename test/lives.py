@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from sglang_kevlar.control.detection import EpochWatch
-from sglang_kevlar.control.group_life import GroupLife, KnownGroup, State
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import EpochWatch
+from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup, State
 
 ARGS = KevlarArgs()
 

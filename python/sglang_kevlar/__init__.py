@@ -15,7 +15,7 @@ __all__ = ["Engine", "__version__"]
 def __getattr__(name: str) -> Any:
     # The import must wait until someone needs it: the launcher imports this package but must not import torch.
     if name == "Engine":
-        from sglang_kevlar import engine_required
+        from sglang_kevlar.runtime import engine_required
 
         engine_required.raise_without_engine()
         from sglang_kevlar.engine import Engine

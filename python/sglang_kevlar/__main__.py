@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_HELP, end="")
         return 0 if given else 2
     if given[0] in ("--version", "version"):
-        from sglang_kevlar.launcher.main import version_text
+        from sglang_kevlar.runtime.launcher.main import version_text
 
         print(version_text())
         return 0

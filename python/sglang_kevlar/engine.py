@@ -8,10 +8,10 @@ import os
 import subprocess
 from typing import Any
 
-from sglang_kevlar import config
-from sglang_kevlar.processes.status import start_launcher
-from sglang_kevlar.protocol.files import read_json
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config import cli
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.runtime.processes.status import start_launcher
 
 # This must be set before anything imports SGLang, whose plug-in then knows that it runs in one of our processes.
 os.environ["SGLANG_KEVLAR"] = "1"
@@ -22,9 +22,9 @@ from sglang_kevlar.upstream import patches
 patches.install()
 torchvision_shim.install()
 
-from sglang_kevlar.frontend.groups_engine import GroupsEngine  # noqa: E402
-from sglang_kevlar.frontend.language import EngineBackend  # noqa: E402
-from sglang_kevlar.frontend.main import load_upstream  # noqa: E402
+from sglang_kevlar.server.engine_launch import GroupsEngine  # noqa: E402
+from sglang_kevlar.server.lang_backend import EngineBackend  # noqa: E402
+from sglang_kevlar.server.main import load_upstream  # noqa: E402
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class Engine(GroupsEngine):
         self._language: EngineBackend | None = None
         if "server_args" not in kwargs:
             kwargs.setdefault("log_level", "error")
-        self._start_groups(config.engine_flags(kwargs))
+        self._start_groups(cli.engine_flags(kwargs))
         try:
             super().__init__(server_args=load_upstream(type(self).plan))
         except BaseException:
@@ -66,7 +66,7 @@ class Engine(GroupsEngine):
 
     def _start_groups(self, flags: list[str]) -> None:
         # Check our own flags here, so that an error appears in this process.
-        if config.split_args(flags)[0].listen is not None:
+        if cli.split_args(flags)[0].listen is not None:
             raise EngineStartError("listen: worker groups of other hosts join a server, not an Engine")
         self._launcher, status = start_launcher(["--groups-only", *flags])
         prepared = status.wait()
@@ -116,7 +116,7 @@ def to_flags(arguments: dict[str, Any]) -> list[str]:
     for name, value in arguments.items():
         if value is None or value is False:
             continue
-        flags.append(config.option(name))
+        flags.append(cli.option(name))
         if name == "lora_paths":
             flags += _lora_path_values(value)
         elif isinstance(value, dict):

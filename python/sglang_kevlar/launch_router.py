@@ -9,13 +9,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar import config, engine_required
+from sglang_kevlar.config import cli, flag_errors, given_flags
 from sglang_kevlar.install_engine import pins
-from sglang_kevlar.launcher import given_flags, signals, wrong_flags
 from sglang_kevlar.router import RouterArgs, launch_router, parse_router_args
 from sglang_kevlar.router.arguments import parsed
 from sglang_kevlar.router.launch import ALWAYS, split, surprises
 from sglang_kevlar.router.translation import report, translate
+from sglang_kevlar.runtime import engine_required
+from sglang_kevlar.runtime.launcher import signals
 
 __all__ = ["RouterArgs", "launch_router", "parse_router_args", "run"]
 
@@ -56,26 +57,26 @@ def run(argv: Sequence[str]) -> int:
     given = {token.partition("=")[0] for token in others}
     for flag in _OTHERS:
         if flag in given:
-            config.refuse(f"{flag}: a router has none; python -m sglang_kevlar.launch_server takes --worker-urls, too")
+            cli.refuse(f"{flag}: a router has none; python -m sglang_kevlar.launch_server takes --worker-urls, too")
     values = parsed(theirs)
     translation = translate(values)
     if "--check" in argv:
         print(report(translation.notes), flush=True)
     if translation.problem:
-        config.refuse(translation.problem)
+        cli.refuse(translation.problem)
     flags = [*ALWAYS, *translation.argv, *others]
     if "--check" in argv:
-        kevlar, upstream_flags = config.split_args(flags)
-        wrong_flags.exit_on_mistake(upstream_flags, needs_model=False)
+        kevlar, upstream_flags = cli.split_args(flags)
+        flag_errors.exit_on_mistake(upstream_flags, needs_model=False)
         if (own := pins.installed_version()) is not None:
-            from sglang_kevlar.plain_servers import release  # which needs packages that SGLang brings
+            from sglang_kevlar.router.external import release  # which needs packages that SGLang brings
 
             for line in release.check(own, kevlar, given_flags.value(upstream_flags, "--api-key")):
                 print(line)
         return 0
     if "--version" not in given:
         engine_required.exit_without_engine()
-    from sglang_kevlar.launcher import main
+    from sglang_kevlar.runtime.launcher import main
 
     for line in surprises(translation):
         main.log(line)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar import engine_required
+from sglang_kevlar.runtime import engine_required
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -21,48 +21,48 @@ def launch_server(
     """Serve until a signal ends the server, like ``sglang.srt.entrypoints.http_server.launch_server``.
 
     ``settings`` are flags of SGLang-Kevlar, such as ``worker_groups=2``. ``launch_callback`` is called when the server
-    is healthy. Raises ValueError for settings that cannot work, and `launcher.started.ServerFailed`.
+    is healthy. Raises ValueError for settings that cannot work, and `runtime.launcher.embedded.ServerFailed`.
     """
     engine_required.raise_without_engine()
-    from sglang_kevlar.launcher import started
+    from sglang_kevlar.runtime.launcher import embedded
     from sglang_kevlar.upstream.server_args_flags import flags_of
 
     flags = [*_own_flags(settings), *flags_of(server_args)]
-    started.serve(flags, f"{server_args.url()}/health", launch_callback)
+    embedded.serve(flags, f"{server_args.url()}/health", launch_callback)
 
 
 def _own_flags(settings: dict[str, Any]) -> list[str]:
     import msgspec
 
-    from sglang_kevlar import config
-    from sglang_kevlar.protocol.launch import KevlarArgs
+    from sglang_kevlar.config import cli
+    from sglang_kevlar.config.plan import KevlarArgs
 
     unknown = sorted(settings.keys() - set(KevlarArgs.__struct_fields__))
     if unknown:
         raise TypeError(f"launch_server() got an unexpected keyword argument {unknown[0]!r}")
     try:
-        problem = config.bad_value(msgspec.structs.asdict(msgspec.convert(settings, KevlarArgs)))
+        problem = cli.bad_value(msgspec.structs.asdict(msgspec.convert(settings, KevlarArgs)))
     except msgspec.ValidationError as error:
         problem = str(error)
     if problem:
         raise ValueError(problem)
-    return config.to_flags(settings)
+    return cli.to_flags(settings)
 
 
 def run(argv: Sequence[str]) -> int:
     """Serve with these flags until the end. Returns the exit status."""
-    from sglang_kevlar.launcher import signals
+    from sglang_kevlar.runtime.launcher import signals
 
     signals.end_at_once()  # this comes before the other imports, which take a while
     if "--version" not in argv:
         engine_required.exit_without_engine()
-    from sglang_kevlar import config
-    from sglang_kevlar.launcher import given_flags, main
+    from sglang_kevlar.config import cli, given_flags
+    from sglang_kevlar.runtime.launcher import main
 
     others = given_flags.given(argv) & {"--listen", "--worker-urls", "--help", "-h", "--stock"}
     if given_flags.value(argv, "--worker-groups") == "0" and not others:
         somebody = "somebody has to serve (sglang_kevlar.launch_router waits for servers)"
-        config.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {somebody}")
+        cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {somebody}")
     return main.run(argv)
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar import engine_required
-from sglang_kevlar.launcher import signals
+from sglang_kevlar.runtime import engine_required
+from sglang_kevlar.runtime.launcher import signals
 
 
 def run(argv: Sequence[str]) -> int:
@@ -14,7 +14,7 @@ def run(argv: Sequence[str]) -> int:
     signals.end_at_once()  # this comes before the other imports, which take a while
     if not {"-h", "--help", "--version"} & set(argv):
         engine_required.exit_without_engine()
-    from sglang_kevlar.launcher import join
+    from sglang_kevlar.cluster import join
 
     return join.run(argv)
 

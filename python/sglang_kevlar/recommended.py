@@ -15,8 +15,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from sglang_kevlar import support_matrix
-from sglang_kevlar.support_served import KINDS, SERVED
+from sglang_kevlar.config import support_matrix
+from sglang_kevlar.config.support_served import KINDS, SERVED
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 #: Models of which a tiny one with random weights and the same architecture ran here, with the test that lost a worker

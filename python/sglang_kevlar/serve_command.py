@@ -7,8 +7,9 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar import config, engine_required
-from sglang_kevlar.launcher import signals, wrong_flags
+from sglang_kevlar.config import cli, flag_errors
+from sglang_kevlar.runtime import engine_required
+from sglang_kevlar.runtime.launcher import signals
 from sglang_kevlar.upstream.releases import UpstreamMismatch
 
 
@@ -23,9 +24,7 @@ def launch_flags(argv: Sequence[str]) -> list[str]:
             continue
         kind = value if equals else next(rest, "")
         if kind not in ("auto", "llm", "kevlar"):
-            config.refuse(
-                f"--model-type {kind}: only auto, llm and kevlar are served here; sglang serve has the others"
-            )
+            cli.refuse(f"--model-type {kind}: only auto, llm and kevlar are served here; sglang serve has the others")
     if flags and not flags[0].startswith("-"):
         flags.insert(0, "--model-path")
     return flags
@@ -70,7 +69,7 @@ def run(argv: Sequence[str]) -> int:
         if not {"-h", "--help", "--version"} & {*flags}:
             engine_required.exit_without_engine()
             if "--stock" not in flags:  # a wrong flag is said before a model is fetched
-                wrong_flags.exit_on_mistake(config.split_args(flags)[1], needs_model=False)
+                flag_errors.exit_on_mistake(cli.split_args(flags)[1], needs_model=False)
             # The user's own flags come later, so they count.
             flags = [*demo.flags(), *flags]
     return launch_server.run(flags)

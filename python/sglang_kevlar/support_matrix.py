@@ -1,191 +1,42 @@
-"""Every flag of the supported SGLang versions is refused by name, served with a remark, or passed through.
-
-docs/flags.md has all that is refused or has a remark. `recommended` judges commands that SGLang recommends.
-``python -m sglang_kevlar.support_matrix --markdown`` prints the tables; ``--update FILE`` writes them into a document.
-"""
-
-from __future__ import annotations
+"""``python -m sglang_kevlar.support_matrix``: prints the support tables of SGLang's flags (`config.support_matrix`)."""
 
 import sys
-import textwrap
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cache
-from pathlib import Path
-from typing import Any
 
-from sglang_kevlar.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED, Kind, Served
-from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT, RefusedFlag
-from sglang_kevlar.upstream.releases import SUPPORTED, base_of, table_text, tested_version
+from sglang_kevlar.config.support_matrix import (
+    BEGIN,
+    END,
+    OF_NODES,
+    fields_of,
+    help_text,
+    in_document,
+    in_use,
+    known_fields,
+    main,
+    markdown,
+    model_refusals,
+    option,
+    refusals,
+    unknown,
+    use,
+)
 
-#: options that are not spelled like their field
-_OPTIONS = {"ep_join_mode": "--elastic-ep-join-mode", "ep_join_rank_offset": "--elastic-ep-join-rank-offset"}
-_OFF = ("", "0", "false", "no", "off")
-
-
-@cache
-def fields_of(version: str) -> frozenset[str]:
-    """Names of all ServerArgs fields of an SGLang version. Some lists only have the difference from another version."""
-    lines = table_text("flags", version).splitlines()
-    names = [line for line in lines if line and not line.startswith("#")]
-    if (base := base_of(version)) is None:
-        return frozenset(names)
-    added, removed = ({name[1:] for name in names if name[0] == sign} for sign in "+-")
-    return (fields_of(base) - removed) | added
-
-
-def known_fields() -> frozenset[str]:
-    """Names of the fields of the installed version."""
-    return fields_of(tested_version())
-
-
-#: How a group on several hosts looks to the checks: like one that is on one host.
-OF_NODES: dict[str, Any] = {"nnodes": 1, "node_rank": 0, "dist_init_addr": None}
-
-
-def option(field: str) -> str:
-    """The command-line option of a ServerArgs field."""
-    return _OPTIONS.get(field, "--" + field.replace("_", "-"))
-
-
-def unknown(fields: Iterable[str]) -> list[str]:
-    """Those that our lists do not have, which means that this is another version of SGLang."""
-    known = known_fields()
-    return [name for name in fields if name not in known]
-
-
-def refusals(
-    value_of: Callable[[str], Any], environment: Mapping[str, str], known: Collection[str] | None = None
-) -> list[str]:
-    """A message for each flag and environment variable that we do not serve.
-
-    ``value_of`` returns the value of a field. ``known``: the fields of the version; None: of the installed one.
-    """
-    found = []
-    known = known_fields() if known is None else known
-    for row in REFUSED:
-        if row.field not in known:
-            continue
-        value = value_of(row.field)
-        if row.applies(value):
-            shown = option(row.field) if value is True else f"{option(row.field)} {value}"
-            found.append(f"{shown}: {row.reason}")
-    for name, reason in REFUSED_ENVIRONMENT.items():
-        if environment.get(name, "").lower() not in _OFF:
-            found.append(f"{name} in the environment: {reason}")
-    return found
-
-
-def in_use(
-    given: Callable[[str], Any],
-    decided: Callable[[str], Any],
-    default: Callable[[str], Any],
-    known: Collection[str] | None = None,
-) -> list[Served]:
-    """The rows of `SERVED` that apply to a launch.
-
-    The first three functions return the value of a field: the one that the operator gave, the one that SGLang made of
-    it, and its default. ``known``: as for `refusals`.
-    """
-    known = known_fields() if known is None else known
-
-    def applies(row: Served) -> bool:
-        if row.applies is not None:
-            return row.applies(decided(row.field))
-        return bool(given(row.field) != default(row.field))
-
-    return [row for row in SERVED if row.field in known and applies(row)]
-
-
-def help_text() -> str:
-    """What `--help` says about requests at a failover."""
-    lines = [
-        "Requests of a lost worker group",
-        "  They are continued exactly: the answer is the one that the client would have got. Three kinds of SGLang's "
-        "flags differ:",
-        f"  {AGAIN}, with {_uses([row for row in SERVED if row.fate == AGAIN])}",
-        f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.fate == ERROR])}",
-        f"  refused at the start: {_uses(REFUSED)}",
-    ]
-    return (
-        "\n".join(textwrap.fill(line, 100, subsequent_indent="    ", break_on_hyphens=False) for line in lines) + "\n"
-    )
-
-
-def _uses(rows: Sequence[RefusedFlag | Served]) -> str:
-    """The flags, with the values that each row is about, without those that the installed version lacks."""
-    known = known_fields()
-    return ", ".join(use(option(row.field), row).replace("`", "") for row in rows if row.field in known)
-
-
-def use(name: str, row: RefusedFlag | Served) -> str:
-    return name if row.when in ("", "set") else f"{name} {row.when}"
-
-
-def model_refusals(model_config: Any) -> list[str]:
-    """Reasons to refuse a model by its config. Kept for existing callers: multimodal models are no longer refused."""
-    return []
-
-
-def markdown() -> str:
-    """The tables of SGLang's flags, as docs/flags.md shows them."""
-    refused = [(_option_with_versions(row.field), row.when, _sentence(row.reason)) for row in REFUSED]
-    refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
-    served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
-    served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
-    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "never ran", row.remark) for name, row in served]
-    dropped = []
-    for flag in DROPPED:
-        without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
-        dropped.append((f"`{option(flag.field)}` ({without})", _sentence(flag.reason)))
-    listed = {row.field for row in REFUSED} | {row.field for row in SERVED}
-    others = " and ".join(f"{len(fields_of(version) - listed)} of SGLang {version}" for version in SUPPORTED)
-    return (
-        _table(("Refused", "When", "Why"), refused)
-        + _table(("Served", "Requests of a lost group", "Tested by", "Remark"), rows)
-        + _table(("Accepted, and does nothing", "Why"), dropped)
-        + f"The other arguments ({others}) pass through with their meaning, and requests are {EXACTLY}.\n"
-    )
-
-
-def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = (" | ".join(cell.replace("|", r"\|") for cell in row) for row in (header, ["---"] * len(header), *rows))
-    return "".join(f"| {line} |\n" for line in lines) + "\n"
-
-
-def _option_with_versions(field: str) -> str:
-    """The option, followed by the SGLang versions that have it unless all do."""
-    versions = [version for version in SUPPORTED if field in fields_of(version)]
-    return f"`{option(field)}`" + ("" if len(versions) == len(SUPPORTED) else f" ({', '.join(versions)})")
-
-
-def _sentence(text: str) -> str:
-    return text[0].upper() + text[1:] + "."
-
-
-#: ``--update`` replaces the text between these two lines.
-BEGIN, END = "<!-- generated: flags -->", "<!-- end of generated -->"
-
-
-def in_document(text: str) -> str:
-    """``text`` with the current tables between ``BEGIN`` and ``END``."""
-    before, _, rest = text.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise SystemExit(f"the document has no lines {BEGIN} and {END}; add them where the tables belong")
-    return f"{before}{BEGIN}\n{markdown()}{END}{after}"
-
-
-def main(argv: Sequence[str]) -> int:
-    match list(argv):
-        case ["--markdown"]:
-            print(markdown(), end="")
-        case ["--update", document]:
-            path = Path(document)
-            path.write_text(in_document(path.read_text(encoding="utf-8")), encoding="utf-8")
-        case _:
-            raise SystemExit("usage: python -m sglang_kevlar.support_matrix --markdown | --update FILE")
-    return 0
-
+__all__ = [
+    "BEGIN",
+    "END",
+    "OF_NODES",
+    "fields_of",
+    "help_text",
+    "in_document",
+    "in_use",
+    "known_fields",
+    "main",
+    "markdown",
+    "model_refusals",
+    "option",
+    "refusals",
+    "unknown",
+    "use",
+]
 
 if __name__ == "__main__":
     raise SystemExit(main(sys.argv[1:]))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from services import TOOLS, Services, run, until, write
 
-from sglang_kevlar.worker.free_port import free_port
+from sglang_kevlar.runtime.supervisor.free_port import free_port
 
 #: Users that every cluster has, with their groups.
 USERS = {

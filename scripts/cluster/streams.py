@@ -20,9 +20,9 @@ from typing import TextIO
 import aiohttp
 import msgspec
 
-from sglang_kevlar.chaos.answers import Answer, Reference
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.report import Report
+from sglang_kevlar.chaos.responses import Answer, Reference
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.chaos.verdict import Tally
 

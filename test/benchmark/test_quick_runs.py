@@ -22,7 +22,7 @@ import pytest
 import warm
 
 from net.hosts import unavailable
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmark"

@@ -16,11 +16,11 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
-from sglang_kevlar.frontend.endpoints import install  # noqa: E402
-from sglang_kevlar.frontend.history import History  # noqa: E402
 from sglang_kevlar.observability.events import FailoverEvents  # noqa: E402
+from sglang_kevlar.observability.history import History  # noqa: E402
 from sglang_kevlar.observability.latency import RollingLatency  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
+from sglang_kevlar.server.endpoints import install  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 

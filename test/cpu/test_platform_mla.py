@@ -20,7 +20,7 @@ pytest.importorskip("sglang")
 from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool  # noqa: E402
 
 from sglang_cpu import batch_invariance, mla_attention  # noqa: E402
-from sglang_kevlar.shadow.pool import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.shadow import sender
+from sglang_kevlar.kv.replication import sender
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
@@ -79,7 +79,7 @@ def on_simulated_gpu() -> None:
     sys.path.append(str(Path(__file__).parents[1] / "gpu_simulated"))
     import simulated_sglang
 
-    from sglang_kevlar.worker.weights import kept_on_device
+    from sglang_kevlar.weights.rank import persistent_gpu
 
     simulated_sglang.prepare()
     measured, full = torch.cuda.mem_get_info, os.environ["KEVLAR_TEST_FULL_GPU"]
@@ -89,4 +89,4 @@ def on_simulated_gpu() -> None:
         return 1 << 20 if os.path.exists(full) else free, total
 
     torch.cuda.mem_get_info = memory
-    kept_on_device._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._LARGE = 1 << 14  # the model is tiny

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from resume_engine import Request, ResumeEngine
 
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resume_state import ResumeState
 
 THINK_END = 4
 TOKENS = 32

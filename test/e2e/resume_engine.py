@@ -28,9 +28,9 @@ from sglang.srt.managers.detokenizer_manager import run_detokenizer_process  # n
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput  # noqa: E402
 from sglang.srt.managers.scheduler import run_scheduler_process  # noqa: E402
 
-from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed, register_wire_types  # noqa: E402
-from sglang_kevlar.protocol.resume import ResumeState  # noqa: E402
+from sglang_kevlar.core.resume_state import ResumeState  # noqa: E402
 from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
+from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed, register_wire_types  # noqa: E402
 
 
 class WithEnvironment:

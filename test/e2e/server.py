@@ -36,8 +36,8 @@ _ports = random.SystemRandom()
 def free_port() -> int:
     """A free port that stays free until the test's server binds it.
 
-    It is below the ports at which the ranks of other servers meet (`worker.free_port`), and below the ephemeral ones.
-    Each port is given once, and of two pytest workers one gets the odd ports.
+    It is below the ports at which the ranks of other servers meet (`runtime.supervisor.free_port`), and below the
+    ephemeral ones. Each port is given once, and of two pytest workers one gets the odd ports.
     """
     odd = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:

@@ -19,8 +19,8 @@ from test_chaos import run_chaos
 from test_shadow import tokens, wait_linked
 
 from sglang_kevlar.chaos.processes import ask
-from sglang_kevlar.protocol.chaos import CorruptOrder
-from sglang_kevlar.protocol.launch import Paths
+from sglang_kevlar.chaos.protocol import CorruptOrder
+from sglang_kevlar.config.plan import Paths
 
 PREFIX = "def main():\n    return the value of a list\n" * 40
 SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}

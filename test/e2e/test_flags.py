@@ -1,6 +1,6 @@
 """Flags about a server's surroundings, and what comes beside tokens, while groups are lost: as the table of flags says.
 
-`sglang_kevlar/support_served.py` names this file for each flag that it starts.
+`sglang_kevlar/config/support_served.py` names this file for each flag that it starts.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from measured_load import MeasuredLoad
 from server import Server
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.protocol.launch import EXIT_CONFIG
+from sglang_kevlar.config.plan import EXIT_CONFIG
 from waiting import eventually
 
 pytestmark = pytest.mark.slow

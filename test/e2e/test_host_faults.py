@@ -25,8 +25,8 @@ from test_shadow import assert_same, flush, run_all
 
 from net.hosts import Hosts, unavailable
 from net.link_faults import Faults
-from sglang_kevlar.group_watch.heartbeat import HeartbeatReader
-from sglang_kevlar.protocol.heartbeat import Phase
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
+from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from waiting import eventually, gone
 
 pytestmark = [

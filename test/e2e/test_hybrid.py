@@ -14,7 +14,7 @@ from test_lone_group import run_through_a_kill
 from test_neighbour_kv import check as check_moved
 from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 
-from sglang_kevlar.pool_memory.recurrent_states import INTERVAL
+from sglang_kevlar.kv.persistent.recurrent_states import INTERVAL
 
 PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}

@@ -14,10 +14,10 @@ from cases import Answer, Case
 from server import Server
 from test_shadow import CHECKS, flush, request, run_all, tokens, update
 
-from sglang_kevlar.group_watch.heartbeat import HeartbeatReader
-from sglang_kevlar.processes.process import DUMP_STACKS
-from sglang_kevlar.protocol.heartbeat import Phase
-from sglang_kevlar.protocol.launch import Paths
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
+from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
+from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 
 PROMPT = 600
 #: the KV of `check` fits into the pool, and not much more

@@ -315,7 +315,7 @@ def test_no_false_alarm(server: Server) -> None:
 
 
 def test_a_large_batch_is_answered_in_order(server: Server) -> None:
-    """`frontend.large_batches` prepares more than 128 answers in portions."""
+    """`server.large_batches` prepares more than 128 answers in portions."""
     server.wait_ready()
     prompts = [[100 + number, 200, 300] for number in range(150)]
     greedy = {"temperature": 0, "max_new_tokens": 2}

@@ -17,7 +17,7 @@ from restless_clients import RestlessClients
 from server import Server, free_port
 from test_shadow import request, tokens
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 from tiers import short_and_soak
 
 #: seconds in which an answer has to go on, or to end, when a server has died

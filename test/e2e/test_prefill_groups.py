@@ -12,7 +12,7 @@ from cases import Answer, Case, native
 from server import Server
 from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 PREFILL, DECODE = 0, 1
 

@@ -22,7 +22,7 @@ from resume_cases import (
 )
 from resume_engine import Request, ResumeEngine
 
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resume_state import ResumeState
 
 PORT = 33900
 

@@ -18,7 +18,7 @@ import resume_engine
 from resume_cases import cases, derived_cases
 from resume_engine import ResumeEngine, WithEnvironment
 
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.releases import tested_version
 

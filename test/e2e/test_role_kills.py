@@ -19,7 +19,7 @@ from server import Server
 from test_prefill_groups import TRANSFER
 from test_shadow import request, tokens
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 from tiers import short_and_soak
 
 #: seconds between two kills, at most, if there are groups of both roles

@@ -14,7 +14,7 @@ from test_prefill_groups import LONG, TRANSFER, check_handed_over, kill_after_ha
 from test_shadow import flush, run_all
 
 from net.hosts import Hosts, unavailable
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
 

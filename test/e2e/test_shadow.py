@@ -20,8 +20,8 @@ from cases import Answer, Case
 from server import Server
 
 import monitoring
-from sglang_kevlar import transport
 from sglang_kevlar.cluster import keys
+from sglang_kevlar.kv import transport
 
 #: tokens that a redirected request may compute again; the rest of its context is in the shadow
 RECOMPUTED = 32

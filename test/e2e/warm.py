@@ -45,13 +45,13 @@ import setproctitle
 
 #: what is forked when a server starts it; everything else is executed as always
 MODULES = {
-    "sglang_kevlar.launcher.main",
-    "sglang_kevlar.launcher.join",
-    "sglang_kevlar.launcher.prepare",
-    "sglang_kevlar.frontend.main",
-    "sglang_kevlar.gateway.main",
-    "sglang_kevlar.worker.supervisor",
-    "sglang_kevlar.worker.template",
+    "sglang_kevlar.runtime.launcher.main",
+    "sglang_kevlar.cluster.join",
+    "sglang_kevlar.runtime.launcher.prepare",
+    "sglang_kevlar.server.main",
+    "sglang_kevlar.cluster.gateway.main",
+    "sglang_kevlar.runtime.supervisor.main",
+    "sglang_kevlar.runtime.supervisor.forkserver",
     # What is started cold, because a start from the template failed, has no time for the imports either.
     "sglang_kevlar.worker.rank",
     "sglang_kevlar.worker.detokenizer",
@@ -75,12 +75,12 @@ _LIBRARIES = (
 )
 #: What supervisors, launchers and templates import. Forks of a process with as little take milliseconds.
 _SUPERVISION = (
-    "sglang_kevlar.worker.supervisor",
-    "sglang_kevlar.worker.template",
-    "sglang_kevlar.worker.nodes",
-    "sglang_kevlar.worker.follower",
-    "sglang_kevlar.worker.head",
-    "sglang_kevlar.launcher.main",
+    "sglang_kevlar.runtime.supervisor.main",
+    "sglang_kevlar.runtime.supervisor.forkserver",
+    "sglang_kevlar.cluster.multinode.main",
+    "sglang_kevlar.cluster.multinode.follower",
+    "sglang_kevlar.cluster.multinode.head",
+    "sglang_kevlar.runtime.launcher.main",
 )
 _MESSAGE = 1 << 17
 _IMPORTS = 300.0
@@ -260,7 +260,8 @@ class _Origin:
         self._prometheus = tempfile.TemporaryDirectory()
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._lock = threading.Lock()
-        from sglang_kevlar.worker import bootstrap, template
+        from sglang_kevlar.runtime import bootstrap
+        from sglang_kevlar.runtime.supervisor import forkserver as template
 
         environment = {
             **os.environ,
@@ -344,7 +345,7 @@ def _import_all() -> None:
     from sglang.srt.entrypoints import http_server  # noqa: F401
     from sglang.srt.plugins import load_plugins
 
-    from sglang_kevlar.worker import template
+    from sglang_kevlar.runtime.supervisor import forkserver as template
 
     load_plugins()
     template._import_the_rest()
@@ -353,7 +354,7 @@ def _import_all() -> None:
     for module in ("launch_server", "support_matrix", "launcher.main", "launcher.join", "upstream.saved_args"):
         importlib.import_module(f"sglang_kevlar.{module}")
     for module in ("endpoints", "middleware", "admin_port", "groups_engine", "kept.endpoints"):
-        importlib.import_module(f"sglang_kevlar.frontend.{module}")
+        importlib.import_module(f"sglang_kevlar.server.{module}")
     if reason := template.why_not_forkable():
         raise RuntimeError(reason)
 
@@ -560,8 +561,8 @@ def _import_all_and_serve(channel: socket.socket) -> None:
     gc.disable()
     _import_all()
     from sglang_kevlar import engine
-    from sglang_kevlar.launcher import started
-    from sglang_kevlar.processes import process
+    from sglang_kevlar.runtime.launcher import embedded as started
+    from sglang_kevlar.runtime.processes import process
 
     engine.subprocess = process.subprocess = started.subprocess = _Subprocess  # type: ignore[assignment]
     gc.collect()
@@ -593,8 +594,8 @@ def main() -> None:
         importlib.import_module(library)
     assert "sglang" not in sys.modules
     if imported is Imported.SUPERVISION:
-        from sglang_kevlar.launcher import started
-        from sglang_kevlar.processes import process
+        from sglang_kevlar.runtime.launcher import embedded as started
+        from sglang_kevlar.runtime.processes import process
 
         assert "torch" not in sys.modules
         # What tests start in place of ours.

@@ -19,8 +19,8 @@ from typing import Any
 
 import torch
 
-from sglang_kevlar.pool_memory.device_memory import DeviceTensors
-from sglang_kevlar.processes.lasting_memory import DescriptorKeeper
+from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
+from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
 
 SLOTS, ROW = 512, 4096
 #: until here the process has waited for the device, and until there it has queued writes

@@ -19,8 +19,8 @@ torchvision_shim.install()
 
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool  # noqa: E402
 
-from sglang_kevlar.shadow.blocks import pack  # noqa: E402
-from sglang_kevlar.shadow.pool import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 
 SLOTS, LAYERS, TOKENS = 256, 3, 64

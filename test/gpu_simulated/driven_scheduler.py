@@ -18,19 +18,19 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from release_lines import IS_0_5
-from sglang_kevlar.control.shadow_keys import KeyChain, block_tokens, root_key
-from sglang_kevlar.control.shadow_link import SentSequence, ShadowLink
-from sglang_kevlar.messages.requests import as_resumed
-from sglang_kevlar.protocol.resume import ResumeState
-from sglang_kevlar.protocol.shadow import ShadowCounters
-from sglang_kevlar.shadow.blocks import pack
-from sglang_kevlar.shadow.export import Exporter
-from sglang_kevlar.shadow.lookup import PromoteReq
-from sglang_kevlar.shadow.pool import PoolRows, Staged
-from sglang_kevlar.shadow.promote import Promoter
-from sglang_kevlar.shadow.rank import _stream_of_passes
+from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.kv.replication.blocks import pack
+from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
+from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.lookup import PromoteReq
+from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged
+from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.kv.replication.rank import _stream_of_passes
+from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.bootstrap import describe
+from sglang_kevlar.worker.messages import as_resumed
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 #: names the weights

@@ -13,9 +13,9 @@ import simulated_gpu
 import torch
 from driven_scheduler import DrivenScheduler, requests, run, server_args
 
-from sglang_kevlar.worker import communicators, retirement
-from sglang_kevlar.worker.epoch_loop import EpochLoop, EpochOver
-from sglang_kevlar.worker.kept_model import KeptModel
+from sglang_kevlar.reform import communicators, teardown
+from sglang_kevlar.reform.epoch_loop import EpochLoop, EpochOver
+from sglang_kevlar.reform.retained_model import KeptModel
 
 #: In the second epoch the rank is asked to leave before this step, while requests run.
 LEAVES = 7
@@ -23,8 +23,8 @@ LEAVES = 7
 
 def main() -> None:
     args = server_args(sys.argv[1])
-    retirement.prepare()
-    names, kept, loop = retirement.Names(), KeptModel(), EpochLoop()
+    teardown.prepare()
+    names, kept, loop = teardown.Names(), KeptModel(), EpochLoop()
     kept.load(args, 0, 0, 0)
     gc.collect()
     gc.freeze()
@@ -53,7 +53,7 @@ def main() -> None:
         if epoch == 2:
             break
         kept.unbind()
-        retirement.retire(scheduler, None)  # type: ignore[arg-type]
+        teardown.retire(scheduler, None)  # type: ignore[arg-type]
         names.free()
         remains = weakref.ref(scheduler)
         del scheduler, Epoch

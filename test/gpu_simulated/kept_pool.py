@@ -20,12 +20,12 @@ import simulated_gpu
 import torch
 from driven_scheduler import CONTENT, NEW, Answers, DrivenScheduler, requests, rows_of, run, server_args
 
-from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed
-from sglang_kevlar.pool_memory.start import PoolStart
-from sglang_kevlar.processes import lasting_memory
-from sglang_kevlar.processes.lasting_memory import DescriptorKeeper
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.kv.persistent.startup import PoolStart
+from sglang_kevlar.runtime.processes import persistent_memory
+from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
+from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed
 
 #: A rank is killed after so many steps. It has served by then, or the next one would not trust the KV. Half of these
 #: follow the step in which a prompt has arrived, whose pages nobody has given names then.
@@ -192,7 +192,7 @@ def kept_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
     """A run directory, where this process does what the launcher does for the memory of ranks."""
     with tempfile.TemporaryDirectory() as run_dir:
         paths = Paths(run_dir)
-        lasting_memory.create(paths.pools, plan.lasting_memory)
+        persistent_memory.create(paths.pools, plan.lasting_memory)
         keeper = DescriptorKeeper(paths.kept_descriptors)
         threading.Thread(target=keep, args=[keeper], daemon=True).start()
         yield run_dir

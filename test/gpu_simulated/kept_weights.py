@@ -12,16 +12,16 @@ import torch
 from driven_scheduler import Answers, DrivenScheduler, requests, run, server_args
 from kept_pool import PLAN, Told, child, kept_memory
 
-from sglang_kevlar.protocol.launch import Paths
-from sglang_kevlar.worker.weights import kept_on_device
-from sglang_kevlar.worker.weights.at_start import StartWeights
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.weights.rank import persistent_gpu
+from sglang_kevlar.weights.rank.loader import StartWeights
 
 #: what each rank changes before it ends: nothing, one value, and the places of two rows
 HARMS = ("", "", "value", "places", "")
 
 
 def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
-    kept_on_device._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._LARGE = 1 << 14  # the model is tiny
     weights = StartWeights(PLAN, Paths(run_dir), 0, 0, files_first=False)
 
     class Rank(DrivenScheduler):

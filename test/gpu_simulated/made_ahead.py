@@ -16,13 +16,13 @@ import torch
 from driven_scheduler import run, server_args
 from kept_pool import ALL, PLAN, Answered, Rank, kept_memory
 
-from sglang_kevlar.pool_memory.borrowed import BorrowedTensors
-from sglang_kevlar.pool_memory.device_memory import DeviceTensors
-from sglang_kevlar.pool_memory.start import PoolStart
-from sglang_kevlar.protocol.launch import Paths
-from sglang_kevlar.worker import first_passes
-from sglang_kevlar.worker.weights import kept_on_device
-from sglang_kevlar.worker.weights.at_start import StartWeights
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
+from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors
+from sglang_kevlar.kv.persistent.startup import PoolStart
+from sglang_kevlar.weights.rank import persistent_gpu
+from sglang_kevlar.weights.rank.loader import StartWeights
+from sglang_kevlar.worker import warmup
 
 #: The step before which a rank waits until the next one is made. Some requests run then.
 MIDDLE = 3
@@ -77,7 +77,7 @@ class Child:
 
 
 def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int) -> None:
-    kept_on_device._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._LARGE = 1 << 14  # the model is tiny
     args = server_args(model, max_total_tokens=tokens)
     paths, turn = Paths(run_dir), Turn(ahead)
     weights = StartWeights(msgspec.structs.replace(PLAN, makes_next=True), paths, 0, 0, files_first=False)
@@ -108,7 +108,7 @@ def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int
 
 def first_passes_use_any_slot() -> None:
     """They write where the other rank has KV."""
-    first_passes._in_first_slot = lambda _: nullcontext()
+    warmup._in_first_slot = lambda _: nullcontext()
 
 
 def the_pool_is_mapped_at_once() -> None:

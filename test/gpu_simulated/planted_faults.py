@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.pool_memory.device_memory import DeviceMemory
-from sglang_kevlar.pool_memory.device_pool import DevicePool
-from sglang_kevlar.pool_memory.device_reading import DeviceReader
-from sglang_kevlar.pool_memory.kept import KeptPool
-from sglang_kevlar.processes import lasting_memory
-from sglang_kevlar.shadow import pool
-from sglang_kevlar.shadow.pool import PoolRows
+from sglang_kevlar.kv.persistent.device_memory import DeviceMemory
+from sglang_kevlar.kv.persistent.device_pool import DevicePool
+from sglang_kevlar.kv.persistent.device_reader import DeviceReader
+from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.replication import pool_rows
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.runtime.processes import persistent_memory
 
 
 def slots_are_not_waited_for() -> None:
@@ -57,8 +57,8 @@ def copies_run_beside_passes() -> None:
 
 def copies_are_read_too_early() -> None:
     """The sender does not wait for a copy."""
-    init = pool.Staged.__init__
-    pool.Staged.__init__ = lambda self, rows, row_bytes, _=None: init(self, rows, row_bytes)  # type: ignore[method-assign]
+    init = pool_rows.Staged.__init__
+    pool_rows.Staged.__init__ = lambda self, rows, row_bytes, _=None: init(self, rows, row_bytes)  # type: ignore[method-assign]
 
 
 def writes_are_not_waited_for() -> None:
@@ -84,7 +84,7 @@ def nobody_keeps_descriptors() -> None:
     def keep(*_: Any) -> None:
         raise OSError("the launcher can keep no more descriptors")
 
-    lasting_memory.keep = keep
+    persistent_memory.keep = keep
 
 
 def numbers_of_others_are_not_compared() -> None:

@@ -24,10 +24,10 @@ import torch
 from driven_scheduler import CONTENT, NEW, requests, run, server_args
 from kept_pool import PLAN, Rank, Tokens, child, kept_memory
 
-from sglang_kevlar.pool_memory.device_reading import DeviceReader
-from sglang_kevlar.pool_memory.memory import disown, read_counts
-from sglang_kevlar.pool_memory.start import PoolStart
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.kv.persistent.device_reader import DeviceReader
+from sglang_kevlar.kv.persistent.memory import disown, read_counts
+from sglang_kevlar.kv.persistent.startup import PoolStart
 
 TWO = msgspec.structs.replace(PLAN, kevlar=KevlarArgs(worker_groups=2, keep_kv="on"))
 #: tokens that the other group has delivered of the requests that move

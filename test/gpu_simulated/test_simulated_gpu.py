@@ -44,7 +44,7 @@ def test_moved_requests_go_on_exactly_from_copies_that_were_made_between_passes(
 def test_moved_requests_go_on_exactly_where_passes_run_in_the_stream_of_the_scheduler(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "--disable-overlap-schedule")
     # Upstream's first list of free slots is of another stream, which nobody uses then.
-    assert "sglang_kevlar/shadow" not in result["unordered"]
+    assert "sglang_kevlar/kv/replication" not in result["unordered"]
     assert result["as in the pool"] == result["copies"] > 5
     assert result["exact"] == result["moved"] == 5
 
@@ -57,7 +57,7 @@ WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", 
 def test_a_missing_wait_is_found_with_its_lines(models: Path, fault: str) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]
-    assert "shadow/pool.py" in result["unordered"]
+    assert "replication/pool_rows.py" in result["unordered"]
 
 
 def test_slots_that_are_not_waited_for_are_no_slots(models: Path) -> None:

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from sglang_kevlar import config
+from sglang_kevlar.config import cli
+from sglang_kevlar.config.plan import DRAIN_TIMEOUT, KevlarArgs
+from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.install_engine import pins
-from sglang_kevlar.launcher.main import STOP_TIMEOUT
-from sglang_kevlar.protocol.launch import DRAIN_TIMEOUT, KevlarArgs
-from sglang_kevlar.support_matrix import known_fields, option
+from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 REPOSITORY = Path(__file__).parents[2]
@@ -94,7 +94,7 @@ SERVICES = yaml.safe_load(interpolated(COMPOSE))["services"]
 
 def known_flags(module: str) -> set[str]:
     if module == "sglang_kevlar.launch_server":
-        return {*config.options(KevlarArgs.__struct_fields__), *map(option, known_fields())}
+        return {*cli.options(KevlarArgs.__struct_fields__), *map(option, known_fields())}
     done = subprocess.run([sys.executable, "-m", module, "--help"], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-1000:]
     return set(re.findall(r"(?<![\w-])--[a-z0-9-]+", done.stdout))

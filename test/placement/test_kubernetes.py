@@ -14,9 +14,9 @@ import yaml
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import launch_router
 from sglang_kevlar.cluster import keys
-from sglang_kevlar.launcher import own_nodes
-from sglang_kevlar.launcher.main import STOP_TIMEOUT
-from sglang_kevlar.protocol.launch import DRAIN_TIMEOUT
+from sglang_kevlar.cluster.multinode import launch
+from sglang_kevlar.config.plan import DRAIN_TIMEOUT
+from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT
 
 PROGRAMS = Path(__file__).with_name("programs")
 DIRECTORY = Path(__file__).parents[2] / "docker/kubernetes"
@@ -126,7 +126,7 @@ def test_nothing_kills_a_frontend_for_want_of_groups() -> None:
 def test_a_service_keeps_its_frontends_while_no_group_serves() -> None:
     torchvision_shim.install()
     pytest.importorskip("sglang")
-    from sglang_kevlar.frontend.endpoints import FRONTEND_READY
+    from sglang_kevlar.server.endpoints import FRONTEND_READY
 
     assert container(FRONTENDS)["readinessProbe"]["httpGet"] == {"path": FRONTEND_READY, "port": "http"}
 
@@ -174,9 +174,9 @@ def test_the_nodes_of_one_model_are_started_by_flags_that_the_command_takes(monk
     # What the controller sets in each pod.
     pod = {"LWS_GROUP_SIZE": str(template["size"]), "LWS_WORKER_INDEX": "1", "LWS_LEADER_ADDRESS": "kevlar-nodes-0"}
     args = [re.sub(r"\$\((\w+)\)", lambda name: pod[name[1]], argument) for argument in node["args"]]
-    place, rest = own_nodes.split(args)
+    place, rest = launch.split(args)
     assert place is not None and (place.count, place.rank, place.head) == (2, 1, "kevlar-nodes-0:20000")
-    [(_, command)] = own_nodes.launches(place, rest)
+    [(_, command)] = launch.launches(place, rest)
     assert "--tp-size=16" in command
     grace = template["workerTemplate"]["spec"]["terminationGracePeriodSeconds"]
     assert grace > DRAIN_TIMEOUT + STOP_TIMEOUT

@@ -1,5 +1,6 @@
-"""A simulated worker group whose next epoch is made while the present one serves, under the real `control.life_cycle`
-and `control.next_epoch`. Every process is known, and whether it can still write to the KV pool (`test_ahead_sim`).
+"""A simulated worker group whose next epoch is made while the present one serves, under the real
+`runtime.supervisor.controller` and `runtime.supervisor.warm_standby`. Every process is known, and whether it can still
+write to the KV pool (`test_ahead_sim`).
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from collections import deque
 from faults import Faults, play
 from group_world import QUIT_WITHIN, SEATS, GroupProcess, GroupWorld, Supervisor, Warmth
 
-from sglang_kevlar.control.life_cycle import EpochEnd, GroupLifeCycle
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd, GroupLifeCycle
 
 ARGS = KevlarArgs(
     worker_groups=1, start_timeout=40.0, restart_backoff=0.5, restart_backoff_max=4.0,

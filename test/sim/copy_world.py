@@ -1,6 +1,6 @@
 """A simulated rank whose KV another group copies while it runs: any line of the one may come between two of the other.
 
-The copying is that of `pool_memory.reading` and of `shadow.copier`, and the rank is that of `pool_world`.
+The copying is that of `kv.persistent.reader` and of `kv.replication.copier`, and the rank is that of `pool_world`.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ import numpy as np
 from faults import Faults
 from pool_world import Killed, Memory, Rank, Sequence, Wrong, kv
 
-from sglang_kevlar.pool_memory import page_hashes, reading
-from sglang_kevlar.pool_memory.namespaces import Namespace
-from sglang_kevlar.pool_memory.page_hashes import hashes_behind, words_of
-from sglang_kevlar.pool_memory.reading import PoolReader
-from sglang_kevlar.protocol.shadow import Layout
-from sglang_kevlar.shadow import copier
+from sglang_kevlar.kv.persistent import page_hashes
+from sglang_kevlar.kv.persistent import reader as reading
+from sglang_kevlar.kv.persistent.namespaces import Namespace
+from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, words_of
+from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.kv.replication import copier
+from sglang_kevlar.kv.replication.protocol import Layout
 
 STEPS = 60
 LAYOUT = partial(Layout, version=0, upstream="", model="", shard="", kv_dtype="", rows=[8])

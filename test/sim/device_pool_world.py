@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from pool_world import STEPS, Memory, PoolWorld, Rank, Sequence
 
-from sglang_kevlar.pool_memory.page_hashes import Written
+from sglang_kevlar.kv.persistent.page_hashes import Written
 
 
 class _Told(NamedTuple):
@@ -25,7 +25,7 @@ class _Told(NamedTuple):
 
 
 class DeviceRank(Rank):
-    """Does what `pool_memory.device_pool` does."""
+    """Does what `kv.persistent.device_pool` does."""
 
     def __init__(self, memory: Memory, pages: int, page: int, *rest: Any) -> None:
         super().__init__(memory, pages, page, *rest)

@@ -17,21 +17,18 @@ from frontend_fakes import (
     str_batch,
     tokens_of,
 )
-from sglang_kevlar.control.membership import (
-    GroupSuspect,
-    GroupTrusted,
-)
-from sglang_kevlar.frontend.in_flight import Call
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.group_watch.interface import TokenLine
-from sglang_kevlar.messages.requests import (
+from sglang_kevlar.core.group_messages import COPIES_KV, GroupReportMessage, ProcessRef
+from sglang_kevlar.core.group_source import TokenLine
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.worker.messages import (
     CopiedKvOutput,
     CopyKvEarlyReq,
     ResumedGenerateReqInput,
     ShadowPlanReq,
     StartedReqOutput,
 )
-from sglang_kevlar.protocol.group import COPIES_KV, GroupReportMessage, ProcessRef
 
 if TYPE_CHECKING:
     from failover_streams import Stream
@@ -93,7 +90,7 @@ class Run:
 
 @dataclass
 class Reader:
-    """What the router's channel (`plain_servers.channel`) keeps of one attempt's response."""
+    """What the router's channel (`router.external.channel`) keeps of one attempt's response."""
 
     #: tokens read so far, including those that the attempt resumed from
     position: int

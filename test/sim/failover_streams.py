@@ -1,4 +1,4 @@
-"""Streaming HTTP responses in the `failover` world, which drive the fast path (`frontend.direct_stream`).
+"""Streaming HTTP responses in the `failover` world, which drive the fast path (`server.fast_path`).
 
 `DirectStream`, `DirectLine`, `ClientConnection` and uvicorn's flow control are the real ones. SGLang's request state,
 its endpoint and the socket are simulated. The socket parses every write as a client would, and checks the text against
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 
-from sglang_kevlar.control.journal import Entry
-from sglang_kevlar.frontend.direct_stream import ClientConnection, DirectLine, DirectStream, synced_state
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.server.fast_path import ClientConnection, DirectLine, DirectStream, synced_state
 
 if TYPE_CHECKING:
     from failover_groups import Client

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from fastapi import HTTPException
 
 from frontend_fakes import FakeChannel
-from sglang_kevlar.frontend.rolling_weights import RollingWeights
+from sglang_kevlar.weights.rolling_update import RollingWeights
 
 if TYPE_CHECKING:
     from failover_world import Sim

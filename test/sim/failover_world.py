@@ -35,23 +35,23 @@ from frontend_fakes import (
     tokens_of,
 )
 from invariants import check_books
-from sglang_kevlar.control.admission import Held, HoldQueue
-from sglang_kevlar.control.membership import Event, GroupMembership
-from sglang_kevlar.frontend import direct_stream as direct_stream_module
-from sglang_kevlar.frontend import outputs as outputs_module
-from sglang_kevlar.frontend import requests as requests_module
-from sglang_kevlar.frontend import rolling_weights as rolling_module
-from sglang_kevlar.frontend.client_side import ClientSide
-from sglang_kevlar.frontend.failover import Failover
-from sglang_kevlar.frontend.in_flight import Call
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.frontend.outputs import FENCED_RID
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core import dispatcher as requests_module
+from sglang_kevlar.core import output_processor as outputs_module
+from sglang_kevlar.core.admission import Held, HoldQueue
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_messages import KillGroupMessage
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.membership import Event, GroupMembership
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.core.output_processor import FENCED_RID
+from sglang_kevlar.core.response_sink import ClientSide
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.protocol.group import KillGroupMessage
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.server import fast_path as direct_stream_module
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.weights import rolling_update as rolling_module
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 STEPS = 500
 #: virtual seconds in which everything has to end once nothing fails any more

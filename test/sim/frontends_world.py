@@ -14,10 +14,8 @@ from dataclasses import dataclass, field
 from faults import Faults
 
 from invariants import check_books
-from sglang_kevlar.control.directory import Directory, Here, NotContinuable, Nowhere, TakeUp, There, Unsure
-from sglang_kevlar.control.lineage import EventId, Lineage
-from sglang_kevlar.control.replication import Replication
-from sglang_kevlar.protocol.records import (
+from sglang_kevlar.streams.peers.directory import Directory, Here, NotContinuable, Nowhere, TakeUp, There, Unsure
+from sglang_kevlar.streams.peers.protocol import (
     CompleteMessage,
     DroppedMessage,
     EndedMessage,
@@ -28,6 +26,8 @@ from sglang_kevlar.protocol.records import (
     UnrecordedMessage,
     YieldedMessage,
 )
+from sglang_kevlar.streams.peers.replication import Replication
+from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 STEPS = 1200
 #: steps after the last fault in which every client must come to its end

@@ -11,8 +11,8 @@ from typing import Any
 from faults import Faults
 from watching_frontend import DEATH_SEEN_WITHIN, Frontend, Work
 
-from sglang_kevlar.protocol.group import REPORT_INTERVAL, KillGroupMessage
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL, KillGroupMessage
 
 SEATS = ("rank0", "rank1", "detokenizer")
 #: why the frontend ends an epoch

@@ -1,8 +1,9 @@
 """A simulated group whose ranks are killed between any two writes to the memory of their KV pools.
 
-The page hashes are those of `pool_memory.page_hashes`. The scheduler around them is a simple one of this world: it runs
-passes one behind the other as SGLang does with its overlap schedule and in pipelines, shares prefixes, evicts, retracts
-and aborts. The KV of a token is a hash of all tokens up to it, so everyone can say what a page with a hash has to hold.
+The page hashes are those of `kv.persistent.page_hashes`. The scheduler around them is a simple one of this world: it
+runs passes one behind the other as SGLang does with its overlap schedule and in pipelines, shares prefixes, evicts,
+retracts and aborts. The KV of a token is a hash of all tokens up to it, so everyone can say what a page with a hash has
+to hold.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from typing import Any
 import numpy as np
 from faults import Faults
 
-from sglang_kevlar.pool_memory import page_hashes
-from sglang_kevlar.pool_memory.page_hashes import PageHashTable, Written
-from sglang_kevlar.pool_memory.paths import Path
+from sglang_kevlar.kv.persistent import page_hashes
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written
+from sglang_kevlar.kv.persistent.page_paths import Path
 
 page_hashes._COMPARED = 4
 page_hashes._FEW_BITS = 6

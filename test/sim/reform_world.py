@@ -1,5 +1,5 @@
 """A simulated worker group: ranks, a detokenizer and spares that load, bind, serve and leave, under the real
-`control.reforming_group`. Every process is known, so each epoch is either made of the right ones or not
+`reform.controller`. Every process is known, so each epoch is either made of the right ones or not
 (`test_reform_sim`).
 """
 
@@ -10,10 +10,10 @@ from group_world import FENCE, RESTART, SEATS, GroupWorld, Supervisor
 from reform_judge import LONGEST_REST, Judge
 from reform_process import BINDS, LOADS, SPARES, Process, Warmth
 
-from sglang_kevlar.control.life_cycle import EpochEnd
-from sglang_kevlar.control.reforming import LEAVE_WITHIN
-from sglang_kevlar.control.reforming_group import ReformingGroup
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.reform.controller import ReformingGroup
+from sglang_kevlar.reform.policy import LEAVE_WITHIN
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 ARGS = KevlarArgs(
     worker_groups=1, spare_ranks=len(SPARES), start_timeout=40.0, restart_backoff=0.5, restart_backoff_max=4.0,

@@ -11,7 +11,7 @@ from collections import deque
 
 from faults import Faults
 
-from sglang_kevlar.protocol.cluster import FromGroup, ToGroup, encode
+from sglang_kevlar.cluster.protocol import FromGroup, ToGroup, encode
 
 #: seconds that something is on its way, when nothing is cut
 LONGEST_DELAY = 1.4

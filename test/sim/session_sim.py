@@ -13,11 +13,7 @@ from collections import defaultdict
 from faults import Faults, play
 from session_network import Connection, Network
 
-from sglang_kevlar.control import group_session
-from sglang_kevlar.control.frontend_session import RETRY, Sessions
-from sglang_kevlar.control.group_session import GroupSession
-from sglang_kevlar.control.session import TICK, Dial, Effect, Ended, HangUp, Joined, NotJoined, Send
-from sglang_kevlar.protocol.cluster import (
+from sglang_kevlar.cluster.protocol import (
     Configuration,
     GroupState,
     Identity,
@@ -30,6 +26,10 @@ from sglang_kevlar.protocol.cluster import (
     from_group,
     to_group,
 )
+from sglang_kevlar.cluster.sessions import group_session
+from sglang_kevlar.cluster.sessions.frontend_session import RETRY, Sessions
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Ended, HangUp, Joined, NotJoined, Send
 
 FRONTENDS, GROUPS = 2, 3
 STEPS = 400

@@ -14,8 +14,8 @@ from faults import Faults
 from shadow_pool import LAYOUT
 
 from forged import BYTES, with_the_same_crc
-from sglang_kevlar.shadow.sockets import is_network
-from sglang_kevlar.transport import Incoming, Outgoing, TransportError
+from sglang_kevlar.kv.replication.sockets import is_network
+from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
 
 #: messages that a socket keeps for a reader that does not read
 HIGH_WATER = 12
@@ -177,7 +177,7 @@ class SourceSocket:
 
 
 class Ends:
-    """`shadow.sockets.Network` of one rank."""
+    """`kv.replication.sockets.Network` of one rank."""
 
     def __init__(self, listen: Callable[[str], StoreSocket], dial: Callable[[str], SourceSocket], place: str) -> None:
         self._listen, self._dial, self._place = listen, dial, place

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.control.shadow_index import Origin
-from sglang_kevlar.control.shadow_keys import KeyChain, root_key
-from sglang_kevlar.protocol.shadow import SHADOW_VERSION, Layout
+from sglang_kevlar.kv.replication.index import Origin
+from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout
 
 BLOCK = 4
 ROW = 8
@@ -50,7 +50,7 @@ class Copied:
 
 
 class Pool:
-    """As `shadow.pool.PoolRows`, and the allocator of its slots."""
+    """As `kv.replication.pool_rows.PoolRows`, and the allocator of its slots."""
 
     token_bytes = 2 * ROW
     replicated = False

@@ -1,5 +1,6 @@
-"""The shadow between the ranks of three groups: the real `shadow.rank.RankShadow` of each, with its sender, store,
-exporter, lookups and promoter, stepped by hand over a network, windows and a clock that fail (`test_shadow_sim`).
+"""The shadow between the ranks of three groups: the real `kv.replication.rank.RankShadow` of each, with its sender,
+store, exporter, lookups and promoter, stepped by hand over a network, windows and a clock that fail
+(`test_shadow_sim`).
 
 What is judged: KV in a store or a cache is that of the tokens it is found under, in every bit, whatever has happened.
 And when nothing fails any more, a shadow becomes whole within a bound, and a source believes of no key that it is held
@@ -22,15 +23,15 @@ from shadow_rank import LONGEST, ROWS, Request, SimRank
 
 from frontend_fakes import plan, tokenized
 from invariants import check_books
-from sglang_kevlar import transport
-from sglang_kevlar.control.shadow_keys import KeyChain, root_key
-from sglang_kevlar.control.shadow_partners import Place
-from sglang_kevlar.frontend.connected_groups import ShadowPlans
-from sglang_kevlar.pool_memory import insertion
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.shadow import export, lines, sender, server
-from sglang_kevlar.shadow import rank as rank_module
-from sglang_kevlar.transport import choose
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.connected_groups import ShadowPlans
+from sglang_kevlar.kv import transport
+from sglang_kevlar.kv.persistent import insertion
+from sglang_kevlar.kv.replication import exporter, links, sender, server
+from sglang_kevlar.kv.replication import rank as rank_module
+from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.kv.transport import choose
 
 GROUPS = 3
 STEPS = 300
@@ -335,17 +336,17 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
     """Raises AssertionError, with the world in the error's ``world``."""
     with ExitStack() as stack:
         world = ShadowWorld(seed, only)
-        for module in (sender, server, rank_module, export):
+        for module in (sender, server, rank_module, exporter):
             stack.enter_context(patch.object(module, "time", world.clock))
         replacements = [
             (rank_module, "Network", world.ends),
             (rank_module, "listen", world.listen),
             (sender, "WINDOW_BYTES", 0),
-            (export, "DECODE_INTERVAL", 1),
+            (exporter, "DECODE_INTERVAL", 1),
             (insertion, "evict_from_tree_cache", lambda tree, tokens: tree.evict(tokens)),
             (rank_module, "ShadowSender", Stepped),
             (rank_module, "ShadowServer", SteppedServer),
-            (lines, "choose", world.transport),
+            (links, "choose", world.transport),
             (transport, "xxh3_64_intdigest", zlib.crc32),  # which `shadow_network` can forge
             (rank_module, "least", lambda numbers: numbers),
         ]

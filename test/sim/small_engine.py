@@ -1,4 +1,4 @@
-"""The smallest kind of worker groups that the frontend can use: it needs nothing but `group_watch.interface`."""
+"""The smallest kind of worker groups that the frontend can use: it needs nothing but `core.group_source`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 from frontend_fakes import AbortReq, TokenizedGenerateReqInput, str_batch
-from sglang_kevlar.control.detection import Loss
-from sglang_kevlar.control.group_life import GroupLife, KnownGroup
-from sglang_kevlar.control.membership import Event, GroupReady, GroupTable
-from sglang_kevlar.control.shadow_partners import Place
-from sglang_kevlar.group_watch.interface import GroupSource, QueuedChannel
-from sglang_kevlar.protocol.group import KillGroupMessage
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.group_messages import KillGroupMessage
+from sglang_kevlar.core.group_source import GroupSource, QueuedChannel
+from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
+from sglang_kevlar.kv.replication.partners import Place
 
 ARGS = KevlarArgs()
 #: seconds between two tokens, and until a group that has ended begins again

@@ -1,4 +1,4 @@
-"""The real `control.life_cycle` and `control.next_epoch` over the processes of `ahead_world`.
+"""The real `runtime.supervisor.controller` and `runtime.supervisor.warm_standby` over the processes of `ahead_world`.
 
 Replay one run with ``python test/sim/campaign.py --world ahead --seed N``.
 """
@@ -13,10 +13,10 @@ from ahead_world import Group, World, simulate
 from faults import Faults, known
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.control import detection
-from sglang_kevlar.control.breaker import Breaker
-from sglang_kevlar.control.detection import EpochWatch
-from sglang_kevlar.control.life_cycle import EpochEnd
+from sglang_kevlar.core import failure_detection
+from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.failure_detection import EpochWatch
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 SEEDS = 15
 
@@ -197,5 +197,5 @@ def test_a_hang_that_the_frontend_does_not_see_is_noticed(monkeypatch):
 
 
 def test_a_false_alarm_is_noticed(monkeypatch):
-    monkeypatch.setattr(detection, "PROGRESS_STRETCH", 1.0)
+    monkeypatch.setattr(failure_detection, "PROGRESS_STRETCH", 1.0)
     caught("a false alarm", Group, often={"slow": 5.0})

@@ -11,8 +11,8 @@ import pytest
 from copy_world import simulate, simulate_copier
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.pool_memory import reading
-from sglang_kevlar.pool_memory.page_hashes import PageHashTable
+from sglang_kevlar.kv.persistent import reader
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable
 
 SEEDS = 10
 
@@ -20,7 +20,7 @@ SEEDS = 10
 @pytest.fixture(autouse=True)
 def a_page_at_a_time(monkeypatch):
     """So that the other rank may write between any two of them."""
-    monkeypatch.setattr(reading, "_STEP_BYTES", 1)
+    monkeypatch.setattr(reader, "_STEP_BYTES", 1)
 
 
 def test_what_is_copied_is_true():

@@ -19,17 +19,17 @@ from seeds import find_out, simulate_from_run_seed
 from frontend_fakes import (
     FakeChannel,
 )
-from sglang_kevlar.control.admission import Held, HoldQueue
-from sglang_kevlar.control.journal import Entry, Journal
-from sglang_kevlar.control.rolling import Done, RollingUpdate, Switch
-from sglang_kevlar.frontend import failover as failover_module
-from sglang_kevlar.frontend import requests as requests_module
-from sglang_kevlar.frontend.direct_stream import DirectLine, DirectStream
-from sglang_kevlar.frontend.failover import Failover
-from sglang_kevlar.frontend.in_flight import InFlight
-from sglang_kevlar.frontend.outputs import Outputs
-from sglang_kevlar.frontend.requests import Requests
-from sglang_kevlar.frontend.rolling_weights import RollingWeights
+from sglang_kevlar.core import dispatcher as requests_module
+from sglang_kevlar.core import failover as failover_module
+from sglang_kevlar.core.admission import Held, HoldQueue
+from sglang_kevlar.core.dispatcher import Requests
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.output_processor import Outputs
+from sglang_kevlar.server.fast_path import DirectLine, DirectStream
+from sglang_kevlar.weights.rolling_plan import Done, RollingUpdate, Switch
+from sglang_kevlar.weights.rolling_update import RollingWeights
 
 SEEDS = 20
 

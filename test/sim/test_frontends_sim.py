@@ -1,4 +1,5 @@
-"""The real `control.directory`, `records`, `replication` and `lineage` in the simulated frontends of `frontends_world`.
+"""The real `streams.peers.directory`, `records`, `replication` and `lineage` in the simulated frontends of
+`frontends_world`.
 
 Replay one run with ``python test/sim/campaign.py --world frontends --seed N``.
 """
@@ -12,8 +13,8 @@ import pytest
 from frontends_world import World, simulate
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.control.directory import Directory
-from sglang_kevlar.control.lineage import Lineage
+from sglang_kevlar.streams.peers.directory import Directory
+from sglang_kevlar.streams.resumable.lineage import Lineage
 
 SEEDS = 5
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from sglang_kevlar.control.found_addresses import LOOK_UP_INTERVAL, STAYS, FoundAddresses
+from sglang_kevlar.cluster.sessions.found_addresses import LOOK_UP_INTERVAL, STAYS, FoundAddresses
 
 MOST = 6
 NAMES = ["other:1", "frontends:1"]

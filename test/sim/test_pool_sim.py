@@ -12,7 +12,7 @@ from device_pool_world import DeviceRank
 from pool_world import Rank, agree, simulate
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.pool_memory.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
+from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
 
 SEEDS = 12
 

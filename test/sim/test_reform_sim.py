@@ -1,4 +1,4 @@
-"""The real `control.reforming_group` and `control.membership` over the processes of `reform_world`.
+"""The real `reform.controller` and `core.membership` over the processes of `reform_world`.
 
 Replay one run with ``python test/sim/campaign.py --world reform --seed N``.
 """
@@ -15,10 +15,10 @@ from reform_process import Process
 from reform_world import Group, simulate
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.control.breaker import Breaker
-from sglang_kevlar.control.life_cycle import EpochEnd
-from sglang_kevlar.control.reforming import ASK_AGAIN, Reforming
-from sglang_kevlar.control.reforming_group import BlamedEnd
+from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.reform.controller import BlamedEnd
+from sglang_kevlar.reform.policy import ASK_AGAIN, Reforming
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 SEEDS = 26
 

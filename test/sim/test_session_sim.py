@@ -1,5 +1,5 @@
-"""The real ends of sessions (`control.frontend_session`, `control.group_session`) in the simulated world of
-`session_sim`.
+"""The real ends of sessions (`cluster.sessions.frontend_session`, `cluster.sessions.group_session`) in the simulated
+world of `session_sim`.
 
 Replay one run with ``python test/sim/campaign.py --world session --seed N``.
 """
@@ -14,11 +14,11 @@ import pytest
 from seeds import find_out, simulate_from_run_seed
 from session_sim import GROUPS, STEPS, simulate
 
-from sglang_kevlar.control import session
-from sglang_kevlar.control.frontend_session import FrontendSession, Sessions
-from sglang_kevlar.control.group_session import GroupSession
-from sglang_kevlar.control.session import Effect, Link
-from sglang_kevlar.protocol.cluster import RequestsMessage, ToGroup
+from sglang_kevlar.cluster.protocol import RequestsMessage, ToGroup
+from sglang_kevlar.cluster.sessions import link
+from sglang_kevlar.cluster.sessions.frontend_session import FrontendSession, Sessions
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import Effect, Link
 
 SEEDS = 12
 
@@ -73,12 +73,12 @@ def test_no_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_lease_of_time_in_which_we_did_not_run_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "MAX_TICK", 1000.0)
+    monkeypatch.setattr(link, "MAX_TICK", 1000.0)
     caught("of watched time only", first=3)
 
 
 def test_no_beats_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "BEAT_INTERVAL", float("inf"))
+    monkeypatch.setattr(link, "BEAT_INTERVAL", float("inf"))
     caught("where nothing was held up|not whole|not joined")
 
 
@@ -88,7 +88,7 @@ def test_a_session_that_goes_on_after_its_end_is_noticed(monkeypatch: pytest.Mon
     def end(self: FrontendSession, *args: Any, **options: Any) -> list[Effect]:
         effects = real(self, *args, **options)
         self.over = False
-        return [effect for effect in effects if not isinstance(effect, session.HangUp)]
+        return [effect for effect in effects if not isinstance(effect, link.HangUp)]
 
     monkeypatch.setattr(FrontendSession, "end", end)
     caught("after its end|ended twice")

@@ -1,4 +1,4 @@
-"""The real shadow of three ranks (`shadow.rank.RankShadow`) in the simulated world of `shadow_sim`.
+"""The real shadow of three ranks (`kv.replication.rank.RankShadow`) in the simulated world of `shadow_sim`.
 
 Replay one run with ``python test/sim/campaign.py --world shadow --seed N``.
 """
@@ -14,13 +14,12 @@ from seeds import find_out, simulate_from_run_seed
 from shadow_pool import Copied
 from shadow_sim import ShadowWorld, simulate
 
-from sglang_kevlar.control import shadow_link
-from sglang_kevlar.control.shadow_keys import root_key
-from sglang_kevlar.control.shadow_link import ShadowLink
-from sglang_kevlar.shadow import export, lookup, store
-from sglang_kevlar.shadow.sender import ShadowSender
-from sglang_kevlar.shadow.server import ShadowServer
-from sglang_kevlar.shadow.store import DamagedBlock, ShadowStore
+from sglang_kevlar.kv.replication import exporter, link_state, lookup, store
+from sglang_kevlar.kv.replication.keys import root_key
+from sglang_kevlar.kv.replication.link_state import ShadowLink
+from sglang_kevlar.kv.replication.sender import ShadowSender
+from sglang_kevlar.kv.replication.server import ShadowServer
+from sglang_kevlar.kv.replication.store import DamagedBlock, ShadowStore
 
 SEEDS = 12
 
@@ -179,7 +178,7 @@ def test_a_session_with_a_target_that_was_started_anew_is_noticed(monkeypatch):
 
 
 def test_weights_that_are_not_part_of_a_name_are_noticed(monkeypatch):
-    for module in (shadow_link, lookup):
+    for module in (link_state, lookup):
         monkeypatch.setattr(module, "root_key", lambda content, *origin: root_key("", *origin))
     monkeypatch.setattr(ShadowWorld, "look", lambda self: None)  # at what is called how
     monkeypatch.setattr(ShadowWorld, "quiet", lambda self: None)
@@ -187,16 +186,16 @@ def test_weights_that_are_not_part_of_a_name_are_noticed(monkeypatch):
 
 
 def test_tenants_that_are_not_part_of_a_name_are_noticed(monkeypatch):
-    for module in (shadow_link, lookup):
+    for module in (link_state, lookup):
         monkeypatch.setattr(module, "root_key", lambda content, *origin: root_key(content, None, None))
     caught(OTHER_KV)
 
 
 def test_kv_of_two_weight_versions_is_noticed(monkeypatch):
-    def set_content(self: export.Exporter, content: str) -> None:
+    def set_content(self: exporter.Exporter, content: str) -> None:
         self.content = self.content or content  # and never another
 
-    monkeypatch.setattr(export.Exporter, "set_content", set_content)
+    monkeypatch.setattr(exporter.Exporter, "set_content", set_content)
     caught(OTHER_KV, first=9)
 
 

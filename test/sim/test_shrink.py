@@ -10,8 +10,8 @@ import pytest
 import shadow_sim
 from shrink import Failure, attempt, shrink
 
-from sglang_kevlar.control.journal import Entry
-from sglang_kevlar.control.shadow_link import ShadowLink
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.kv.replication.link_state import ShadowLink
 
 
 @pytest.fixture(autouse=True)

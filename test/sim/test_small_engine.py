@@ -10,11 +10,11 @@ import pytest
 from small_engine import SmallEngine
 
 from frontend_fakes import AbortReq, VirtualLoop, plan, run_virtual, tokenized, tokens_of
-from sglang_kevlar.frontend.failover import ClientSide, Failover
-from sglang_kevlar.frontend.groups import WorkerGroups
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
 
 LENGTH = 60
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from sglang_kevlar.control.detection import MAX_TICK, CpuTime, Observation
-from sglang_kevlar.control.membership import Event, GroupLost, GroupMembership, GroupReady
-from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage, ProcessRef
-from sglang_kevlar.protocol.heartbeat import Heartbeat, Phase
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import MAX_TICK, CpuTime, Observation
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership, GroupReady
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 if TYPE_CHECKING:
     from group_world import GroupProcess, GroupWorld

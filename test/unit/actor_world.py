@@ -20,16 +20,16 @@ from frontend_fakes import (
 )
 from invariants import check_books
 from lives import begin
-from sglang_kevlar.control.group_life import KnownGroup
-from sglang_kevlar.control.journal import Attempt
-from sglang_kevlar.control.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.frontend.failover import ClientSide, Failover
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.messages.requests import ShadowPlanReq
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE
+from sglang_kevlar.core.journal import Attempt
+from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
+from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.protocol.group import COPIES_KV, KV_SOURCE
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.worker.messages import ShadowPlanReq
 
 ARGS = KevlarArgs(worker_groups=2, hold_timeout=10.0, hold_queue=2)
 LENGTH = {"type": "length"}

@@ -18,8 +18,8 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from sglang_kevlar.processes.process import identify, record
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.runtime.processes.process import identify, record
 
 _SLEEP = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
 #: Seconds until a group that lost a process is ready again. At least one status says before that it is not.
@@ -87,7 +87,7 @@ class FakeServer:
         return self._children[name].pid
 
     def _start(self, group: int) -> None:
-        arguments = ["sglang_kevlar.worker.supervisor", "--run-dir", self.paths.run_dir, "--group", str(group)]
+        arguments = ["sglang_kevlar.runtime.supervisor.main", "--run-dir", self.paths.run_dir, "--group", str(group)]
         for member in MEMBERS:
             name = f"g{group}.{member}"
             if name in self._children:

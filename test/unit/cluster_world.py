@@ -13,10 +13,10 @@ import zmq
 from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.control.frontend_session import Sessions
-from sglang_kevlar.control.group_session import GroupSession
-from sglang_kevlar.control.session import Event
-from sglang_kevlar.protocol.cluster import Configuration, GroupState, Identity
+from sglang_kevlar.cluster.protocol import Configuration, GroupState, Identity
+from sglang_kevlar.cluster.sessions.frontend_session import Sessions
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import Event
 
 LEASE = 3.0
 #: seconds in which what must happen happens, on a machine that is busy

@@ -24,9 +24,9 @@ from transformers import PreTrainedTokenizerFast
 
 from frontend_fakes import tokenized
 from release_lines import IS_0_5
-from sglang_kevlar.config import KevlarArgs
-from sglang_kevlar.control.journal import Journal
-from sglang_kevlar.frontend.in_flight import InFlight
+from sglang_kevlar.config.cli import KevlarArgs
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.streamed_text import TextDetokenizer
 

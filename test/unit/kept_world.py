@@ -11,12 +11,12 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware import Middleware
 
 from asgi_exchange import Exchange
-from sglang_kevlar.frontend.kept import endpoints
-from sglang_kevlar.frontend.kept.middleware import KeptMiddleware
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.kept.run import Run
-from sglang_kevlar.frontend.middleware import OutcomeMiddleware
-from sglang_kevlar.frontend.outcome import Failure, outcome_of
+from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.server.middleware import OutcomeMiddleware
+from sglang_kevlar.streams.resumable import endpoints
+from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
+from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.run import Run
 
 KEY = {"Idempotency-Key": "k"}
 MIB = 1 << 20

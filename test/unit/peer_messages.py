@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sglang_kevlar.protocol.records import (
+from sglang_kevlar.streams.peers.protocol import (
     DroppedMessage,
     EndedMessage,
     HttpRequest,

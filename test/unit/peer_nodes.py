@@ -18,13 +18,13 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from peer_frontends import Frontend
 from starlette.middleware import Middleware
 
-from sglang_kevlar.frontend.kept import endpoints
-from sglang_kevlar.frontend.kept.middleware import KeptMiddleware
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.middleware import OutcomeMiddleware
-from sglang_kevlar.frontend.outcome import Failure, outcome_of
-from sglang_kevlar.frontend.peers.kept import KeptPeers
-from sglang_kevlar.frontend.peers.records import PeerRecords
+from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.server.middleware import OutcomeMiddleware
+from sglang_kevlar.streams.peers.records import PeerRecords
+from sglang_kevlar.streams.peers.takeover import KeptPeers
+from sglang_kevlar.streams.resumable import endpoints
+from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 KEY = made_key()
 

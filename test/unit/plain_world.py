@@ -13,17 +13,17 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from frontend_fakes import AbortReq, plan, tokenized, tokens_of
 from invariants import check_books
 from plain_stand_in import Letters, StandIn
-from sglang_kevlar.control.plain_servers import named_by_flags
-from sglang_kevlar.frontend.failover import ClientSide, Failover
-from sglang_kevlar.frontend.groups import WorkerGroups
-from sglang_kevlar.frontend.pass_through.servers import RelayTargets
-from sglang_kevlar.frontend.plain import ServersOfFrontend
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.plain_servers.client_request import ClientRequest
-from sglang_kevlar.plain_servers.model import Model
-from sglang_kevlar.plain_servers.watch import PlainServers
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.router.external.client_request import ClientRequest
+from sglang_kevlar.router.external.model import Model
+from sglang_kevlar.router.external.source import PlainServers
+from sglang_kevlar.router.external.table import named_by_flags
+from sglang_kevlar.router.frontend import ServersOfFrontend
+from sglang_kevlar.router.relay.targets import RelayTargets
 
 #: what `PlainWorld.ask` takes that is no sampling parameter
 _FIELDS = (
@@ -75,7 +75,7 @@ class PlainWorld(ClientSide):
             incarnation="i", events=self.events, metrics=metrics,
         )  # fmt: skip
 
-        # what `frontend.plain` needs of a manager
+        # what `router.frontend` needs of a manager
         self.failover, self.served_model_name, self.server_args = self.actor, "m", SimpleNamespace(api_key=key)
         self.servers = ServersOfFrontend(self, plain, RelayTargets(plain.table.groups, self.load))
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from shadow_world import LAYOUT, Peer, Proxy, Source, Store
 
-from sglang_kevlar.shadow import counters
-from sglang_kevlar.shadow import sender as sender_module
-from sglang_kevlar.shadow import server as server_module
-from sglang_kevlar.transport import Transport, TransportError, choose, require
-from sglang_kevlar.transport import shared_memory as shm_module
+from sglang_kevlar.kv.replication import counters
+from sglang_kevlar.kv.replication import sender as sender_module
+from sglang_kevlar.kv.replication import server as server_module
+from sglang_kevlar.kv.transport import Transport, TransportError, choose, require
+from sglang_kevlar.kv.transport import shared_memory as shm_module
 
 TRANSPORTS = ("shm", "tcp", "mooncake")
 WINDOW = 8 * LAYOUT.block_bytes

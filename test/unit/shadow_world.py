@@ -17,15 +17,17 @@ import zmq
 
 from invariants import check_books
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.shadow.sockets import Network, listen
+from sglang_kevlar.kv.replication.sockets import Network, listen
 from waiting import eventually
 
 torchvision_shim.install()
 
-from sglang_kevlar.control.shadow_keys import KeyChain, root_key  # noqa: E402
-from sglang_kevlar.control.shadow_link import SentSequence  # noqa: E402
-from sglang_kevlar.protocol.launch import window_name  # noqa: E402
-from sglang_kevlar.protocol.shadow import (  # noqa: E402
+from sglang_kevlar.config.plan import window_name  # noqa: E402
+from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
+from sglang_kevlar.kv.replication.keys import KeyChain, root_key  # noqa: E402
+from sglang_kevlar.kv.replication.link_state import SentSequence  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
+from sglang_kevlar.kv.replication.protocol import (  # noqa: E402
     SHADOW_VERSION,
     AcceptMessage,
     FromStore,
@@ -36,15 +38,13 @@ from sglang_kevlar.protocol.shadow import (  # noqa: E402
     StoreAddress,
     ToStore,
 )
-from sglang_kevlar.shadow.counters import CountersFile  # noqa: E402
-from sglang_kevlar.shadow.pool import Staged  # noqa: E402
-from sglang_kevlar.shadow.sender import ShadowSender  # noqa: E402
-from sglang_kevlar.shadow.server import Port, ShadowServer  # noqa: E402
-from sglang_kevlar.shadow.store import ShadowStore  # noqa: E402
-from sglang_kevlar.transport import Transport, checksum, digest  # noqa: E402
+from sglang_kevlar.kv.replication.sender import ShadowSender  # noqa: E402
+from sglang_kevlar.kv.replication.server import Port, ShadowServer  # noqa: E402
+from sglang_kevlar.kv.replication.store import ShadowStore  # noqa: E402
+from sglang_kevlar.kv.transport import Transport, checksum, digest  # noqa: E402
 
 if TYPE_CHECKING:
-    from sglang_kevlar.shadow.sender import Harm
+    from sglang_kevlar.kv.replication.sender import Harm
 
 TOKENS = 4
 ORIGIN = ("adapter", "salt")

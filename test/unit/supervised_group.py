@@ -17,8 +17,8 @@ import warm
 import zmq
 from programs import behaviors
 
-from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage
 
 PROGRAMS = Path(__file__).with_name("programs")
 #: of this process: others may run such tests at the same time

@@ -19,9 +19,9 @@ pytest.importorskip("sglang")
 from fastapi import FastAPI  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 
-from sglang_kevlar.frontend import page  # noqa: E402
-from sglang_kevlar.frontend.admin_port import AdminPort, is_operators  # noqa: E402
-from sglang_kevlar.protocol.launch import KevlarArgs  # noqa: E402
+from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
+from sglang_kevlar.observability import dashboard  # noqa: E402
+from sglang_kevlar.server.admin_port import AdminPort, is_operators  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 ARGS = SimpleNamespace(
@@ -32,7 +32,7 @@ ARGS = SimpleNamespace(
 
 def made(port: int) -> tuple[FastAPI, AdminPort]:
     app = FastAPI()
-    page.install(app)
+    dashboard.install(app)
     for path in ("/kevlar/status", "/metrics", "/kevlar/requests/{rid}", "/health", "/generate"):
         app.add_api_route(path, lambda: "here", methods=["GET"])
     http_api.check_keys(app, api_key="user", admin_api_key=None)

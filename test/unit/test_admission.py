@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.admission import HoldQueue, must_wait
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.admission import HoldQueue, must_wait
 
 ARGS = KevlarArgs(hold_queue=2, hold_timeout=10.0)
 

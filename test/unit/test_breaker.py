@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import Breaker
 
 FIRST, LONGEST = 300.0, 86400.0
 #: seconds after it is allowed, or at once, and whether it works

@@ -22,11 +22,11 @@ torchvision_shim.install()
 from fastapi import HTTPException  # noqa: E402
 from sglang.srt.managers import io_struct  # noqa: E402
 
-from sglang_kevlar.frontend import control_calls  # noqa: E402
-from sglang_kevlar.messages.weights import FetchWeightsReq  # noqa: E402
-from sglang_kevlar.protocol.launch import EXIT_WEIGHTS_GONE  # noqa: E402
-from sglang_kevlar.worker import weight_cache  # noqa: E402
-from sglang_kevlar.worker.weights import rank as rank_module  # noqa: E402
+from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE  # noqa: E402
+from sglang_kevlar.weights import control_guards  # noqa: E402
+from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
+from sglang_kevlar.weights.rank import cache_daemon  # noqa: E402
+from sglang_kevlar.weights.rank import transfer as rank_module  # noqa: E402
 
 PROGRAMS = Path(__file__).with_name("programs")
 DAEMON = PROGRAMS / "fake_weight_cache_daemon.py"
@@ -76,10 +76,10 @@ def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch)
     ended: list[int] = []
     held_up = threading.Event()
     monkeypatch.setattr(os, "_exit", ended.append)
-    monkeypatch.setattr(weight_cache.logger, "critical", lambda why: held_up.wait())
+    monkeypatch.setattr(cache_daemon.logger, "critical", lambda why: held_up.wait())
     with subprocess.Popen(["true"]) as gone:
         watched = os.pidfd_open(gone.pid)
-        weight_cache._watch(watched, gone.pid)
+        cache_daemon._watch(watched, gone.pid)
         os.close(watched)
     held_up.set()
     assert ended == [EXIT_WEIGHTS_GONE]
@@ -88,9 +88,9 @@ def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch)
 def test_weights_of_a_daemon_that_cannot_be_watched_are_not_taken(tmp_path: Path) -> None:
     path = tmp_path / "socket"
     with pytest.raises(RuntimeError, match="does not answer"):
-        weight_cache._end_with(str(path), 7)
+        cache_daemon._end_with(str(path), 7)
     with daemon_at(path) as daemon, pytest.raises(RuntimeError, match=f"process 7, and from here it is {daemon.pid}"):
-        weight_cache._end_with(str(path), 7)  # as it would be in a PID namespace of its own
+        cache_daemon._end_with(str(path), 7)  # as it would be in a PID namespace of its own
 
 
 class Loader:
@@ -113,12 +113,12 @@ def test_who_had_a_daemon_waits_for_it_to_be_there_again(
 ) -> None:
     """A daemon that is started again removes its socket, loads, and only then listens."""
     path, mapped_once = tmp_path / "socket", tmp_path / "mapped"
-    monkeypatch.setattr(weight_cache.kv_api, "weight_cache_loader", lambda: Loader)
+    monkeypatch.setattr(cache_daemon.kv_api, "weight_cache_loader", lambda: Loader)
     for name in ("_fetch_from_cache", "_start_daemon_liveness_watchdog"):
         monkeypatch.setattr(Loader, name, getattr(Loader, name))  # to be as before, in the end
-    monkeypatch.setattr(weight_cache, "_end_with", lambda path, daemon: None)
-    monkeypatch.setattr(weight_cache, "_SAY_EVERY", 600.0)  # a busy machine takes long to start the daemon
-    weight_cache.prepare(mapped_once)
+    monkeypatch.setattr(cache_daemon, "_end_with", lambda path, daemon: None)
+    monkeypatch.setattr(cache_daemon, "_SAY_EVERY", 600.0)  # a busy machine takes long to start the daemon
+    cache_daemon.prepare(mapped_once)
     loader = Loader(path)
     device: Any = SimpleNamespace(gpu_id=0)
     assert loader._fetch_from_cache(None, device) is None  # never had one: from disk, as upstream
@@ -157,26 +157,26 @@ READERS = [
 @pytest.fixture
 def mode(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     model = SimpleNamespace(weight_cache_mode="client")
-    for module in (control_calls, rank_module):
+    for module in (control_guards, rank_module):
         monkeypatch.setattr(module, "get_model", lambda: model)
     memory = SimpleNamespace(enable_lmcache=False, enable_flexkv=False, enable_unified_cache_external_linker=False)
-    monkeypatch.setattr(control_calls, "get_memory", lambda: memory)
+    monkeypatch.setattr(control_guards, "get_memory", lambda: memory)
     return model
 
 
 @pytest.mark.parametrize("request_", WRITERS, ids=lambda request: type(request).__name__)
 def test_what_writes_to_a_daemons_weights_is_refused(request_: Any, mode: SimpleNamespace) -> None:
     with pytest.raises(HTTPException, match="weight cache daemons") as refused:
-        control_calls.refuse_writing(request_)
+        control_guards.refuse_writing(request_)
     assert refused.value.status_code == 400
     mode.weight_cache_mode = "off"
-    control_calls.refuse_writing(request_)
+    control_guards.refuse_writing(request_)
 
 
 @pytest.mark.parametrize("request_", READERS, ids=lambda request: type(request).__name__)
 @pytest.mark.usefixtures("mode")
 def test_what_leaves_them_as_they_are_is_not(request_: Any) -> None:
-    control_calls.refuse_writing(request_)
+    control_guards.refuse_writing(request_)
 
 
 @pytest.mark.parametrize("flag", ["enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker"])
@@ -184,10 +184,10 @@ def test_weights_stay_where_a_cache_would_give_kv_of_the_old_ones(
     flag: str, mode: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mode.weight_cache_mode = "off"
-    monkeypatch.setattr(control_calls.get_memory(), flag, True)
+    monkeypatch.setattr(control_guards.get_memory(), flag, True)
     with pytest.raises(HTTPException, match=f"--{flag.replace('_', '-')} would give KV of the old"):
-        control_calls.refuse_writing(WRITERS[0])
-    control_calls.refuse_writing(READERS[0])
+        control_guards.refuse_writing(WRITERS[0])
+    control_guards.refuse_writing(READERS[0])
 
 
 def test_weights_of_another_group_are_not_written_into_a_daemons(

@@ -9,7 +9,7 @@ import pytest
 from actor_world import World, play
 from test_client_sessions import opened
 
-from sglang_kevlar.frontend.call_check import check_call
+from sglang_kevlar.server.request_validation import check_call
 
 # isort: split
 from sglang.srt.lora.lora_registry import LoRARef, LoRARegistry

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from test_long_prompts import Client, manager_of, run, until
 
-from sglang_kevlar.frontend.client_sessions import _Home
-from sglang_kevlar.frontend.kept.progress import Progress
+from sglang_kevlar.server.client_sessions import _Home
+from sglang_kevlar.streams.resumable.progress import Progress
 
 from sglang.srt.managers.io_struct import OpenSessionReqInput, OpenSessionReqOutput  # isort: skip
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sglang_cpu import cgroups, threads
-from sglang_kevlar.launcher.group_count import HostRoom
+from sglang_kevlar.config.group_count import HostRoom
 
 GIB = 1 << 30
 

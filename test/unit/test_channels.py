@@ -13,16 +13,16 @@ import zmq
 
 from frontend_fakes import AbortReq, plan
 from lives import life
-from sglang_kevlar.control.membership import GroupReady
-from sglang_kevlar.control.shadow_partners import Place
-from sglang_kevlar.gateway.local_group import LocalGroup
-from sglang_kevlar.group_watch import channels
-from sglang_kevlar.group_watch.channels import EpochSockets, GroupChannel
-from sglang_kevlar.group_watch.loads import LoadFile
-from sglang_kevlar.group_watch.this_host import GroupsOfThisHost
-from sglang_kevlar.processes.process import identify
-from sglang_kevlar.protocol.group import GroupReportMessage, ProcessRef
-from sglang_kevlar.protocol.launch import JoinArgs, KevlarArgs, Paths
+from sglang_kevlar.cluster.gateway.local_group import LocalGroup
+from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
+from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.runtime.monitor import channels
+from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
+from sglang_kevlar.runtime.monitor.loads import LoadFile
+from sglang_kevlar.runtime.monitor.local_groups import GroupsOfThisHost
+from sglang_kevlar.runtime.processes.process import identify
 
 
 def channel_of(paths: Paths, epoch: int) -> GroupChannel:

@@ -12,7 +12,7 @@ import pytest
 from chaos_world import FakeServer
 
 from sglang_kevlar.chaos.processes import NotHere, Processes, send
-from sglang_kevlar.processes.process import ProcessId, identify, record
+from sglang_kevlar.runtime.processes.process import ProcessId, identify, record
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from sglang_kevlar.chaos import run as run_module
 from sglang_kevlar.chaos.__main__ import main
 from sglang_kevlar.chaos.load import make_prompts
 from sglang_kevlar.chaos.scenario import Load
-from sglang_kevlar.processes.process import children
+from sglang_kevlar.runtime.processes.process import children
 from waiting import eventually
 
 #: every harm that is found in an answer, as it is called in the verdict

@@ -13,9 +13,9 @@ import zmq
 from shadow_line import World, make_world
 from shadow_world import sequence
 
+from sglang_kevlar.chaos.fault_injection import OrderTaker, Sabotage
 from sglang_kevlar.chaos.processes import Disobeyed, ask
-from sglang_kevlar.protocol.chaos import HARMS, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
-from sglang_kevlar.worker.sabotage import OrderTaker, Sabotage
+from sglang_kevlar.chaos.protocol import HARMS, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
 from waiting import eventually
 
 
@@ -79,7 +79,9 @@ def test_nobody_there(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("harm", [*HARMS, "any"])
 def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every kind of harm happens as often as it was ordered, and all KV arrives in the end as it was sent."""
-    monkeypatch.setattr("sglang_kevlar.shadow.sender.SILENCE", 0.3)  # a frame that was dropped is missed by nobody else
+    monkeypatch.setattr(
+        "sglang_kevlar.kv.replication.sender.SILENCE", 0.3
+    )  # a frame that was dropped is missed by nobody else
     orders = OrderTaker(endpoint)
     store = world.store()
     source = world.source(harm=orders.frames).to(store).linked()

@@ -17,13 +17,11 @@ from cluster_world import LEASE, PATIENCE, READY, SAME, Heard, dialling, listeni
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.cluster import keys, router, sockets
+from sglang_kevlar.cluster import keys, server_socket, sockets
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.cluster.sockets import split_address
-from sglang_kevlar.control.session import Ended, Joined, NotJoined
-from sglang_kevlar.protocol.cluster import (
+from sglang_kevlar.cluster.protocol import (
     CLUSTER_VERSION,
     BadFrame,
     BeatMessage,
@@ -40,6 +38,8 @@ from sglang_kevlar.protocol.cluster import (
     to_group,
     version_of,
 )
+from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
+from sglang_kevlar.cluster.sockets import split_address
 
 
 class World:
@@ -186,7 +186,7 @@ def test_garbage_of_a_joined_group_ends_its_session_only(world: World, context: 
 def test_a_frame_that_is_too_large_ends_its_connection(
     world: World, context: zmq.Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(router, "MAX_FRAME_BYTES", 1 << 16)
+    monkeypatch.setattr(server_socket, "MAX_FRAME_BYTES", 1 << 16)
     with listening(world.key) as (small, heard):
         peer = context.socket(zmq.DEALER)
         keys.secure_client(peer, world.key)
@@ -256,7 +256,7 @@ def test_half_open_connections_are_bounded_and_do_not_stay(
     monkeypatch: pytest.MonkeyPatch, strangers: contextlib.ExitStack, says: str
 ) -> None:
     monkeypatch.setattr(keys, "_HANDSHAKE", 1_500)
-    monkeypatch.setattr(router, "MAX_CONNECTIONS", 100)
+    monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 100)
     key = made_key()
     with listening(key) as (listener, heard):
         world = World(listener, heard, key)
@@ -295,8 +295,8 @@ def test_half_open_connections_are_bounded_and_do_not_stay(
 def test_holders_of_the_key_that_do_not_join_are_bounded_and_do_not_stay(
     monkeypatch: pytest.MonkeyPatch, world: World, context: zmq.Context
 ) -> None:
-    monkeypatch.setattr(router, "MAX_CONNECTIONS", 30)
-    monkeypatch.setattr(router, "UNJOINED_TIME", 3.0)
+    monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 30)
+    monkeypatch.setattr(server_socket, "UNJOINED_TIME", 3.0)
     peers = [raw(context, world) for _ in range(100)]
     world.turn(lambda: world.listener.connections > 20)
     world.is_served()

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import zmq
 
-from sglang_kevlar.cluster import router as module
-from sglang_kevlar.cluster.router import SocketRouter
+from sglang_kevlar.cluster import server_socket as module
+from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sockets import Arrival, Closed, Frame
 
 NOW = 100.0

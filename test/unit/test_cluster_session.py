@@ -10,24 +10,7 @@ from cluster_world import READY, SAME
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.control import group_session
-from sglang_kevlar.control import session as session_module
-from sglang_kevlar.control.frontend_session import MAX_GROUPS, Sessions
-from sglang_kevlar.control.group_session import BACKOFF_CAP, CONNECT_TIME, JOIN_TIME, GroupSession
-from sglang_kevlar.control.session import (
-    Dial,
-    Effect,
-    Ended,
-    HangUp,
-    Joined,
-    Link,
-    NotJoined,
-    NotRead,
-    Send,
-    Suspect,
-    Trusted,
-)
-from sglang_kevlar.protocol.cluster import (
+from sglang_kevlar.cluster.protocol import (
     BeatMessage,
     FromGroup,
     Identity,
@@ -39,6 +22,23 @@ from sglang_kevlar.protocol.cluster import (
     RequestsMessage,
     StateMessage,
     WelcomeMessage,
+)
+from sglang_kevlar.cluster.sessions import group_session
+from sglang_kevlar.cluster.sessions import link as session_module
+from sglang_kevlar.cluster.sessions.frontend_session import MAX_GROUPS, Sessions
+from sglang_kevlar.cluster.sessions.group_session import BACKOFF_CAP, CONNECT_TIME, JOIN_TIME, GroupSession
+from sglang_kevlar.cluster.sessions.link import (
+    Dial,
+    Effect,
+    Ended,
+    HangUp,
+    Joined,
+    Link,
+    NotJoined,
+    NotRead,
+    Send,
+    Suspect,
+    Trusted,
 )
 
 LEASE = 2.0
@@ -286,7 +286,7 @@ def test_nothing_is_sent_or_believed_between_sessions() -> None:
 
 
 def test_what_is_too_large_is_an_error_and_no_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.protocol.cluster.MAX_PAYLOAD_BYTES", 10)
+    monkeypatch.setattr("sglang_kevlar.cluster.protocol.MAX_PAYLOAD_BYTES", 10)
     with pytest.raises(ValueError, match="11 bytes cannot be sent"):
         admitted().outputs(1, b"x" * 11, 1.0)
     sessions = joined()

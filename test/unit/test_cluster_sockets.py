@@ -15,13 +15,10 @@ from pathlib import Path
 import pytest
 from cluster_world import LEASE, SAME, Heard, dialling, eventually, listening, made_key, sessions, turn
 
-from sglang_kevlar.cluster import router as router_module
+from sglang_kevlar.cluster import server_socket as router_module
 from sglang_kevlar.cluster.keys import ClusterKey, KeyProblem
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.cluster.router import SocketRouter
-from sglang_kevlar.cluster.sockets import UNIX, split_address
-from sglang_kevlar.control.session import Ended, Joined, NotJoined
-from sglang_kevlar.protocol.cluster import (
+from sglang_kevlar.cluster.protocol import (
     GroupState,
     KillMessage,
     OutputsMessage,
@@ -29,6 +26,9 @@ from sglang_kevlar.protocol.cluster import (
     StateMessage,
     WelcomeMessage,
 )
+from sglang_kevlar.cluster.server_socket import SocketRouter
+from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
+from sglang_kevlar.cluster.sockets import UNIX, split_address
 
 PROGRAMS = Path(__file__).with_name("programs")
 PEER = PROGRAMS / "cluster_dialler.py"

@@ -16,7 +16,7 @@ import torch.distributed as dist  # noqa: E402
 from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.distributed.parallel_state import GroupCoordinator  # noqa: E402
 
-from sglang_kevlar.worker import communicators  # noqa: E402
+from sglang_kevlar.reform import communicators  # noqa: E402
 
 #: what only a collective operation asks for, and what other makers' devices have
 FOR_OPERATIONS = {

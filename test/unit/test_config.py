@@ -11,17 +11,17 @@ import msgspec
 import pytest
 import warm
 
-from sglang_kevlar import config
-from sglang_kevlar.flag_table import FLAGS
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.support_matrix import fields_of
+from sglang_kevlar.config import cli
+from sglang_kevlar.config.flag_table import FLAGS
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.config.support_matrix import fields_of
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 PROGRAMS = Path(__file__).with_name("programs")
 
 
 def test_flags_of_sglang_pass_through_in_order_and_ours_are_taken_out():
-    args, rest = config.split_args(
+    args, rest = cli.split_args(
         [
             "--model-path",
             "m",
@@ -40,23 +40,23 @@ def test_flags_of_sglang_pass_through_in_order_and_ours_are_taken_out():
 
 
 def test_a_switch_takes_no_value():
-    args, rest = config.split_args(["--allow-chaos", "--worker-groups", "3", "m"])
+    args, rest = cli.split_args(["--allow-chaos", "--worker-groups", "3", "m"])
     assert args == KevlarArgs(allow_chaos=True, worker_groups=3) and rest == ["m"]
 
 
 def test_defaults_are_those_of_the_protocol():
-    assert config.split_args([]) == (KevlarArgs(), [])
+    assert cli.split_args([]) == (KevlarArgs(), [])
 
 
 @pytest.mark.parametrize("token", ["--worker-group", "--hang", "--hold", "-w"])
 def test_no_abbreviation_of_ours_swallows_a_flag_of_sglang(token):
-    args, rest = config.split_args([token, "7"])
+    args, rest = cli.split_args([token, "7"])
     assert args == KevlarArgs()
     assert rest == [token, "7"]
 
 
 def test_nothing_behind_a_double_dash_is_ours():
-    assert config.split_args(["--", "--worker-groups", "9"]) == (KevlarArgs(), ["--", "--worker-groups", "9"])
+    assert cli.split_args(["--", "--worker-groups", "9"]) == (KevlarArgs(), ["--", "--worker-groups", "9"])
 
 
 def test_no_flag_of_ours_has_the_name_of_one_of_sglang():
@@ -65,7 +65,7 @@ def test_no_flag_of_ours_has_the_name_of_one_of_sglang():
 
 
 def test_every_setting_has_a_flag_with_help_and_survives_json():
-    args, _ = config.split_args(["--run-dir", "/tmp/x"])
+    args, _ = cli.split_args(["--run-dir", "/tmp/x"])
     assert msgspec.json.decode(msgspec.json.encode(args), type=KevlarArgs) == args
     for field in KevlarArgs.__struct_fields__:
         assert FLAGS[field].help
@@ -113,7 +113,7 @@ def test_every_setting_has_a_flag_with_help_and_survives_json():
 )
 def test_a_bad_value_exits_2_and_names_the_flag(argv, flag, capsys):
     with pytest.raises(SystemExit) as exit_:
-        config.split_args(argv)
+        cli.split_args(argv)
     assert exit_.value.code == 2
     error = capsys.readouterr().err.splitlines()[-1]
     assert f"argument {flag}:" in error
@@ -121,31 +121,31 @@ def test_a_bad_value_exits_2_and_names_the_flag(argv, flag, capsys):
 
 def test_several_urls_follow_one_flag_as_with_sglang_router():
     argv = ["--worker-urls", "http://a:30000/", " b:30000", "https://[::1]:8000", "--tp-size", "2"]
-    args, rest = config.split_args(argv)
+    args, rest = cli.split_args(argv)
     assert args.worker_urls == ("http://a:30000", "http://b:30000", "https://[::1]:8000")
     assert rest == ["--tp-size", "2"]
-    assert config.split_args(["--worker-groups", "0", "--worker-urls", "http://a:1"])[0].worker_groups == 0
+    assert cli.split_args(["--worker-groups", "0", "--worker-urls", "http://a:1"])[0].worker_groups == 0
 
 
 def test_what_is_decided_later_is_what_was_not_given():
-    assert config.left_open(["--model-path", "m"]) == ["worker_groups", "hold_timeout"]
-    assert config.left_open(["--worker-groups=2", "--hang-timeout", "5"]) == ["hold_timeout"]
-    assert config.left_open(["--hold-timeout", "60", "--worker-groups", "1"]) == []
-    assert config.left_open(["--", "--worker-groups", "1"]) == ["worker_groups", "hold_timeout"]
+    assert cli.left_open(["--model-path", "m"]) == ["worker_groups", "hold_timeout"]
+    assert cli.left_open(["--worker-groups=2", "--hang-timeout", "5"]) == ["hold_timeout"]
+    assert cli.left_open(["--hold-timeout", "60", "--worker-groups", "1"]) == []
+    assert cli.left_open(["--", "--worker-groups", "1"]) == ["worker_groups", "hold_timeout"]
 
 
 def test_standbys_may_be_all_that_is_said_of_groups():
-    args, _ = config.split_args(["--standby-groups", "2"])
+    args, _ = cli.split_args(["--standby-groups", "2"])
     assert (args.worker_groups, args.standby_groups) == (3, 2)
 
 
 def test_all_groups_may_be_on_other_hosts_where_they_can_join():
-    args, _ = config.split_args(["--worker-groups", "0", "--listen", "[::1]:1000"])
+    args, _ = cli.split_args(["--worker-groups", "0", "--listen", "[::1]:1000"])
     assert (args.worker_groups, args.listen) == (0, "[::1]:1000")
 
 
 def test_config_imports_nothing_heavy():
-    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.config"]
+    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.config.cli"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang", "zmq"} & set(done.stdout.split())
 
@@ -154,8 +154,8 @@ def test_stock_becomes_sglangs_own_server_with_the_remaining_flags(monkeypatch):
     became = []
     monkeypatch.setattr(os, "execv", lambda path, argv: became.append(argv))
     with pytest.raises(SystemExit):  # execv does not return; what follows it here does not matter
-        config.split_args(["--stock", "--model-path", "m", "--worker-groups", "-1"])
-    assert became == [[sys.executable, "-m", "sglang_kevlar.stock", "--model-path", "m"]]
+        cli.split_args(["--stock", "--model-path", "m", "--worker-groups", "-1"])
+    assert became == [[sys.executable, "-m", "sglang_kevlar.runtime.stock", "--model-path", "m"]]
 
 
 def test_help_shows_both_ours_and_sglangs(capfd):

@@ -12,8 +12,9 @@ import pytest
 import warm
 
 from sglang_kevlar.cluster import keys
-from sglang_kevlar.launcher import checks, prepare
-from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config import checks
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream import saved_args
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -49,7 +50,7 @@ class Done(NamedTuple):
 
 
 def outcomes(top: Path, cases: dict[str, tuple[list[str], int | None]]) -> dict[str, Done]:
-    """What becomes of each command line of `launcher.prepare`, on a host with so many GPUs."""
+    """What becomes of each command line of `runtime.launcher.prepare`, on a host with so many GPUs."""
     calls = []
     for name, (argv, gpus) in cases.items():
         (top / name).mkdir()
@@ -126,7 +127,7 @@ def test_a_file_of_the_model_that_this_user_may_not_read(tmp_path, monkeypatch):
         ("unsupported", "--encoder-only:"),
         ("broken model", "error: cannot load the model '"),
         ("no weights", "/empty: there are no weights in this folder (.safetensors, .bin, .pt)"),
-        # `launcher.wrong_flags` finds most of them before, but not on a host that joins.
+        # `config.flag_errors` finds most of them before, but not on a host that joins.
         ("no folder", "error: --model-path /no/such: there is no such folder"),
         ("no name", "no/such--model is no folder here. The model hub is asked for it."),
         ("no name", "cannot load the model 'no/such--model', which is no folder here: "),

@@ -9,7 +9,7 @@ import pytest
 import uvicorn
 import uvloop
 
-from sglang_kevlar.frontend import connections
+from sglang_kevlar.server import connections
 
 REQUEST = b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\n"
 

@@ -15,10 +15,10 @@ from test_calls import manager as manager
 from test_long_prompts import Client, run, until
 from test_ports import free, to_itself
 
-from sglang_kevlar.frontend import control_calls
-from sglang_kevlar.frontend.control_calls import refuse_while_released, why_refused
-from sglang_kevlar.frontend.fan_out import LostMeanwhile
-from sglang_kevlar.frontend.replay import RunTimeChanges
+from sglang_kevlar.server.fan_out import LostMeanwhile
+from sglang_kevlar.weights import control_guards
+from sglang_kevlar.weights.control_guards import refuse_while_released, why_refused
+from sglang_kevlar.weights.update_log import RunTimeChanges
 
 # isort: split
 from fastapi import HTTPException
@@ -96,7 +96,7 @@ def test_weights_that_are_not_complete_are_refused(models: Path, tmp_path: Path)
 
 
 def test_ranks_do_not_wait_for_a_trainer_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_calls, "TRAINER_TIMEOUT", 0.3)
+    monkeypatch.setattr(control_guards, "TRAINER_TIMEOUT", 0.3)
     with socket.socket() as trainer:
         trainer.bind(("127.0.0.1", 0))
         fields = {"master_address": "127.0.0.1", "master_port": trainer.getsockname()[1], "world_size": 2}
@@ -116,9 +116,9 @@ def test_ranks_do_not_wait_for_a_trainer_that_is_not_there(monkeypatch: pytest.M
 def test_without_memory_no_request_reaches_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     changes = RunTimeChanges(frozenset())
     changes.record(release("weights", "kv_cache"))
-    monkeypatch.setattr(control_calls, "saves_memory", lambda: False)
+    monkeypatch.setattr(control_guards, "saves_memory", lambda: False)
     refuse_while_released(changes)  # nothing was really released
-    monkeypatch.setattr(control_calls, "saves_memory", lambda: True)
+    monkeypatch.setattr(control_guards, "saves_memory", lambda: True)
     with pytest.raises(HTTPException, match="memory is released") as refused:
         refuse_while_released(changes)
     assert refused.value.status_code == 503
@@ -239,7 +239,7 @@ def test_memory_is_released_and_resumed_once(released: str, call: Any, left: lis
     if released:
         changes.record(release(*released.split()))
     call = type(call)(tags=call.tags)
-    assert control_calls._leaves_some(call, changes) is bool(left) and call.tags == left
+    assert control_guards._leaves_some(call, changes) is bool(left) and call.tags == left
 
 
 def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:

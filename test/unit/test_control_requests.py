@@ -43,13 +43,13 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightVersionReqOutput,
 )
 
-from sglang_kevlar.control.shadow_partners import Place  # noqa: E402
-from sglang_kevlar.frontend import control_calls  # noqa: E402
-from sglang_kevlar.frontend.control_requests import ControlRequests  # noqa: E402
-from sglang_kevlar.frontend.replay import RunTimeChanges  # noqa: E402
-from sglang_kevlar.messages.requests import RefusedReqOutput  # noqa: E402
-from sglang_kevlar.messages.weights import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
+from sglang_kevlar.kv.replication.partners import Place  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
+from sglang_kevlar.server.control_requests import ControlRequests  # noqa: E402
+from sglang_kevlar.weights import control_guards  # noqa: E402
+from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
+from sglang_kevlar.weights.update_log import RunTimeChanges  # noqa: E402
+from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
 
 class World:
@@ -376,7 +376,7 @@ def test_a_group_that_starts_gets_the_settings_that_the_others_have_taken() -> N
 
 
 def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_calls, "PATIENCE", 0.05)
+    monkeypatch.setattr(control_guards, "PATIENCE", 0.05)
 
     async def script(w: World) -> None:
         release = w.control.communicator("release", ReleaseMemoryOccupationReqOutput)
@@ -397,7 +397,7 @@ def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch)
 
 def test_weights_are_not_updated_where_the_cache_cannot_be_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As while generation is paused in place. A group would end, or go on with KV of the old weights."""
-    monkeypatch.setattr(control_calls, "PATIENCE", 0)
+    monkeypatch.setattr(control_guards, "PATIENCE", 0)
 
     async def script(w: World) -> None:
         w.idle = False
@@ -429,7 +429,7 @@ def test_while_generation_is_paused_an_update_waits_for_kv_that_is_on_its_way() 
         for flushed in (False, True):
             assert isinstance(w.sent[-1][1], FlushCacheReqInput)
             w.answer(0, FlushCacheReqOutput(success=flushed))
-            await asyncio.sleep(2 * control_calls.IDLE_LOOK)
+            await asyncio.sleep(2 * control_guards.IDLE_LOOK)
         assert w.sent[-1][1] is update
         call.cancel()
 

@@ -18,20 +18,20 @@ from shadow_line import World, make_world
 from shadow_world import TOKENS, Source, Store
 
 from frontend_fakes import plan
-from sglang_kevlar.control.shadow_keys import KeyChain
-from sglang_kevlar.pool_memory import request_table
-from sglang_kevlar.pool_memory.memory import PoolMemory
-from sglang_kevlar.pool_memory.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
-from sglang_kevlar.pool_memory.page_hashes import PageHashTable, Written, rows_of
-from sglang_kevlar.pool_memory.reading import PoolReader
-from sglang_kevlar.pool_memory.request_table import RequestTableWriter
-from sglang_kevlar.processes import lasting_memory
-from sglang_kevlar.protocol.files import read_json
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
-from sglang_kevlar.protocol.shadow import CopyOrder, ShadowCounters, StoreAddress
-from sglang_kevlar.shadow.copier import Copier
-from sglang_kevlar.shadow.rank import CopierOrders
-from sglang_kevlar.worker.copiers import Copiers
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.kv.persistent import request_table
+from sglang_kevlar.kv.persistent.memory import PoolMemory
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
+from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.kv.persistent.request_table import RequestTableWriter
+from sglang_kevlar.kv.replication.copier import Copier
+from sglang_kevlar.kv.replication.copier_processes import Copiers
+from sglang_kevlar.kv.replication.keys import KeyChain
+from sglang_kevlar.kv.replication.protocol import CopyOrder, ShadowCounters, StoreAddress
+from sglang_kevlar.kv.replication.rank import CopierOrders
+from sglang_kevlar.runtime.processes import persistent_memory
 from waiting import eventually
 
 PAGES, RUNNING = 200, 4
@@ -137,7 +137,7 @@ class Copied:
 @pytest.fixture(params=[1, 2, 4])
 def copied(request, tmp_path, monkeypatch) -> Iterator[Copied]:
     monkeypatch.setattr(shadow_world, "LAYOUT", msgspec.structs.replace(shadow_world.LAYOUT, page_size=request.param))
-    (descriptor,) = lasting_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     for world in make_world("tcp", tmp_path, monkeypatch):
         yield Copied(world, f"{tmp_path}/pools/g0.rank0", request.param)
     os.close(descriptor)
@@ -284,7 +284,7 @@ def test_an_order_that_finds_no_room_ends_the_copies_and_not_the_rank(tmp_path: 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_a_killed_copier_is_replaced_and_the_last_one_ends_with_its_epoch(tmp_path, monkeypatch, transport):
-    (descriptor,) = lasting_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     paths, handlers, said = Paths(str(tmp_path)), {}, []
     for world in make_world(transport, tmp_path, monkeypatch):
         kevlar = KevlarArgs(shadow_transport=transport, shadow_min_context=0)

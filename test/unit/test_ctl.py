@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.ctl import tables
-from sglang_kevlar.ctl.moves import Moves
+from sglang_kevlar.ctl.maintenance import Moves
 from sglang_kevlar.ctl.server import Failed, KeyRefused, Server, Unreachable
 
 PROGRAMS = Path(__file__).with_name("programs")

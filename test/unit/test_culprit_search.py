@@ -12,9 +12,16 @@ import pytest
 
 from frontend_fakes import tokenized
 from release_lines import IS_0_5
-from sglang_kevlar.protocol.resume import CULPRIT
-from sglang_kevlar.worker import culprit
-from sglang_kevlar.worker.culprit import CulpritSearch, Req, ScheduleBatch, forget_requests, get_parallel, suspects_of
+from sglang_kevlar.core.resume_state import CULPRIT
+from sglang_kevlar.worker import poison_bisect
+from sglang_kevlar.worker.poison_bisect import (
+    CulpritSearch,
+    Req,
+    ScheduleBatch,
+    forget_requests,
+    get_parallel,
+    suspects_of,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -142,7 +149,7 @@ def test_nobody_is_to_blame_if_the_scheduler_computes_nothing_any_more() -> None
 
 
 def test_the_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(culprit, "LONGEST_SEARCH", -1.0)
+    monkeypatch.setattr(poison_bisect, "LONGEST_SEARCH", -1.0)
     scheduler = Scheduler(lambda req: True)
     assert search(scheduler, made_of(tokenized("a", [1]))) == [] and scheduler.tried == []
 
@@ -167,7 +174,7 @@ def test_each_trial_has_the_images_of_its_requests() -> None:
 
 def test_what_cannot_be_computed_again_here_is_not_tried() -> None:
     scheduler = Scheduler(lambda req: True)
-    long = made_of(tokenized("a", [1]), culprit._LONGEST_OUTPUT + 1)
+    long = made_of(tokenized("a", [1]), poison_bisect._LONGEST_OUTPUT + 1)
     assert search(scheduler, long, with_image("b", feature=None)) == [] and scheduler.tried == []
 
 

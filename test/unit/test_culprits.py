@@ -11,10 +11,10 @@ import pytest
 from actor_world import World, play
 
 from frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
-from sglang_kevlar.frontend import culprits
-from sglang_kevlar.group_watch.interface import CannotSend
-from sglang_kevlar.messages.requests import StartedReqOutput
-from sglang_kevlar.protocol.resume import CULPRIT
+from sglang_kevlar.core import poison_cache
+from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.resume_state import CULPRIT
+from sglang_kevlar.worker.messages import StartedReqOutput
 
 
 async def end_of(w: World, rid: str) -> None:
@@ -58,7 +58,7 @@ def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None
         await asyncio.sleep(0.01)
         assert w.refusals() == {"culprit": "poison", "again": "poison"} and w.attempt("other")
         assert "ValueError: x" in w.aborted[-1].finished_reason["message"]
-        await asyncio.sleep(culprits.REMEMBERED)
+        await asyncio.sleep(poison_cache.REMEMBERED)
         w.submit("later", prompt=7)
         assert w.attempt("later")
 
@@ -66,8 +66,8 @@ def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None
 
 
 def test_so_many_are_remembered_and_the_oldest_is_forgotten(monkeypatch: Any) -> None:
-    monkeypatch.setattr(culprits, "MOST", 3)
-    known = culprits.Culprits()
+    monkeypatch.setattr(poison_cache, "MOST", 3)
+    known = poison_cache.Culprits()
     for length in range(1, 5):
         known.add(tokenized("r", [1] * length), str(length), 0.0)
     assert [known.find(tokenized("new", [1] * length), 0.0) for length in range(1, 5)] == [None, "2", "3", "4"]
@@ -102,6 +102,6 @@ def test_a_culprit_with_images_is_known_by_them() -> None:
             "r", [1], mm_inputs=SimpleNamespace(mm_items=[SimpleNamespace(pad_values=(image,), f=feature)])
         )
 
-    known = culprits.Culprits()
+    known = poison_cache.Culprits()
     known.add(about(5), "told", 0.0)
     assert [known.find(request, 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == ["told", None, None]

@@ -20,9 +20,9 @@ torchvision_shim.install()
 
 import torch  # noqa: E402
 
-from sglang_kevlar.worker import device_aborts  # noqa: E402
-from sglang_kevlar.worker.communicators import Group  # noqa: E402
-from sglang_kevlar.worker.device_aborts import DeviceAborts, Rescue  # noqa: E402
+from sglang_kevlar.reform import device_aborts  # noqa: E402
+from sglang_kevlar.reform.communicators import Group  # noqa: E402
+from sglang_kevlar.reform.device_aborts import DeviceAborts, Rescue  # noqa: E402
 
 LEAVE = signal.SIGUSR2
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from sglang_kevlar.worker import device_answers
+from sglang_kevlar.runtime.supervisor import cuda_probe
 
 QUESTIONS = ("is_available", "device_count", "current_device", "get_device_capability", "get_device_properties")
 DEVICES = [
@@ -43,7 +43,7 @@ def devices(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def test_the_imports_are_answered_and_use_no_device(devices: list[str]) -> None:
     before = {name: getattr(torch.cuda, name) for name in QUESTIONS}
-    with device_answers.from_a_child():
+    with cuda_probe.from_a_child():
         assert torch.cuda.is_available() and torch.cuda.device_count() == 2 and torch.cuda.current_device() == 0
         assert torch.cuda.get_device_capability() == (9, 0)
         assert torch.cuda.get_device_capability("cuda:1") == torch.cuda.get_device_capability(1) == (10, 0)
@@ -61,15 +61,15 @@ def test_the_imports_are_answered_and_use_no_device(devices: list[str]) -> None:
 def test_the_child_cannot_say(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: 1 / 0)
     before = torch.cuda.current_device
-    with device_answers.from_a_child():
+    with cuda_probe.from_a_child():
         assert torch.cuda.current_device is before
 
 
 def test_the_driver_does_not_answer(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device_answers, "PATIENCE", 0.1)
+    monkeypatch.setattr(cuda_probe, "PATIENCE", 0.1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: time.sleep(60))
     before = torch.cuda.current_device
-    with device_answers.from_a_child():
+    with cuda_probe.from_a_child():
         assert torch.cuda.current_device is before
 
 
@@ -77,5 +77,5 @@ def test_without_devices_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(torch.version, "cuda", None)
     monkeypatch.setattr(torch.version, "hip", None)
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("a child"))
-    with device_answers.from_a_child():
+    with cuda_probe.from_a_child():
         pass

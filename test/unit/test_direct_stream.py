@@ -21,15 +21,15 @@ import uvicorn
 from test_long_prompts import Client, manager_of, run, until
 from upstream_app import MESSAGES, StubManager, serving
 
-from sglang_kevlar.control.journal import Journal
-from sglang_kevlar.control.policy_versions import Wish
-from sglang_kevlar.control.standstills import LEAST
-from sglang_kevlar.frontend import plain_streams
-from sglang_kevlar.frontend.direct_stream import ClientConnections, DirectLine, synced_state
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.outcome import RequestOutcome
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.observability.stalls import LEAST
+from sglang_kevlar.server import fast_path_hooks
+from sglang_kevlar.server.fast_path import ClientConnections, DirectLine, synced_state
+from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.weights.policy_versions import Wish
 from waiting import eventually
 
 WORDS = [" one", ' "two"', "", " drei\n", " 四", " five", " six", " seven"]
@@ -94,7 +94,7 @@ def served() -> Iterator[tuple[str, Manager]]:
     with serving(manager, KeptRuns(0, 1 << 20)) as app:
         build = app.build_middleware_stack
         ClientConnections.install(app, keep_alive_s=0)
-        plain_streams.install()
+        fast_path_hooks.install()
         # Upstream's lifespan would need the whole server.
         server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="error", lifespan="off", http="httptools"))
         thread = threading.Thread(target=server.run)

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from peer_messages import P, alone, ended, opened, yielded
 
 from invariants import check_books
-from sglang_kevlar.control.directory import Directory, Here, NotContinuable, Nowhere, Run, TakeUp, There, Unsure
-from sglang_kevlar.control.lineage import EventId, Lineage
-from sglang_kevlar.control.replication import Replication
-from sglang_kevlar.protocol.records import CompleteMessage, DroppedMessage, OpenedMessage, TakenMessage
+from sglang_kevlar.streams.peers.directory import Directory, Here, NotContinuable, Nowhere, Run, TakeUp, There, Unsure
+from sglang_kevlar.streams.peers.protocol import CompleteMessage, DroppedMessage, OpenedMessage, TakenMessage
+from sglang_kevlar.streams.peers.replication import Replication
+from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 PATIENCE = 10.0
 K = (P, "key-r")

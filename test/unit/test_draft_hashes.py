@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.pool_memory import drafts
-from sglang_kevlar.pool_memory.page_hashes import PageHashTable, Written, rows_of
+from sglang_kevlar.kv.persistent import speculation
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
 
 NAMESPACE = b"r" * 16
 
@@ -44,5 +44,5 @@ def test_only_accepted_drafts_are_new_tokens() -> None:
     result = SimpleNamespace(
         next_token_ids=torch.arange(8), speculative_num_draft_tokens=4, accept_lens=torch.tensor([1, 3])
     )
-    assert drafts.accepted(result, False) == [[0], [4, 5, 6]]
-    assert drafts.accepted(SimpleNamespace(next_token_ids=torch.tensor([7, 8])), True) == [[7], [8]]
+    assert speculation.accepted(result, False) == [[0], [4, 5, 6]]
+    assert speculation.accepted(SimpleNamespace(next_token_ids=torch.tensor([7, 8])), True) == [[7], [8]]

@@ -16,12 +16,12 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # noqa: E402
 
-from sglang_kevlar.messages.requests import CopyKvEarlyReq, ShadowPlanReq  # noqa: E402
-from sglang_kevlar.pool_memory.early_copies import PIECE_BYTES  # noqa: E402
-from sglang_kevlar.pool_memory.hybrid_neighbours import HybridNeighbours  # noqa: E402
-from sglang_kevlar.pool_memory.namespaces import Namespace  # noqa: E402
-from sglang_kevlar.pool_memory.neighbours import CopyKvReq, Neighbours  # noqa: E402
-from sglang_kevlar.pool_memory.page_hashes import hashes_behind  # noqa: E402
+from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridNeighbours  # noqa: E402
+from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
+from sglang_kevlar.kv.persistent.page_hashes import hashes_behind  # noqa: E402
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, Neighbours  # noqa: E402
+from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES  # noqa: E402
+from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq  # noqa: E402
 
 PAGE = 4
 #: bytes of a token, so that a piece has 8 pages

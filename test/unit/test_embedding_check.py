@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from frontend_fakes import tokenized
-from sglang_kevlar.frontend.call_check import check_embeddings, check_generates
-from sglang_kevlar.frontend.wire_check import Unsendable
+from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.request_validation import check_embeddings, check_generates
 
 # isort: split
 from sglang.srt.managers.embed_types import PositionalEmbeds

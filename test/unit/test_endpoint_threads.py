@@ -16,8 +16,8 @@ import pytest
 from upstream_app import REGULAR_END, StubManager, serving
 
 from release_lines import only_on
-from sglang_kevlar.frontend import checked_schemas, text_threads
-from sglang_kevlar.frontend.kept.registry import KeptRuns
+from sglang_kevlar.server import schema_cache, tokenizer_threads
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 LONG = "some words " * 1000
 MESSAGES = [{"role": "user", "content": LONG}]
@@ -38,7 +38,7 @@ GENERATED = {
 class Manager(StubManager):
     """A stub with a real tokenizer, which notes on which threads it was used, and what it was given to generate."""
 
-    tokenizer = text_threads.TokenizerOfThread()
+    tokenizer = tokenizer_threads.TokenizerOfThread()
 
     def __init__(self, tokenizer: Any) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
     from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingDetokenize, OpenAIServingTokenize
     from transformers import AutoTokenizer
 
-    from sglang_kevlar.frontend import endpoint_threads
+    from sglang_kevlar.server import endpoint_threads
 
     endpoint_threads.install()
     manager = Manager(AutoTokenizer.from_pretrained(models / "llama-f32"))
@@ -86,7 +86,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
 
 
 def post(served: tuple[Any, Manager], path: str, body: Any, *, threads: bool) -> httpx.Response:
-    from sglang_kevlar.frontend.long_prompts import LongPrompts
+    from sglang_kevlar.server.long_prompts import LongPrompts
 
     app, manager = served
     manager.threads.clear()
@@ -154,14 +154,14 @@ def test_a_long_request_that_is_wrong_gets_upstreams_error(served: Any, path: st
 
 @pytest.mark.parametrize("path", [*ASKED, *GENERATED])
 def test_more_text_than_there_is_room_for_is_refused(served: Any, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(text_threads, "MOST_CHARACTERS", 1)
-    run = text_threads.TextThreads.run
+    monkeypatch.setattr(tokenizer_threads, "MOST_CHARACTERS", 1)
+    run = tokenizer_threads.TextThreads.run
 
     async def full(threads: Any, *args: Any, **options: Any) -> Any:
         threads._characters = 1
         return await run(threads, *args, **options)
 
-    monkeypatch.setattr(text_threads.TextThreads, "run", full)
+    monkeypatch.setattr(tokenizer_threads.TextThreads, "run", full)
     response = post(served, path, {**ASKED, **GENERATED}[path], threads=True)
     assert response.status_code == 503
     assert "busy with long texts" in response.text
@@ -176,13 +176,13 @@ def tools(number: int, name: str = "") -> list[dict[str, Any]]:
 
 def test_schemas_of_tools_are_checked_once_and_in_a_thread(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     checked: list[threading.Thread] = []
-    check = checked_schemas.Draft202012Validator.check_schema
+    check = schema_cache.Draft202012Validator.check_schema
 
     def noted(schema: Any) -> None:
         checked.append(threading.current_thread())
         check(schema)
 
-    monkeypatch.setattr(checked_schemas, "Draft202012Validator", SimpleNamespace(check_schema=noted))
+    monkeypatch.setattr(schema_cache, "Draft202012Validator", SimpleNamespace(check_schema=noted))
     body = {"model": "m", "messages": [{"role": "user", "content": "a"}], "tools": tools(3, "mine")}
     for _ in range(2):
         assert post(served, "/v1/chat/completions", body, threads=True).status_code == 200

@@ -18,14 +18,8 @@ from fastapi import FastAPI, HTTPException  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
-from sglang_kevlar.frontend.admin_port import is_operators  # noqa: E402
-from sglang_kevlar.frontend.endpoints import (  # noqa: E402
-    FRONTEND_READY,
-    first_answer,
-    install,
-    remove_routes,
-    tell_of_server,
-)
+from sglang_kevlar.server.admin_port import is_operators  # noqa: E402
+from sglang_kevlar.server.endpoints import FRONTEND_READY, first_answer, install, remove_routes, tell_of_server  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 TIMEOUT = 0.3

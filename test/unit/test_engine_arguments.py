@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from frontend_fakes import plan
-from sglang_kevlar.config import engine_flags
+from sglang_kevlar.config.cli import engine_flags
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine
-from sglang_kevlar.frontend.groups_engine import GroupsEngine
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.server.engine_launch import GroupsEngine
 
 # isort: split
 from sglang.srt import plugins

@@ -21,15 +21,15 @@ from frontend_fakes import (
     tokens_of,
 )
 from lives import begin
-from sglang_kevlar.control.journal import Journal
-from sglang_kevlar.control.membership import GroupReady
-from sglang_kevlar.frontend import in_flight as in_flight_module
-from sglang_kevlar.frontend.in_flight import InFlight, TextMismatch
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.frontend.outputs import FENCED_RID
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput, StartedReqOutput
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import in_flight as in_flight_module
+from sglang_kevlar.core.in_flight import InFlight, TextMismatch
+from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.core.output_processor import FENCED_RID
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
 
 # ---- outputs
 

@@ -12,11 +12,11 @@ from frontend_fakes import (
     tokenized,
 )
 from lives import begin
-from sglang_kevlar.control.membership import GroupReady, GroupTrusted
-from sglang_kevlar.frontend.in_flight import Call
-from sglang_kevlar.frontend.outcome import Failure, RequestOutcome
-from sglang_kevlar.frontend.requests import ABORTED_AT_ONCE, RETRY_AFTER
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dispatcher import ABORTED_AT_ONCE, RETRY_AFTER
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.membership import GroupReady, GroupTrusted
+from sglang_kevlar.core.outcome import Failure, RequestOutcome
 
 # ---- holding
 

@@ -8,9 +8,9 @@ from typing import Any
 from actor_world import World, play
 
 from frontend_fakes import AbortReq, str_batch, tokenized
-from sglang_kevlar.frontend.failover import MESSAGES_AT_ONCE
-from sglang_kevlar.frontend.requests import GIVEN_AT_ONCE, REQUEST_COST
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dispatcher import GIVEN_AT_ONCE, REQUEST_COST
+from sglang_kevlar.core.failover import MESSAGES_AT_ONCE
 
 MANY = 3 * GIVEN_AT_ONCE // REQUEST_COST
 #: two that serve and a standby: after a loss as many serve as before

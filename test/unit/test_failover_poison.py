@@ -7,7 +7,7 @@ from typing import Any
 
 from actor_world import World, play
 
-from sglang_kevlar.messages.requests import StartedReqOutput
+from sglang_kevlar.worker.messages import StartedReqOutput
 
 
 async def lose_again(w: World, after: float, kind: Any = "exit") -> None:

@@ -7,7 +7,7 @@ import asyncio
 from actor_world import World, play
 
 from frontend_fakes import AbortReq, str_batch
-from sglang_kevlar.control.standstills import UNKNOWN
+from sglang_kevlar.observability.stalls import UNKNOWN
 
 
 def test_a_stream_that_stands_still_is_told_of():

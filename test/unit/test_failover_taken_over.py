@@ -11,11 +11,11 @@ from actor_world import LENGTH, World, play
 
 from frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.frontend.kept.progress import Progress, Recorded
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 NO_GROUP = (503, "it waited", "no_group", 5)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from sglang_kevlar.frontend.fan_out import GroupCommunicator
+from sglang_kevlar.server.fan_out import GroupCommunicator
 
 A, B = (0, 1), (1, 4)
 

@@ -7,8 +7,8 @@ import inspect
 import pytest
 
 from frontend_fakes import tokenized  # noqa: F401  (imports sglang with what it needs)
-from sglang_kevlar.frontend import finish_reasons
-from sglang_kevlar.frontend.finish_reasons import is_internal_error
+from sglang_kevlar.core import finish_reasons
+from sglang_kevlar.core.finish_reasons import is_internal_error
 
 # isort: split
 from sglang.srt.managers import schedule_batch

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sglang_kevlar.frontend.first_steps import first_steps, log_first_steps, url_to_type
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.server.startup_banner import first_steps, log_first_steps, url_to_type
 
 
 def command_in(text: str) -> list[str]:

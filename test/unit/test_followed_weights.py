@@ -11,14 +11,14 @@ import pytest
 from actor_world import LENGTH, World, play
 from test_rolling_weights import Control, Update, ask
 
-from sglang_kevlar.control.rolling import InUse
-from sglang_kevlar.frontend import rolling_weights
-from sglang_kevlar.frontend.in_flight import Call
-from sglang_kevlar.frontend.rolling_weights import RollingWeights
-from sglang_kevlar.frontend.shared_port import others
-from sglang_kevlar.frontend.shared_port.follower import Follower
-from sglang_kevlar.frontend.shared_port.others import OtherFrontends
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.streams.shared_port import siblings
+from sglang_kevlar.streams.shared_port.follower import Follower
+from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.weights import rolling_update
+from sglang_kevlar.weights.rolling_plan import InUse
+from sglang_kevlar.weights.rolling_update import RollingWeights
 
 
 class Two:
@@ -60,7 +60,7 @@ class Two:
 def run(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def run(script: Callable[[Two], Awaitable[None]]) -> None:
         async def main(world: World) -> None:
-            monkeypatch.setattr(rolling_weights, "time", world.loop)
+            monkeypatch.setattr(rolling_update, "time", world.loop)
             two = Two(world)
             await two.begin()
             await world.ready(0, 1)
@@ -132,7 +132,7 @@ def test_an_update_ends_as_soon_as_both_have_refused_what_lost_its_group(run: An
 
 
 def test_a_frontend_that_says_nothing_may_need_everything(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(others, "PATIENCE", 0.1)
+    monkeypatch.setattr(siblings, "PATIENCE", 0.1)
     manager: Any = SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None), is_pause=False)
 
     async def main() -> None:

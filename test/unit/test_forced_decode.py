@@ -19,12 +19,7 @@ pytest.importorskip("sglang")
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer  # noqa: E402
 from sglang.srt.sampling.sampling_mask import SamplingMaskRows  # noqa: E402
 
-from sglang_kevlar.worker.forced_decode import (  # noqa: E402
-    MAX_FORCED_TOKENS,
-    ForcedDecode,
-    ForcedOutputStreamer,
-    first_forced,
-)
+from sglang_kevlar.worker.forced_decode import MAX_FORCED_TOKENS, ForcedDecode, ForcedOutputStreamer, first_forced  # noqa: E402
 
 
 class FakeReq:

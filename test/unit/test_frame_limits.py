@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import zmq
 
-from sglang_kevlar.cluster import keys, router, sockets
-from sglang_kevlar.shadow import sockets as shadow_sockets
-from sglang_kevlar.worker.weights import sockets as weight_sockets
+from sglang_kevlar.cluster import keys, server_socket, sockets
+from sglang_kevlar.kv.replication import sockets as shadow_sockets
+from sglang_kevlar.weights.rank import sockets as weight_sockets
 
 LIMIT = 1 << 16
 #: milliseconds
@@ -63,9 +63,9 @@ def test_weights(network: shadow_sockets.Network, over: str, tmp_path: Path, mon
 
 
 def test_both_ways_between_a_frontend_and_a_group(key: keys.ClusterKey | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (router, sockets):
+    for module in (server_socket, sockets):
         monkeypatch.setattr(module, "MAX_FRAME_BYTES", LIMIT)
-    frontend = router.SocketRouter("127.0.0.1:0", key)
+    frontend = server_socket.SocketRouter("127.0.0.1:0", key)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     group = sockets.Dealer(context, frontend.address, key)
     try:
@@ -82,16 +82,16 @@ def test_both_ways_between_a_frontend_and_a_group(key: keys.ClusterKey | None, m
         context.destroy(linger=0)
 
 
-def next_frame(end: router.SocketRouter | sockets.Dealer) -> sockets.Frame:
+def next_frame(end: server_socket.SocketRouter | sockets.Dealer) -> sockets.Frame:
     return next(arrival for arrival in arrivals(end) if isinstance(arrival, sockets.Frame))
 
 
-def next_end(end: router.SocketRouter | sockets.Dealer) -> sockets.Arrival:
+def next_end(end: server_socket.SocketRouter | sockets.Dealer) -> sockets.Arrival:
     return next(arrival for arrival in arrivals(end) if not isinstance(arrival, sockets.Connected))
 
 
-def arrivals(end: router.SocketRouter | sockets.Dealer) -> Iterator[sockets.Arrival]:
+def arrivals(end: server_socket.SocketRouter | sockets.Dealer) -> Iterator[sockets.Arrival]:
     for _ in range(SOON // 100):
         sockets.wait(end.sockets, 0.1)
-        yield from (end.read(time.monotonic()) if isinstance(end, router.SocketRouter) else end.read())[0]
+        yield from (end.read(time.monotonic()) if isinstance(end, server_socket.SocketRouter) else end.read())[0]
     raise AssertionError("nothing arrived")

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from sglang_kevlar.worker import free_port as module
-from sglang_kevlar.worker.free_port import free_port
+from sglang_kevlar.runtime.supervisor import free_port as module
+from sglang_kevlar.runtime.supervisor.free_port import free_port
 
 
 def test_groups_pick_different_ports_below_the_ephemeral_ones() -> None:

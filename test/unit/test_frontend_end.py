@@ -13,8 +13,8 @@ from unittest.mock import MagicMock
 import pytest
 from upstream_app import StubManager, serving
 
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.main import lifespan_with
+from sglang_kevlar.server.main import lifespan_with
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 
 class Port:

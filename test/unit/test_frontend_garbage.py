@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from sglang_kevlar.frontend.main import GC_THRESHOLD, collect_garbage
+from sglang_kevlar.server.main import GC_THRESHOLD, collect_garbage
 
 
 @pytest.mark.parametrize(("users", "expected"), [(None, GC_THRESHOLD), ([5000, 7], (5000, 7, 100))])

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.control.detection import HELD_UP_TIME, PROGRESS_STRETCH, CpuTime
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-from sglang_kevlar.group_watch.process_watch import ProcessWatch
-from sglang_kevlar.launcher.hangs import LEAST, LOOK, LoopWatch
-from sglang_kevlar.processes.process import spawn
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failure_detection import HELD_UP_TIME, PROGRESS_STRETCH, CpuTime
+from sglang_kevlar.runtime.launcher.hangs import LEAST, LOOK, LoopWatch
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
+from sglang_kevlar.runtime.processes.process import spawn
 
 
 class Frontend:

@@ -11,9 +11,10 @@ import pytest
 import torch
 
 from made_up_gpu import put_gpu
+from sglang_kevlar.config import checks
+from sglang_kevlar.config.checks import LaunchRefused
 from sglang_kevlar.install_engine import driver, host
-from sglang_kevlar.launcher import checks, engine_environment
-from sglang_kevlar.launcher.checks import LaunchRefused
+from sglang_kevlar.runtime.launcher import engine_environment
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from sglang_kevlar.launcher.checks import LaunchRefused
-from sglang_kevlar.launcher.group_count import GroupCount, GroupNeeds, choose
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.group_count import GroupCount, GroupNeeds, choose
 
 GIB = 1 << 30
 

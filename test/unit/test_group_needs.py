@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.launcher import group_count
-from sglang_kevlar.launcher.group_count import needs_of, size_of_weights
+from sglang_kevlar.config import group_count
+from sglang_kevlar.config.group_count import needs_of, size_of_weights
 
 GB = 10**9
 ARGS = {

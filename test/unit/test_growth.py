@@ -15,9 +15,9 @@ import pytest
 from actor_world import LENGTH, World, play
 
 from frontend_fakes import AbortReq
-from sglang_kevlar.control.admission import HoldQueue
-from sglang_kevlar.control.weights import WeightsName
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.admission import HoldQueue
+from sglang_kevlar.core.weights_name import WeightsName
 from steps import Steps, exponent, growth
 
 ROOM = 1 << 30

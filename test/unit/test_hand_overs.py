@@ -9,15 +9,15 @@ import pytest
 from actor_world import LENGTH, World, play
 
 from frontend_fakes import AbortReq
-from sglang_kevlar.frontend.hand_overs import COPY_TIMEOUT, FAILURES, FEW, FOLLOWS, RETRY
-from sglang_kevlar.messages.requests import (
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv.disaggregation.handoff import COPY_TIMEOUT, FAILURES, FEW, FOLLOWS, RETRY
+from sglang_kevlar.worker.messages import (
     CopiedKvOutput,
     CopyKvEarlyReq,
     ResumedGenerateReqInput,
     StartedReqOutput,
     TransferKvReq,
 )
-from sglang_kevlar.protocol.launch import KevlarArgs
 
 ARGS = KevlarArgs(worker_groups=2, prefill_groups=1)
 PREFILL, DECODE = 0, 1

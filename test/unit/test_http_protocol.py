@@ -8,8 +8,8 @@ import pytest
 import uvloop
 from test_connections import serving
 
-from sglang_kevlar.frontend import http_protocol
-from sglang_kevlar.frontend.http_protocol import MAX_HEAD_BYTES
+from sglang_kevlar.server import http_protocol
+from sglang_kevlar.server.http_protocol import MAX_HEAD_BYTES
 
 #: what Java's HTTP client and `curl --http2` add to every request
 H2C = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\nhttp2-settings: AAEAAEAAAAIAAAAB\r\n"

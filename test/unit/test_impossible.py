@@ -18,8 +18,8 @@ from sglang.srt.layers import sampler as upstream  # noqa: E402
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
-from sglang_kevlar.frontend.finish_reasons import is_non_finite  # noqa: E402
-from sglang_kevlar.upstream import impossible  # noqa: E402
+from sglang_kevlar.core.finish_reasons import is_non_finite  # noqa: E402
+from sglang_kevlar.upstream import sampling_guard  # noqa: E402
 from sglang_kevlar.upstream.adapter import hooks_api, scheduler_api  # noqa: E402
 
 VOCABULARY = 8
@@ -92,7 +92,7 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
         return SimpleNamespace(logits_output=output, next_token_ids=tokens, delay_sample_func=None)
 
     worker = SimpleNamespace(forward_batch_generation=forward)
-    impossible.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
     return worker.forward_batch_generation().next_token_ids.tolist()
 
 
@@ -101,16 +101,16 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
 def test_a_row_without_a_token_is_marked_and_no_other(hooked: upstream.Sampler, how: str, bad: list[float]) -> None:
     sure = [NOTHING] * 5 + [1.0] + [NOTHING] * 2
     info = sampling(3, is_all_greedy=how == "greedy", need_top_p_sampling=how == "top_p")
-    marker = impossible.IMPOSSIBLE if bad == [NOTHING] * VOCABULARY else impossible.NON_FINITE
+    marker = sampling_guard.IMPOSSIBLE if bad == [NOTHING] * VOCABULARY else sampling_guard.NON_FINITE
     assert run(hooked, [sure, bad, sure], info) == [5, marker, 5]
     assert run(hooked, [sure, sure], sampling(2)) == [5, 5]  # nothing is left of the step before
 
 
 def test_the_next_pass_gets_tokens_that_can_be_looked_up() -> None:
-    result = SimpleNamespace(next_token_ids=torch.tensor([3, impossible.IMPOSSIBLE]))
+    result = SimpleNamespace(next_token_ids=torch.tensor([3, sampling_guard.IMPOSSIBLE]))
     given: list[int] = []
-    impossible.relay(lambda _, __, ___, each: given.extend(each.next_token_ids.tolist()), None, None, None, result)
-    assert given == [3, 0] and result.next_token_ids.tolist() == [3, impossible.IMPOSSIBLE]
+    sampling_guard.relay(lambda _, __, ___, each: given.extend(each.next_token_ids.tolist()), None, None, None, result)
+    assert given == [3, 0] and result.next_token_ids.tolist() == [3, sampling_guard.IMPOSSIBLE]
 
 
 @only_on("v0_5", "later releases sample within the forward pass")
@@ -121,23 +121,23 @@ def test_a_delayed_result_is_marked_when_it_is_there() -> None:
     def sample() -> Any:
         result.next_token_ids, output.kevlar_impossible = (
             torch.tensor([4, 6]),
-            torch.tensor([[impossible.IMPOSSIBLE], [0]]),
+            torch.tensor([[sampling_guard.IMPOSSIBLE], [0]]),
         )
         return result
 
     result.delay_sample_func = sample
     worker = SimpleNamespace(forward_batch_generation=lambda: result)
-    impossible.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
     worker.forward_batch_generation().delay_sample_func()
-    assert result.next_token_ids.tolist() == [impossible.IMPOSSIBLE, 6]
+    assert result.next_token_ids.tolist() == [sampling_guard.IMPOSSIBLE, 6]
 
 
 def test_of_a_path_of_drafts_only_the_impossible_token_is_marked() -> None:
     tokens = torch.tensor([1, 2, 3, 4, 5, 6])
-    flags = torch.tensor([[0, impossible.IMPOSSIBLE], [0, 0]])
+    flags = torch.tensor([[0, sampling_guard.IMPOSSIBLE], [0, 0]])
     result = SimpleNamespace(logits_output=SimpleNamespace(kevlar_impossible=flags), next_token_ids=tokens)
-    impossible._mark(result)
-    assert result.next_token_ids.tolist() == [1, impossible.IMPOSSIBLE, 3, 4, 5, 6]
+    sampling_guard._mark(result)
+    assert result.next_token_ids.tolist() == [1, sampling_guard.IMPOSSIBLE, 3, 4, 5, 6]
     assert tokens.tolist() == [1, 2, 3, 4, 5, 6]
 
 
@@ -169,12 +169,12 @@ def test_a_text_that_a_grammar_has_completed_ends_in_spite_of_min_new_tokens(tem
     tokenizer = SimpleNamespace(eos_token_id=end, additional_stop_token_ids=None)
     params = SamplingParams(min_new_tokens=5, temperature=temperature, repetition_penalty=1e-300)
     req = SimpleNamespace(sampling_params=params, eos_token_ids=None, tokenizer=tokenizer, custom_logit_processor=None)
-    impossible.check_parameters(req)  # type: ignore[arg-type]
+    sampling_guard.check_parameters(req)  # type: ignore[arg-type]
     free, complete = torch.zeros(2, 1, VOCABULARY)
     penalize_early_end(req, end, [free, complete])
     complete[0, [token for token in range(VOCABULARY) if token != end]] = NOTHING  # the grammar's mask
     for logits, chance in ((free, 0.0), (complete, 1.0)):
-        assert impossible.guard(logits) is None
+        assert sampling_guard.guard(logits) is None
         assert torch.softmax(logits / torch.tensor([[params.temperature]]), -1)[0, end] == chance
 
 
@@ -203,24 +203,24 @@ def request(tokens: list[int], **params: Any) -> Req:
 def test_the_request_ends_behind_its_last_token_with_the_cause(
     params: dict[str, Any], status: int, words: list[str]
 ) -> None:
-    req = request([3, 4, impossible.IMPOSSIBLE], **params)
+    req = request([3, 4, sampling_guard.IMPOSSIBLE], **params)
     original = Req._check_vocab_boundary_finish
-    assert impossible.end_impossible(original, req, req.output_ids[-2:])
+    assert sampling_guard.end_impossible(original, req, req.output_ids[-2:])
     assert req.output_ids_through_stop.tolist() == [3, 4]
     assert isinstance(req.finished_reason, FINISH_ABORT) and req.finished_reason.status_code == status
     assert all(word in req.finished_reason.message for word in ["after 2 tokens", *words])
-    assert not impossible.end_impossible(original, request([3, 4]), [4])
+    assert not sampling_guard.end_impossible(original, request([3, 4]), [4])
 
 
 @pytest.mark.parametrize(("params", "status"), [({"regex": "a"}, 500), ({"logit_bias": {"5": 1.0}}, 400), ({}, 500)])
 def test_nan_is_reported_as_such_whatever_restricts_the_request(params: dict[str, Any], status: int) -> None:
-    req = request([3, impossible.NON_FINITE], **params)
-    assert impossible.end_impossible(Req._check_vocab_boundary_finish, req, req.output_ids[-1:])
+    req = request([3, sampling_guard.NON_FINITE], **params)
+    assert sampling_guard.end_impossible(Req._check_vocab_boundary_finish, req, req.output_ids[-1:])
     reason = req.finished_reason.to_json()
     assert is_non_finite(reason) and reason["status_code"] == status and "not a number" in reason["message"]
 
 
-@pytest.mark.parametrize(("allowed", "kept"), [((3, 4), [3, 4, impossible.IMPOSSIBLE]), ((3,), [3])])
+@pytest.mark.parametrize(("allowed", "kept"), [((3, 4), [3, 4, sampling_guard.IMPOSSIBLE]), ((3,), [3])])
 def test_a_grammar_is_not_asked_for_the_impossible(allowed: tuple[int, ...], kept: list[int]) -> None:
     """But if it has refused a token before that, this is why the request ends."""
     req = SimpleNamespace(grammar=SimpleNamespace(is_terminated=lambda: False))
@@ -229,9 +229,9 @@ def test_a_grammar_is_not_asked_for_the_impossible(allowed: tuple[int, ...], kep
         return tokens if IS_0_5 else (tokens, None)  # since 1.0 with the grammar's error
 
     def accept(_: Any, __: Any, tokens: list[int]) -> Any:
-        assert impossible.IMPOSSIBLE not in tokens
+        assert sampling_guard.IMPOSSIBLE not in tokens
         return result([token for token in tokens if token in allowed])
 
     accept_possible = hook("._accept_grammar_tokens")
-    assert accept_possible(accept, None, req, [3, 4, impossible.IMPOSSIBLE]) == result(kept)
-    assert accept_possible(accept, None, req, impossible.IMPOSSIBLE) == result([impossible.IMPOSSIBLE])
+    assert accept_possible(accept, None, req, [3, 4, sampling_guard.IMPOSSIBLE]) == result(kept)
+    assert accept_possible(accept, None, req, sampling_guard.IMPOSSIBLE) == result([sampling_guard.IMPOSSIBLE])

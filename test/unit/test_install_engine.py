@@ -12,11 +12,11 @@ import pytest
 from packaging.requirements import Requirement
 
 import sglang_cpu
-from sglang_kevlar import engine_required
+from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.install_engine import driver, host, pins, torchvision_hook
 from sglang_kevlar.install_engine.pip_install import PipFailed, activity, pip_install
 from sglang_kevlar.install_engine.pip_install import cause as cause_of
-from sglang_kevlar.protocol.launch import EXIT_CONFIG
+from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 PROGRAMS = Path(__file__).with_name("programs")

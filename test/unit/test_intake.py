@@ -11,7 +11,7 @@ import torch
 from scheduler_fakes import TextRequest, enqueue, queue_of
 
 from frontend_fakes import tokenized
-from sglang_kevlar.frontend.control_requests import spoiled
+from sglang_kevlar.server.control_requests import spoiled
 from sglang_kevlar.worker import intake
 from sglang_kevlar.worker.intake import REFUSALS_IN_A_ROW, GuardedIntake, guard_payloads
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from sglang_kevlar import join_config
-from sglang_kevlar.launcher.prepare import for_groups
-from sglang_kevlar.protocol.launch import KevlarArgs, NodeArgs
+from sglang_kevlar.cluster import join_config
+from sglang_kevlar.config.plan import KevlarArgs, NodeArgs
+from sglang_kevlar.runtime.launcher.prepare import for_groups
 
 AT = "127.0.0.1:1000"
 

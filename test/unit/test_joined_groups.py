@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from sglang_kevlar.control.detection import HELD_UP
-from sglang_kevlar.control.joined import FORGET_AFTER, JoinedGroups
-from sglang_kevlar.control.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.protocol.cluster import GroupState, Identity
-from sglang_kevlar.protocol.group import KillGroupMessage
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.cluster.protocol import GroupState, Identity
+from sglang_kevlar.cluster.sessions.table import FORGET_AFTER, JoinedGroups
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import HELD_UP
+from sglang_kevlar.core.group_messages import KillGroupMessage
+from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 
 READY: dict[str, Any] = {"phase": "ready", "init_info": {"max_total_num_tokens": 5}}
 
@@ -110,7 +110,7 @@ def test_the_error_budget_is_the_frontends() -> None:
 
 
 def test_ids_of_names_long_gone_are_given_away(monkeypatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.control.joined.MAX_GONE", 0)
+    monkeypatch.setattr("sglang_kevlar.cluster.sessions.table.MAX_GONE", 0)
     t = table()
     for session, name in enumerate("abc"):
         t.joined(str(session), identity(name), state(), 0.0)

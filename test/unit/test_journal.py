@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from invariants import check_books
-from sglang_kevlar.control.journal import RESERVE_NEW_TOKENS, Entry, Journal
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS, Entry, Journal
 
 ARGS = KevlarArgs(max_redirects=3, poison_deaths=2)
 

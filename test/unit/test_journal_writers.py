@@ -69,7 +69,7 @@ def test_only_journal_deliver_writes_tokens() -> None:
     package = Path(sglang_kevlar.__file__).parent
     sources = {path.relative_to(package).as_posix(): path.read_text() for path in package.rglob("*.py")}
     found = [(path, name) for path, source in sources.items() if "delivered" in source for name in writers(source)]
-    assert found == [("control/journal.py", "deliver")], "write tokens by calling Journal.deliver"
+    assert found == [("core/journal.py", "deliver")], "write tokens by calling Journal.deliver"
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from anthropic._streaming import SSEDecoder as AnthropicDecoder
 from openai._streaming import SSEDecoder as OpenAIDecoder
 
 from frontend_fakes import VirtualLoop, run_virtual
-from sglang_kevlar.frontend import keep_alive
-from sglang_kevlar.frontend.keep_alive import KeepAlive
+from sglang_kevlar.server import keep_alive
+from sglang_kevlar.server.keep_alive import KeepAlive
 
 INTERVAL_S = 15.0
 SSE = [(b"content-type", b"text/event-stream; charset=utf-8")]

@@ -8,8 +8,8 @@ import random
 import pytest
 from kept_world import MIB, World, events, play, until
 
-from sglang_kevlar.control.kept_requests import MOST_REQUESTS, REQUEST_OVERHEAD
-from sglang_kevlar.frontend.kept import run as run_module
+from sglang_kevlar.streams.resumable import run as run_module
+from sglang_kevlar.streams.resumable.retention import MOST_REQUESTS, REQUEST_OVERHEAD
 
 
 def test_what_nobody_comes_back_for_is_aborted() -> None:

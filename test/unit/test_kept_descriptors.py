@@ -1,4 +1,4 @@
-"""Descriptors that outlive the processes which made what is behind them (`processes.lasting_memory`)."""
+"""Descriptors that outlive the processes which made what is behind them (`runtime.processes.persistent_memory`)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from sglang_kevlar.processes import lasting_memory
-from sglang_kevlar.processes.lasting_memory import DescriptorKeeper, drop, find, keep
+from sglang_kevlar.runtime.processes import persistent_memory
+from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper, drop, find, keep
 
 
 @pytest.fixture
@@ -73,8 +73,8 @@ def test_what_is_no_message_is_ignored(path: str) -> None:
 
 def test_a_descriptor_that_does_not_arrive_is_not_kept(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As when the keeper can open no more files: the kernel leaves it out."""
-    ask = lasting_memory._ask
-    monkeypatch.setattr(lasting_memory, "_ask", lambda path, message, _=None: ask(path, message))
+    ask = persistent_memory._ask
+    monkeypatch.setattr(persistent_memory, "_ask", lambda path, message, _=None: ask(path, message))
     with pytest.raises(OSError, match="can keep no more descriptors"):
         put(path, "name", b"there")
     assert find(path, "name") is None

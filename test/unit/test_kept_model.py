@@ -17,8 +17,8 @@ from sglang.srt.distributed import bootstrap  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.model_executor import model_runner  # noqa: E402
 
-from sglang_kevlar.messages.weights import FetchWeightsReq  # noqa: E402
-from sglang_kevlar.worker import communicators, kept_model  # noqa: E402
+from sglang_kevlar.reform import communicators, retained_model  # noqa: E402
+from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
 
 GB = 1 << 30
 LATE_SIZING = "SGLANG_ENABLE_POST_CAPTURE_KV_SIZING"
@@ -40,7 +40,7 @@ def on_a_device(**other: Any) -> Any:
 
 
 def reasons(args: Any) -> list[str]:
-    return [reason for reason, holds in kept_model._why_not_with_nccl(args).items() if holds]
+    return [reason for reason, holds in retained_model._why_not_with_nccl(args).items() if holds]
 
 
 @pytest.mark.parametrize(
@@ -89,23 +89,23 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
     model = torch.nn.Sequential(torch.nn.Linear(1024, 1024, bias=False), torch.nn.Linear(1024, 1024, bias=False))
     model[1].weight = model[0].weight
     model.register_buffer("table", torch.zeros(1024, dtype=torch.float64))
-    assert kept_model.size(model) == 4 * 1024 * 1024 + 8 * 1024
+    assert retained_model.size(model) == 4 * 1024 * 1024 + 8 * 1024
     free = 10.0
     monkeypatch.setattr(bootstrap, "get_available_gpu_memory", lambda device, gpu_id, empty_cache: free)
     loader = SimpleNamespace(preloaded_weights_bytes=0)
     loaded = SimpleNamespace(model=model, loader=loader)
     monkeypatch.setattr(model_runner, "load_model_with_memory_saver", lambda **_: loaded)
     monkeypatch.setattr(communicators, "groups", dict)
-    kept = kept_model.KeptModel()
+    kept = retained_model.KeptModel()
 
     def measure() -> float:
         return float(bootstrap.get_available_gpu_memory("cpu", 0))
 
     assert measure() == free
     assert model_runner.load_model_with_memory_saver(is_draft_worker=False) is loaded
-    assert measure() == pytest.approx(free + kept_model.size(model) / GB, rel=1e-6)
+    assert measure() == pytest.approx(free + retained_model.size(model) / GB, rel=1e-6)
     # Of a daemon's weights upstream has the size from the loader, and adds it when the scheduler is made.
-    loader.preloaded_weights_bytes = kept_model.size(model)
+    loader.preloaded_weights_bytes = retained_model.size(model)
     assert measure() == free
     loader.preloaded_weights_bytes = 0
     kept.observe([FetchWeightsReq(ticket="", endpoints=[], timeout=1.0)])  # it will be loaded again
@@ -114,7 +114,7 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
 
 def test_ranks_of_which_some_kept_nothing_agree_on_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else their pools would be of different sizes, and they would decide differently."""
-    kept = kept_model.KeptModel.__new__(kept_model.KeptModel)
+    kept = retained_model.KeptModel.__new__(retained_model.KeptModel)
     kept._kept = SimpleNamespace(
         model=torch.nn.Linear(1024, 1024, bias=False), loader=SimpleNamespace(preloaded_weights_bytes=0)
     )

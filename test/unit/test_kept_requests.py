@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.event_log import EVENT_OVERHEAD, Discarded, EventLog, Position, decode, encode
-from sglang_kevlar.control.kept_requests import REQUEST_OVERHEAD, Gone, Kept, KeptRequests, NoRoom, RidTaken
-from sglang_kevlar.frontend.kept.events import BadId, Splitter, event_id, parse_id, parse_position, with_id
+from sglang_kevlar.streams.resumable.event_log import EVENT_OVERHEAD, Discarded, EventLog, Position, decode, encode
+from sglang_kevlar.streams.resumable.retention import REQUEST_OVERHEAD, Gone, Kept, KeptRequests, NoRoom, RidTaken
+from sglang_kevlar.streams.resumable.sse import BadId, Splitter, event_id, parse_id, parse_position, with_id
 
 # ---- the log
 

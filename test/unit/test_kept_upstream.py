@@ -18,10 +18,10 @@ import pytest
 from upstream_app import REGULAR_END, REQUESTS, StubManager, serving
 
 from asgi_exchange import Exchange, id_of
-from sglang_kevlar.control.lineage import Lineage
-from sglang_kevlar.frontend.kept import registry
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.protocol.records import HttpRequest
+from sglang_kevlar.streams.peers.protocol import HttpRequest
+from sglang_kevlar.streams.resumable import registry
+from sglang_kevlar.streams.resumable.lineage import Lineage
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 KEY = {"Idempotency-Key": "k"}
 SSE = [path for path in REQUESTS if not path.startswith("/api")]

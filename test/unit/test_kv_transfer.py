@@ -18,11 +18,11 @@ torchvision_shim.install()
 
 from sglang.srt.disaggregation.base.conn import KVPoll  # noqa: E402
 
-from sglang_kevlar.kv_transfer import incoming, outgoing, rank, start  # noqa: E402
-from sglang_kevlar.kv_transfer.incoming import Incoming  # noqa: E402
-from sglang_kevlar.kv_transfer.outgoing import Outgoing  # noqa: E402
-from sglang_kevlar.kv_transfer.rank import ROWS  # noqa: E402
-from sglang_kevlar.messages.requests import TransferKvReq  # noqa: E402
+from sglang_kevlar.kv.disaggregation import incoming, outgoing, rank, startup  # noqa: E402
+from sglang_kevlar.kv.disaggregation.incoming import Incoming  # noqa: E402
+from sglang_kevlar.kv.disaggregation.outgoing import Outgoing  # noqa: E402
+from sglang_kevlar.kv.disaggregation.rank import ROWS  # noqa: E402
+from sglang_kevlar.worker.messages import TransferKvReq  # noqa: E402
 
 PAGE = 4
 POOL = 200
@@ -326,9 +326,9 @@ def test_mooncake_is_told_before_it_loads_and_slots_are_kept_for_longer_than_it_
 ) -> None:
     monkeypatch.setattr(os, "environ", {"SGLANG_HOST_IP": "::1", **({"MC_TRANSFER_TIMEOUT": write} if write else {})})
     read: dict[str, str] = {}
-    monkeypatch.setattr(start.mooncake, "load", lambda host: read.update(os.environ))
+    monkeypatch.setattr(startup.mooncake, "load", lambda host: read.update(os.environ))
     for name in ("init_mooncake_transfer_engine", "get_device", "get_disagg"):
-        monkeypatch.setattr(start, name, lambda **_: SimpleNamespace(gpu_id=0, disaggregation_ib_device=None))
-    start._start_mooncake("::1", tcp=True)
+        monkeypatch.setattr(startup, name, lambda **_: SimpleNamespace(gpu_id=0, disaggregation_ib_device=None))
+    startup._start_mooncake("::1", tcp=True)
     assert read["MC_DISABLE_METACACHE"] == "1" and read["MC_FORCE_TCP"] == "1"
     assert int(os.environ["SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT"]) == hold

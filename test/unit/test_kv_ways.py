@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.kv_ways import KvEnd, KvWay, kv_way
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvWay, kv_way
 
 MEMORY = KvEnd("a", reads_memory=True)
 FAR = KvEnd("b", reads_memory=True)

@@ -14,7 +14,7 @@ torchvision_shim.install()
 
 import sglang as sgl  # noqa: E402
 
-from sglang_kevlar.frontend.language import EngineBackend  # noqa: E402
+from sglang_kevlar.server.lang_backend import EngineBackend  # noqa: E402
 
 
 class Manager:

@@ -10,7 +10,7 @@ from test_long_prompts import Client, manager, run  # noqa: F401 (a fixture)
 
 from steps import growth, steps
 
-from sglang_kevlar.frontend import large_batches  # isort: skip
+from sglang_kevlar.server import large_batches  # isort: skip
 
 PORTION = large_batches.PORTION
 

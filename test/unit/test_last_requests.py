@@ -14,17 +14,17 @@ from peer_nodes import Events, Node, play
 from plain_http import CHUNKED, chunk, plain_http
 from test_pass_through import frontend
 
-from sglang_kevlar.frontend import connections, last_requests
-from sglang_kevlar.frontend.kept.progress import Progress, Recorded
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.last_requests import LastRequests
-from sglang_kevlar.frontend.outcome import RequestOutcome
-from sglang_kevlar.frontend.wire_check import Unsendable
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.server import connections, graceful_shutdown
+from sglang_kevlar.server.graceful_shutdown import LastRequests
+from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.streams.resumable.progress import Progress, Recorded
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 
 def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(w: World) -> None:
-        monkeypatch.setattr(last_requests, "time", w.loop)
+        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         await w.ready(0)
         w.submit("short"), w.submit("long")
         began = w.loop.time()
@@ -42,23 +42,23 @@ def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_new_request_gets_503_and_is_told_to_come_again() -> None:
     outcome = RequestOutcome()
-    last_requests.refuse_while_ending(False, outcome)
+    graceful_shutdown.refuse_while_ending(False, outcome)
     assert outcome.failure is None
     with pytest.raises(Unsendable, match="shutting down"):
-        last_requests.refuse_while_ending(True, outcome)
+        graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
 
 
 def test_the_last_request_of_an_older_connection_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "is_late", lambda: False)
     outcome = RequestOutcome()
-    last_requests.refuse_while_ending(True, outcome)
+    graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is None
 
 
 def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(w: World) -> None:
-        monkeypatch.setattr(last_requests, "time", w.loop)
+        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         monkeypatch.setattr(connections, "are_open", lambda: True)
         generating = [1, 0, 0, 1, 1, 0]
         last = LastRequests(w.actor, KeptRuns(60, 1 << 20), [], lambda: generating.pop(0) if generating else 0, 60.0)
@@ -71,7 +71,7 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
 
 def test_a_request_of_a_frontend_that_has_ended_is_not_new() -> None:
     outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
-    last_requests.refuse_while_ending(True, outcome)
+    graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is None
 
 

@@ -16,7 +16,7 @@ from sglang.srt import plugins  # noqa: E402
 from sglang.srt.server_args import ServerArgs, prepare_server_args  # noqa: E402
 
 from sglang_kevlar.launch_server import launch_server  # noqa: E402
-from sglang_kevlar.launcher import started  # noqa: E402
+from sglang_kevlar.runtime.launcher import embedded  # noqa: E402
 from sglang_kevlar.serve_command import launch_flags  # noqa: E402
 from sglang_kevlar.upstream.server_args_flags import NoSuchFlags, flags_of  # noqa: E402
 
@@ -56,7 +56,7 @@ def test_what_no_flag_says_is_refused_by_name(given: dict[str, object]) -> None:
 
 def test_settings_are_checked_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     served = []
-    monkeypatch.setattr(started, "serve", lambda *arguments: served.append(arguments))
+    monkeypatch.setattr(embedded, "serve", lambda *arguments: served.append(arguments))
     server_args = ServerArgs(model_path="m", port=31234)
     with pytest.raises(TypeError, match="worker_group"):
         launch_server(server_args, worker_group=2)
@@ -71,8 +71,8 @@ def test_settings_are_checked_before_anything_starts(monkeypatch: pytest.MonkeyP
 
 
 def test_a_server_that_cannot_start_says_why(capfd: pytest.CaptureFixture) -> None:
-    with pytest.raises(started.ServerFailed, match="status 2"):
-        started.serve(["--worker-groups=-1"], "http://127.0.0.1:1/health", None)
+    with pytest.raises(embedded.ServerFailed, match="status 2"):
+        embedded.serve(["--worker-groups=-1"], "http://127.0.0.1:1/health", None)
     assert "--worker-groups" in capfd.readouterr().err
 
 
@@ -84,11 +84,11 @@ def test_a_callback_that_fails_is_called_once(monkeypatch: pytest.MonkeyPatch) -
             raise found
         return found
 
-    monkeypatch.setattr(started, "open_url", answer)
-    monkeypatch.setattr(started, "_INTERVAL", 0)
+    monkeypatch.setattr(embedded, "open_url", answer)
+    monkeypatch.setattr(embedded, "_INTERVAL", 0)
     launcher = SimpleNamespace(poll=lambda: None)
     with pytest.raises(FileNotFoundError, match="no-such-file"):
-        started._call_when_healthy(launcher, "http://127.0.0.1:1/health", Path("/no-such-file").unlink)
+        embedded._call_when_healthy(launcher, "http://127.0.0.1:1/health", Path("/no-such-file").unlink)
 
 
 @pytest.mark.parametrize(

@@ -21,8 +21,8 @@ from programs import behaviors, child_behaviors
 from small_disk import with_small_disk
 from supervised_group import alive, first_free_file
 
-from sglang_kevlar.control.backoff import Backoff
-from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan
+from sglang_kevlar.core.backoff import Backoff
 from waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -423,7 +423,7 @@ def test_child_in_a_stopped_state_is_ended_too(server: Server, role: str) -> Non
     server.start()
     server.up()
     children = psutil.Process(server.process.pid).children()
-    (janitor,) = [child.pid for child in children if "sglang_kevlar.launcher.janitor" in child.cmdline()]
+    (janitor,) = [child.pid for child in children if "sglang_kevlar.runtime.launcher.janitor" in child.cmdline()]
     os.kill(janitor if role == "janitor" else server.started(role)[0], signal.SIGSTOP)
     server.process.terminate()
     assert server.wait() == 0
@@ -518,8 +518,8 @@ def test_launcher_and_supervisor_stay_light() -> None:
     command = [
         sys.executable,
         PROGRAMS / "print_imported_modules.py",
-        "sglang_kevlar.launcher.main",
-        "sglang_kevlar.worker.supervisor",
+        "sglang_kevlar.runtime.launcher.main",
+        "sglang_kevlar.runtime.supervisor.main",
     ]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang", "transformers"} & set(done.stdout.split())

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from frontend_fakes import plan
-from sglang_kevlar import transport
-from sglang_kevlar.launcher import roles
-from sglang_kevlar.launcher.checks import LaunchRefused
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv import transport
+from sglang_kevlar.kv.disaggregation import launch as roles
 
 MOONCAKE = "--disaggregation-transfer-backend=mooncake"
 

@@ -12,7 +12,7 @@ from fastapi import Request
 from starlette.responses import JSONResponse, StreamingResponse
 from test_long_prompts import Client, manager, run, until  # noqa: F401 (a fixture)
 
-from sglang_kevlar.frontend.middleware import CLIENT_LEFT, OutcomeMiddleware  # isort: skip
+from sglang_kevlar.server.middleware import CLIENT_LEFT, OutcomeMiddleware  # isort: skip
 
 
 class Asking:

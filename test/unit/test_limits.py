@@ -16,11 +16,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from asgi_exchange import Exchange
-from sglang_kevlar.frontend.limits import Limits, install
-from sglang_kevlar.frontend.probe_paths import ProbePaths
-from sglang_kevlar.frontend.request_ids import RequestIds
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.server.limits import Limits, install
+from sglang_kevlar.server.probe_paths import ProbePaths
+from sglang_kevlar.server.request_ids import RequestIds
 
 
 class Counted(NoMetrics):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.lineage import EventId, Lineage
+from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 
 def test_what_was_taken_over_keeps_its_names() -> None:

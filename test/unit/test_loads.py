@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from frontend_fakes import plan
-from sglang_kevlar.group_watch.loads import GroupLoadReader, LoadFile, together
-from sglang_kevlar.protocol.launch import KevlarArgs, instance_id
+from sglang_kevlar.config.plan import KevlarArgs, instance_id
+from sglang_kevlar.runtime.monitor.loads import GroupLoadReader, LoadFile, together
 
 # isort: split
 from sglang.srt.managers.load_snapshot import LoadSnapshot, ShmLoadSnapshotWriter, shm_path_for
@@ -23,7 +23,9 @@ PLAN = plan(KevlarArgs())
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A scheduler's side of the file of group 0, epoch 1."""
-    monkeypatch.setattr("sglang_kevlar.group_watch.loads.instance_id", lambda *key: f"{os.getpid()}{instance_id(*key)}")
+    monkeypatch.setattr(
+        "sglang_kevlar.runtime.monitor.loads.instance_id", lambda *key: f"{os.getpid()}{instance_id(*key)}"
+    )
     path = shm_path_for(f"{os.getpid()}{instance_id(PLAN.launch_id, 0, 1)}")
     writer = ShmLoadSnapshotWriter(path, dp_size=1, dp_rank=0)
     yield writer

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.control.detection import HELD_UP, HELD_UP_TIME, Loss
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-from sglang_kevlar.processes.process import identify
-from sglang_kevlar.protocol.group import ProcessRef
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
-from sglang_kevlar.worker.node_supervisor import LocalWatch
+from sglang_kevlar.cluster.multinode.node_supervisor import LocalWatch
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failure_detection import HELD_UP, HELD_UP_TIME, Loss
+from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.processes.process import identify
 
 ARGS = KevlarArgs(hang_timeout=3.0, hang_per_ktoken=0.0, stop_grace=0.25)
 

@@ -14,11 +14,11 @@ import pytest
 
 from frontend_fakes import plan
 from release_lines import IS_0_5
-from sglang_kevlar.frontend import text_threads
-from sglang_kevlar.frontend.large_batches import MOST_ANSWERS
-from sglang_kevlar.frontend.long_prompts import MOST_CHARACTERS_OF_A_TOKEN
-from sglang_kevlar.frontend.outcome import SCOPE_KEY, RequestOutcome
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
+from sglang_kevlar.server import tokenizer_threads
+from sglang_kevlar.server.large_batches import MOST_ANSWERS
+from sglang_kevlar.server.long_prompts import MOST_CHARACTERS_OF_A_TOKEN
 
 WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "1984", "and", "some", "ünicode."]
 
@@ -32,7 +32,7 @@ def manager_of(model: Path, run_dir: Path, **flags: Any) -> Any:
     from sglang.srt.runtime_context import publish
     from sglang.srt.server_args import PortArgs, ServerArgs
 
-    from sglang_kevlar.frontend.tokenizer_manager import KevlarTokenizerManager
+    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
     args = ServerArgs(model_path=str(model), device="cpu", dtype="float32", **flags)
     publish(args, role="tokenizer")
@@ -105,14 +105,14 @@ class Gate:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered = threading.Event()
         self.opened = threading.Event()
-        encode = text_threads._IdsOnly.encode_batch
+        encode = tokenizer_threads._IdsOnly.encode_batch
 
         def encode_batch(backend: Any, *args: Any, **kwargs: Any) -> Any:
             self.entered.set()
             assert self.opened.wait(20), "nobody opened it: the event loop stands still"
             return encode(backend, *args, **kwargs)
 
-        monkeypatch.setattr(text_threads._IdsOnly, "encode_batch", encode_batch)
+        monkeypatch.setattr(tokenizer_threads._IdsOnly, "encode_batch", encode_batch)
 
 
 def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
@@ -149,7 +149,7 @@ def test_a_short_text_needs_no_thread(manager: Any, monkeypatch: pytest.MonkeyPa
     gate = Gate(monkeypatch)
 
     async def test() -> None:
-        client = Client(manager, text=text_of(text_threads.LONG - 1), rid="short")
+        client = Client(manager, text=text_of(tokenizer_threads.LONG - 1), rid="short")
         await until(lambda: "short" in manager.failover.requests.in_flight)
         await client.leave()
 
@@ -213,7 +213,7 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
     gate = Gate(monkeypatch)
 
     async def test() -> None:
-        text = text_of(text_threads.LONG)
+        text = text_of(tokenizer_threads.LONG)
         if batch:
             client = Client(manager, text=[text, "short"], rid=["long", "other"])
         else:
@@ -239,8 +239,8 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
 
 def test_more_text_than_there_is_room_for_is_refused(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = Gate(monkeypatch)
-    text = text_of(text_threads.LONG)
-    monkeypatch.setattr(text_threads, "MOST_CHARACTERS", 2 * len(text))
+    text = text_of(tokenizer_threads.LONG)
+    monkeypatch.setattr(tokenizer_threads, "MOST_CHARACTERS", 2 * len(text))
 
     async def test() -> None:
         taken = [Client(manager, text=text, rid=f"taken {i}") for i in range(2)]

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from sglang_kevlar.launcher.media_device import hides_gpus
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config.media_device import hides_gpus
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 
 QWEN, ERNIE = "Qwen2_5_VLForConditionalGeneration", "Ernie4_5_VLMoeForConditionalGeneration"
 

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 from cluster_world import dialling, eventually, listening, made_key
 
-from sglang_kevlar.control.session import Ended, Joined
-from sglang_kevlar.frontend import sessions
-from sglang_kevlar.frontend.sessions import ON_THE_WAY, PIECE, InPieces
-from sglang_kevlar.protocol.cluster import MAX_FRAME_BYTES, RequestsMessage
+from sglang_kevlar.cluster import source
+from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES, RequestsMessage
+from sglang_kevlar.cluster.sessions.link import Ended, Joined
+from sglang_kevlar.cluster.source import ON_THE_WAY, PIECE, InPieces
 
 
 def test_large_requests_arrive_whole_and_in_order() -> None:
@@ -44,6 +44,6 @@ def test_large_requests_arrive_whole_and_in_order() -> None:
 
 
 def test_what_no_group_could_take_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "MAX_WHOLE_BYTES", 10)
+    monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 10)
     with pytest.raises(ValueError, match="11 bytes"):
         InPieces(lambda *_: None, lambda: 0)(bytes(11))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.detection import (
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import (
     HELD_UP,
     HELD_UP_TIME,
     MAX_TICK,
@@ -13,18 +14,10 @@ from sglang_kevlar.control.detection import (
     CpuTime,
     Observation,
 )
-from sglang_kevlar.control.group_life import KnownGroup
-from sglang_kevlar.control.membership import (
-    GroupLost,
-    GroupMembership,
-    GroupReady,
-    GroupSuspect,
-    GroupTable,
-    GroupTrusted,
-)
-from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage, ProcessRef
-from sglang_kevlar.protocol.heartbeat import Heartbeat, Phase
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 ARGS = KevlarArgs(worker_groups=2, hang_timeout=3.0, hang_per_ktoken=10.0, control_timeout=5.0)
 SUPERVISOR = ProcessRef("supervisor", 10, 1)

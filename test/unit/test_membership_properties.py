@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.detection import CpuTime, Observation
-from sglang_kevlar.control.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage, ProcessRef
-from sglang_kevlar.protocol.heartbeat import Heartbeat, Phase
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import CpuTime, Observation
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTrusted
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 ARGS = KevlarArgs(worker_groups=2, hang_timeout=0.3, stop_grace=0.1, control_timeout=0.3, error_budget=3)
 NAMES = ["supervisor", "rank0", "rank1", "detokenizer"]

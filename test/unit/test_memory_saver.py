@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.launcher import prepare
+from sglang_kevlar.runtime.launcher import prepare
 
 torchvision_shim.install()
 

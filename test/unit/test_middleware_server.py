@@ -16,8 +16,8 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from sglang_kevlar.frontend.middleware import OutcomeMiddleware
-from sglang_kevlar.frontend.outcome import Failure, outcome_of
+from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.server.middleware import OutcomeMiddleware
 from waiting import eventually
 
 

@@ -12,7 +12,7 @@ import pytest
 from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
 from release_lines import only_on
-from sglang_kevlar.frontend.kept.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 CHAT = REQUESTS["/v1/chat/completions"]
 FUNCTION = {"type": "function", "function": {"name": "f", "parameters": True}}

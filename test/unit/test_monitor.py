@@ -22,13 +22,13 @@ import zmq
 import zmq.asyncio
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.control import detection, membership
-from sglang_kevlar.control.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.group_watch.monitor import GroupMonitor
-from sglang_kevlar.group_watch.process_watch import ProcessWatch
-from sglang_kevlar.protocol.group import GroupReportMessage, KillGroupMessage, ProcessRef
-from sglang_kevlar.protocol.heartbeat import PAGE_SIZE, Heartbeat, Phase, pack
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core import failure_detection, membership
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
+from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
+from sglang_kevlar.runtime.monitor.heartbeat_page import PAGE_SIZE, Heartbeat, Phase, pack
+from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
 
 PROGRAMS = Path(__file__).with_name("programs")
 #: starts far faster than an interpreter
@@ -270,7 +270,7 @@ def test_a_busy_process_past_its_deadline_gets_longer(program):
 
 @pytest.mark.parametrize("compile_time_s", [300.0, 1.0], ids=["the compiler ends", "the compiler never ends"])
 def test_a_rank_that_waits_for_the_compiler_of_another_group_is_given_time(tmp_path, monkeypatch, compile_time_s):
-    monkeypatch.setattr(detection, "COMPILE_TIME_S", compile_time_s)
+    monkeypatch.setattr(failure_detection, "COMPILE_TIME_S", compile_time_s)
     lock, nvcc = tmp_path / "lock", shutil.copy(shutil.which("sleep"), tmp_path / "nvcc")
 
     async def scenario(world: World) -> None:

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from actor_world import LENGTH, World, play
 
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.protocol.resume import NON_FINITE_LOGITS
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS
 
 
 def nan(status: int = 500) -> dict:

@@ -12,10 +12,10 @@ import pytest
 from programs import member_behaviors, supervisor_behaviors
 from supervised_group import Group, alive, pid_of
 
-from sglang_kevlar.control import life_cycle
-from sglang_kevlar.pool_memory.memory import disown
-from sglang_kevlar.protocol.group import GroupReportMessage
-from sglang_kevlar.protocol.launch import EXIT_CONFIG
+from sglang_kevlar.config.plan import EXIT_CONFIG
+from sglang_kevlar.core.group_messages import GroupReportMessage
+from sglang_kevlar.kv.persistent.memory import disown
+from sglang_kevlar.runtime.supervisor import controller
 from waiting import eventually
 
 
@@ -76,7 +76,7 @@ def test_a_next_epoch_that_cannot_start_does_not_end_this_one(group: Group, stat
     group.start()
     first = group.ready()
     eventually(lambda: len(pids(group)) > 4)
-    time.sleep(life_cycle._QUIT_GRACE)
+    time.sleep(controller._QUIT_GRACE)
     assert group.ready().members == first.members
     (group.run_dir / "fixed").touch()
     os.kill(pid_of(first, "rank1"), signal.SIGKILL)

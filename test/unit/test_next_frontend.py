@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from supervised_group import first_free_file
 
-from sglang_kevlar.launcher import next_frontend
-from sglang_kevlar.launcher.next_frontend import AGAIN, MOST, ROOM, NextFrontend, Started
-from sglang_kevlar.processes.process import spawn
-from sglang_kevlar.processes.status import StatusReader
+from sglang_kevlar.runtime.launcher import standby_frontend
+from sglang_kevlar.runtime.launcher.standby_frontend import AGAIN, MOST, ROOM, NextFrontend, Started
+from sglang_kevlar.runtime.processes.process import spawn
+from sglang_kevlar.runtime.processes.status import StatusReader
 
 
 def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,7 +25,7 @@ def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
         os.close(status.writer)
         return Started(spawn("frontend", [sys.executable, "-c", ""]), status, None)
 
-    monkeypatch.setattr(next_frontend.cgroups, "available_memory", lambda: free[0])
+    monkeypatch.setattr(standby_frontend.cgroups, "available_memory", lambda: free[0])
     waiting = NextFrontend(start, watched.__setitem__, watched.pop)
     waiting.make()
     assert not waiting.pids and AGAIN - 1 < waiting.due - time.monotonic() <= AGAIN

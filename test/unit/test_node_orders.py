@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.life_cycle import EpochEnd
-from sglang_kevlar.control.nodes import RUNNING, Follower, Kill, Nodes, Order, Tell
-from sglang_kevlar.protocol.cluster import GroupState
-from sglang_kevlar.protocol.nodes import HeldUpElsewhereMessage, MeetingMessage, decode, encode
+from sglang_kevlar.cluster.multinode.coordination import RUNNING, Follower, Kill, Nodes, Order, Tell
+from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode, encode
+from sglang_kevlar.cluster.protocol import GroupState
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 MEETING = MeetingMessage(host="10.0.0.1", port=1)
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.launcher.prepare import LaunchRefused, ranks_of_a_node
-from sglang_kevlar.protocol.launch import JoinArgs, KevlarArgs, LaunchPlan, NodeArgs
+from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, NodeArgs
+from sglang_kevlar.runtime.launcher.prepare import LaunchRefused, ranks_of_a_node
 
 from sglang.srt.entrypoints import engine  # isort: skip
 

@@ -16,20 +16,12 @@ from programs import behaviors, member_behaviors
 from supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.control.detection import HELD_UP
-from sglang_kevlar.group_watch.heartbeat import HeartbeatReader
-from sglang_kevlar.protocol.cluster import Configuration
-from sglang_kevlar.protocol.group import REPORT_INTERVAL, GroupReportMessage, KillGroupMessage
-from sglang_kevlar.protocol.heartbeat import Phase
-from sglang_kevlar.protocol.launch import (
-    EXIT_CONFIG,
-    EXIT_FAILED_START,
-    JoinArgs,
-    KevlarArgs,
-    LaunchPlan,
-    NodeArgs,
-    Paths,
-)
+from sglang_kevlar.cluster.protocol import Configuration
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
+from sglang_kevlar.core.failure_detection import HELD_UP
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
+from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")

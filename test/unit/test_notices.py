@@ -11,19 +11,19 @@ from email.utils import format_datetime
 import pytest
 
 from cloud_stand_in import Cloud
-from sglang_kevlar.control import notices as control
-from sglang_kevlar.control.notices import Notice
-from sglang_kevlar.gateway import notices
+from sglang_kevlar.cluster.gateway import spot_notices as control
+from sglang_kevlar.cluster.gateway import spot_watch
+from sglang_kevlar.cluster.gateway.spot_notices import Notice
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
 @pytest.fixture
 def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
-    monkeypatch.setattr(notices, "LOOK", 0.01)
+    monkeypatch.setattr(spot_watch, "LOOK", 0.01)
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # it knows nothing of this machine
     monkeypatch.delenv("no_proxy", raising=False)
-    notices._azure_name.cache_clear()
+    spot_watch._azure_name.cache_clear()
     cloud = Cloud()
     yield cloud
     cloud.close()
@@ -33,7 +33,7 @@ def heard(cloud: Cloud, kind: str, count: int = 1) -> list[Notice]:
     got: list[Notice] = []
 
     async def main() -> None:
-        watching = asyncio.ensure_future(notices.watch(kind, cloud.url, got.append))
+        watching = asyncio.ensure_future(spot_watch.watch(kind, cloud.url, got.append))
         async with asyncio.timeout(20):
             while len(got) < count:
                 await asyncio.sleep(0.01)
@@ -89,7 +89,7 @@ def test_a_group_serves_until_azures_event_is_near_and_learns_of_a_withdrawal(cl
 
     async def main() -> list[Notice | None]:
         told: asyncio.Queue[Notice | None] = asyncio.Queue()
-        watching, got = asyncio.ensure_future(notices.watch("azure", cloud.url, told.put_nowait)), []
+        watching, got = asyncio.ensure_future(spot_watch.watch("azure", cloud.url, told.put_nowait)), []
         for seconds in ([7 * 86400], [], [7 * 86400], [200]):
             announce(*seconds)
             got.append(await asyncio.wait_for(told.get(), 20))
@@ -117,7 +117,7 @@ def test_no_notice_and_no_cloud(cloud: Cloud, caplog: pytest.LogCaptureFixture, 
     assert control.of_aws(None, None, NOW) is None and control.of_google("FALSE") is None
 
     async def main() -> None:
-        watching = asyncio.ensure_future(notices.watch("google", cloud.url, lambda _: pytest.fail("a notice")))
+        watching = asyncio.ensure_future(spot_watch.watch("google", cloud.url, lambda _: pytest.fail("a notice")))
         async with asyncio.timeout(20):
             while "does not answer as google does" not in caplog.text:
                 await asyncio.sleep(0.01)

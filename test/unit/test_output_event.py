@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from sglang_kevlar.frontend import output_event
-from sglang_kevlar.frontend.output_event import OutputEvent
+from sglang_kevlar.server import output_event
+from sglang_kevlar.server.output_event import OutputEvent
 
 
 def test_a_waiter_wakes_up_for_each_output() -> None:

@@ -17,11 +17,11 @@ from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToK
 from sglang.srt.model_executor.forward_batch_info import ForwardMode  # noqa: E402
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm  # noqa: E402
 
-from sglang_kevlar.pool_memory.memory import PoolMemory  # noqa: E402
-from sglang_kevlar.pool_memory.namespaces import Namespace  # noqa: E402
-from sglang_kevlar.pool_memory.page_hashes import hashes_behind, rows_of  # noqa: E402
-from sglang_kevlar.pool_memory.rank import LastingPool  # noqa: E402
-from sglang_kevlar.processes import lasting_memory  # noqa: E402
+from sglang_kevlar.kv.persistent.host_pool import LastingPool  # noqa: E402
+from sglang_kevlar.kv.persistent.memory import PoolMemory  # noqa: E402
+from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
+from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, rows_of  # noqa: E402
+from sglang_kevlar.runtime.processes import persistent_memory  # noqa: E402
 
 REQUESTS, LONGEST, SLOTS = 6, 64, 4000
 
@@ -120,7 +120,7 @@ def length(req):
 
 @pytest.fixture
 def path(tmp_path):
-    (descriptor,) = lasting_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     yield f"{tmp_path}/pools/g0.rank0"
     os.close(descriptor)
 

@@ -15,9 +15,9 @@ from test_workers import Calls
 from asgi_exchange import Exchange
 from frontend_fakes import AbortReq
 from plain_stand_in import StandIn, answer
-from sglang_kevlar.frontend.pass_through.relay import Relay
-from sglang_kevlar.frontend.pass_through.servers import RelayTargets
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.router.relay.proxy import Relay
+from sglang_kevlar.router.relay.targets import RelayTargets
 
 PREFILL, DECODE = {"half": "prefill"}, {"half": "decode"}
 PAIR = [PREFILL, DECODE]

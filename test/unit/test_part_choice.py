@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.part_choice import PartChoice, PartLoad
-from sglang_kevlar.control.prompt_memory import BLOCK, block_hashes
+from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
+from sglang_kevlar.worker.dp_rank_choice import PartChoice, PartLoad
 
 
 def test_requests_of_one_moment_are_spread():

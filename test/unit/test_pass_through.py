@@ -20,14 +20,14 @@ from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip
 
 from asgi_exchange import Exchange
-from sglang_kevlar.control.plain_servers import NamedServer, PlainServerTable, named_by_flags
-from sglang_kevlar.frontend.endpoints import FRONTEND_READY
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.pass_through import compared, middleware, ways
-from sglang_kevlar.frontend.pass_through.side import PlainSide
+from sglang_kevlar.config.plan import KevlarArgs, Unread
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.plain_servers.facts import fields_of
-from sglang_kevlar.protocol.launch import KevlarArgs, Unread
+from sglang_kevlar.router.external.server_info import fields_of
+from sglang_kevlar.router.external.table import NamedServer, PlainServerTable, named_by_flags
+from sglang_kevlar.router.relay import middleware, route_table, tokenizer_probe
+from sglang_kevlar.router.relay.compatibility import PlainSide
+from sglang_kevlar.server.endpoints import FRONTEND_READY
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 #: no frontend of ours would write them like this
 EVENTS = [b'data: {"new":   "shape"}\n\n', b"data: \xc3", b"\xa9\n\n", b"data: [DONE]\n\n"]
@@ -116,7 +116,7 @@ def test_an_answer_comes_back_byte_for_byte():
 def test_probes_ask_the_router_itself():
     """Also where it can read no requests."""
     for path in (FRONTEND_READY, "/ready"):
-        assert ways.Ways([], ALL, only_routes=True).of(None, path).way is ways.Way.HERE
+        assert route_table.Ways([], ALL, only_routes=True).of(None, path).way is route_table.Way.HERE
 
 
 def test_only_what_cannot_be_read_passes_through():
@@ -377,7 +377,12 @@ def test_upstream_has_the_endpoints_that_are_known_by_name():
             names = {getattr(route, "name", "") for route in ours.app.router.routes}
             # The others are routes that SGLang 0.5.21 lacks, and one of an included router.
             optional = {"v1_decisions_request", "systemone_decisions", "get_loads"}
-            assert {*ways._CHAT, *ways._OF_SERVERS, *ways._AT_ALL, *ways._OF_FRONTEND} - optional <= names
+            assert {
+                *route_table._CHAT,
+                *route_table._OF_SERVERS,
+                *route_table._AT_ALL,
+                *route_table._OF_FRONTEND,
+            } - optional <= names
 
     asyncio.run(main())
 
@@ -399,7 +404,7 @@ def test_a_frontend_that_makes_other_tokens_lets_requests_pass():
             ([1, 2], [3], ["chat"]),
             (None, None, []),
         ):
-            unread = await compared.compare(Unread(), ours, tokenizer(text, chat))
+            unread = await tokenizer_probe.compare(Unread(), ours, tokenizer(text, chat))
             assert [name for name in ("all", "chat", "tools") if getattr(unread, name)] == lacks
 
     asyncio.run(main())

@@ -56,5 +56,5 @@ def test_a_patch_that_came_too_late_is_named() -> None:
 
 
 def test_a_start_without_the_patches_is_refused() -> None:
-    """As `frontend.main.load_upstream` would be with `install` left out, and the plug-in restricted to others."""
+    """As `server.main.load_upstream` would be with `install` left out, and the plug-in restricted to others."""
     assert "0001-ollama-last-text.patch" in run("install_shim", "disable_patches", "load_plugins", "print_mismatch")

@@ -18,12 +18,12 @@ from server import free_port
 from test_router_start import certificate
 
 from frontend_fakes import plan
-from sglang_kevlar.control.lineage import EventId
-from sglang_kevlar.frontend.peers import forward, kept
-from sglang_kevlar.frontend.peers import records as records_module
-from sglang_kevlar.frontend.peers.forward import FORWARDED
-from sglang_kevlar.frontend.peers.start import identity_of
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.streams.peers import forward, takeover
+from sglang_kevlar.streams.peers import records as records_module
+from sglang_kevlar.streams.peers.forward import FORWARDED
+from sglang_kevlar.streams.peers.startup import identity_of
+from sglang_kevlar.streams.resumable.lineage import EventId
 
 WORDS = ["one", "two", "three", "four"]
 
@@ -527,5 +527,5 @@ def test_what_was_to_be_taken_up_and_is_not(caplog: pytest.LogCaptureFixture):
 
 
 def test_positions_in_last_ids():
-    assert kept._event("r:x:7.2~a1") == kept._event("r:7~a1") == EventId("a1", 7)
-    assert [kept._event(other) for other in ("r:7.2", "r~a1", "", None)] == [None] * 4
+    assert takeover._event("r:x:7.2~a1") == takeover._event("r:7~a1") == EventId("a1", 7)
+    assert [takeover._event(other) for other in ("r:7.2", "r~a1", "", None)] == [None] * 4

@@ -16,11 +16,11 @@ from peer_messages import opened, yielded
 from e2e.server import free_port
 from sglang_kevlar.cluster import lookup
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.control.group_session import GroupSession
-from sglang_kevlar.control.session import Ended
-from sglang_kevlar.frontend.peers import links as links_module
-from sglang_kevlar.protocol.cluster import Identity
-from sglang_kevlar.protocol.records import CompleteMessage, decoder
+from sglang_kevlar.cluster.protocol import Identity
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import Ended
+from sglang_kevlar.streams.peers import links as links_module
+from sglang_kevlar.streams.peers.protocol import CompleteMessage, decoder
 
 KEY = made_key()
 A, B, C = (functools.partial(Frontend, name, KEY) for name in "abc")

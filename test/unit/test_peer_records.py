@@ -11,12 +11,11 @@ import uvloop
 from peer_messages import P, alone, ended, http, opened, yielded
 
 from invariants import check_books
-from sglang_kevlar.control import replication
-from sglang_kevlar.control.directory import Here, NotContinuable, Nowhere, TakeUp, There
-from sglang_kevlar.frontend.peers import records as records_module
-from sglang_kevlar.frontend.peers.records import PeerRecords
-from sglang_kevlar.protocol.cluster import Identity
-from sglang_kevlar.protocol.records import (
+from sglang_kevlar.cluster.protocol import Identity
+from sglang_kevlar.streams.peers import records as records_module
+from sglang_kevlar.streams.peers import replication
+from sglang_kevlar.streams.peers.directory import Here, NotContinuable, Nowhere, TakeUp, There
+from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     CompleteMessage,
     DroppedMessage,
@@ -26,6 +25,7 @@ from sglang_kevlar.protocol.records import (
     UnrecordedMessage,
     YieldedMessage,
 )
+from sglang_kevlar.streams.peers.records import PeerRecords
 
 K = (P, "k")
 

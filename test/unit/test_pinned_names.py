@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 from sglang.srt.managers.io_struct import BaseReq
 
-from sglang_kevlar.messages.requests import tag_of
 from sglang_kevlar.observability import events
+from sglang_kevlar.worker.messages import tag_of
 
 #: Hosts of different versions send these to each other.
 WIRE_TAGS = {

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from plain_http import Asked, Write, chunk, head, plain_http
 
-from sglang_kevlar.plain_servers import http
-from sglang_kevlar.plain_servers.http import PlainServerHttp, ServerConnection
+from sglang_kevlar.router.external import http
+from sglang_kevlar.router.external.http import PlainServerHttp, ServerConnection
 
 EVENTS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from sglang_kevlar.plain_servers.events import BadEvent, EventReader, Failed
+from sglang_kevlar.router.external.events import BadEvent, EventReader, Failed
 
 PIECES = ["He", "llo", ' "quoted"', "\n\n", "\\", '","output_ids":[', "é", "中文", "", "},", "😀", "</s>"]
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 import xgrammar
 
-from sglang_kevlar.plain_servers.grammar import NotExpressible, Rules, rest_of
+from sglang_kevlar.router.external.grammar import NotExpressible, Rules, rest_of
 
 _LETTERS = [*map(chr, range(32, 127)), "\n", "é", "ü", "中", "<f=", "a>", '{"', '": ', "red", "</f>", "123", "th", "ab"]
 VOCABULARY = ["</s>", *_LETTERS]

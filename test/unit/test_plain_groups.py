@@ -15,14 +15,13 @@ from plain_world import PlainWorld, play
 
 from frontend_fakes import AbortReq
 from plain_stand_in import Letters, StandIn, answer
-from sglang_kevlar.control import plain_servers as table
-from sglang_kevlar.control.prompt_memory import BLOCK
-from sglang_kevlar.plain_servers import channel, tls, watch
-from sglang_kevlar.plain_servers.client_request import ClientRequest
-from sglang_kevlar.plain_servers.turns import AT_ONCE, PromptTurns
-from sglang_kevlar.plain_servers.wire_ids import WireIds
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.protocol.resume import MOVED
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.core.resume_state import MOVED
+from sglang_kevlar.router.external import channel, source, table, tls
+from sglang_kevlar.router.external.client_request import ClientRequest
+from sglang_kevlar.router.external.prefill_throttle import AT_ONCE, PromptTurns
+from sglang_kevlar.router.external.wire_ids import WireIds
 
 #: a prompt that begins with this token ends a server
 POISON = 199
@@ -127,7 +126,7 @@ def test_many_prompts_that_wait_hide_no_hang(tmp_path, monkeypatch) -> None:
             await world.until(client.ended.is_set)
             assert right(client, 5)
 
-    monkeypatch.setattr(watch, "TOGETHER", 0)
+    monkeypatch.setattr(source, "TOGETHER", 0)
     play(script, tmp_path, hang_timeout=1.0, hang_per_ktoken=10.0)
 
 

@@ -10,13 +10,13 @@ import pytest
 from sglang.srt.managers.io_struct import GenerateReqInput
 
 from frontend_fakes import SamplingParams, TokenizedGenerateReqInput
-from sglang_kevlar.group_watch.interface import CannotSend
-from sglang_kevlar.messages.requests import as_resumed
-from sglang_kevlar.plain_servers.body import asked
-from sglang_kevlar.plain_servers.facts import ServerFacts, facts_of
-from sglang_kevlar.plain_servers.model import Model
-from sglang_kevlar.plain_servers.parts import CannotGoOn, next_part
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.router.external.body import asked
+from sglang_kevlar.router.external.continuation import CannotGoOn, next_part
+from sglang_kevlar.router.external.model import Model
+from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
+from sglang_kevlar.worker.messages import as_resumed
 
 EOS, THINK_END = 0, (90, 91)
 PROMPT = [7, 8, 9]

@@ -17,13 +17,13 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from frontend_fakes import SamplingParams, tokenized
 from release_lines import IS_0_5
-from sglang_kevlar.messages.requests import as_resumed
-from sglang_kevlar.plain_servers.answer import Answer, Row
-from sglang_kevlar.plain_servers.events import Event, Meta
-from sglang_kevlar.plain_servers.model import Model
-from sglang_kevlar.plain_servers.parts import Part
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.router.external.continuation import Part
+from sglang_kevlar.router.external.events import Event, Meta
+from sglang_kevlar.router.external.model import Model
+from sglang_kevlar.router.external.response import Answer, Row
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.messages import as_resumed
 
 TEXT = "def main():\n    print('你好 🥹🥹! 今天👩‍🚀天气很好 é')\n" * 2
 

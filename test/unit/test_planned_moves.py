@@ -9,10 +9,10 @@ from actor_world import ARGS, LENGTH, World, play
 
 from frontend_fakes import AbortReq
 from invariants import check_books
-from sglang_kevlar.control.detection import HELD_UP, TOLD_TO_END
-from sglang_kevlar.control.journal import Journal
-from sglang_kevlar.frontend.emptied_groups import RETRY
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.drain import RETRY
+from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END
+from sglang_kevlar.core.journal import Journal
 
 
 def test_moved_requests_go_on_behind_their_last_token_and_the_old_group_is_not_listened_to() -> None:

@@ -13,12 +13,12 @@ from plain_world import PlainWorld, play
 
 from cluster_stand_in import ClusterStandIn
 from plain_stand_in import StandIn, answer
-from sglang_kevlar.control.plain_servers import NamedServer
-from sglang_kevlar.control.pods import Pod, PodList
-from sglang_kevlar.plain_servers import pods
-from sglang_kevlar.plain_servers.cluster import Cluster
-from sglang_kevlar.plain_servers.pods import PodWatch
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.router.discovery import pod_watch
+from sglang_kevlar.router.discovery.kubernetes_api import Cluster
+from sglang_kevlar.router.discovery.pod_types import Pod, PodList
+from sglang_kevlar.router.discovery.pod_watch import PodWatch
+from sglang_kevlar.router.external.table import NamedServer
 
 HERE = "127.0.0.1"
 Script = Callable[[PlainWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]
@@ -79,7 +79,7 @@ def test_a_pod_that_is_not_ready_gets_nothing_new(tmp_path) -> None:
         address = world.groups.snapshot()[busy]["host"]
         await cluster.pod(names[address], address, ready=False)
         await world.serving(1)
-        assert world.groups.snapshot()[busy]["cause"] == pods.NOT_READY
+        assert world.groups.snapshot()[busy]["cause"] == pod_watch.NOT_READY
         others = [world.ask(f"n{i}", [i, 7], 5) for i in range(4)]
         for client in (*others, running):
             await world.until(client.ended.is_set)
@@ -149,9 +149,9 @@ def test_pods_with_other_labels_are_left_alone(tmp_path, monkeypatch) -> None:
         await world.serving(3)
 
     play_in_cluster(script, tmp_path)
-    monkeypatch.setattr("sglang_kevlar.plain_servers.cluster.of_this_pod", lambda: None)
+    monkeypatch.setattr("sglang_kevlar.router.discovery.kubernetes_api.of_this_pod", lambda: None)
     args = KevlarArgs(service_discovery=True, prefill_selector=("a=1", "b=2"), decode_selector=("a=2",))
-    assert [each.labels for each in pods.watches_of(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
+    assert [each.labels for each in pod_watch.watches_of(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
 
 
 def test_addresses() -> None:

@@ -10,11 +10,11 @@ from typing import Any
 import fastapi
 import pytest
 
-from sglang_kevlar.control.policy_versions import MOST, PublishedVersions, wish_of
-from sglang_kevlar.frontend import policy_versions
-from sglang_kevlar.frontend.outcome import SCOPE_KEY, RequestOutcome
-from sglang_kevlar.frontend.policy_versions import PolicyVersions, VersionChanged
-from sglang_kevlar.frontend.wire_check import Unsendable
+from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
+from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.weights import version_gate
+from sglang_kevlar.weights.policy_versions import MOST, PublishedVersions, wish_of
+from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChanged
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_a_refusal_says_that_the_client_may_ask_again(tmp_path: Path) -> None:
 
 
 def test_a_client_that_has_left_waits_no_longer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policy_versions, "_LOOK", 0.01)
+    monkeypatch.setattr(version_gate, "_LOOK", 0.01)
 
     async def test() -> None:
         request, _ = asking(min_version=1, wait=3000)

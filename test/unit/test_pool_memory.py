@@ -11,11 +11,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from sglang_kevlar.pool_memory import memory as memory_module
-from sglang_kevlar.pool_memory.memory import PoolMemory, PoolView, disown
-from sglang_kevlar.pool_memory.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
-from sglang_kevlar.pool_memory.page_hashes import HASH_BYTES, PageHashTable, Written
-from sglang_kevlar.processes import lasting_memory
+from sglang_kevlar.kv.persistent import memory as memory_module
+from sglang_kevlar.kv.persistent.memory import PoolMemory, PoolView, disown
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written
+from sglang_kevlar.runtime.processes import persistent_memory
 
 PROGRAMS = Path(__file__).with_name("programs")
 WORDS = 1000
@@ -24,7 +24,7 @@ KEPT = np.arange(WORDS, dtype=np.uint64)
 
 @pytest.fixture
 def path(tmp_path):
-    descriptors = lasting_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    descriptors = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     yield f"{tmp_path}/pools/g0.rank0"
     for descriptor in descriptors:
         os.close(descriptor)
@@ -84,7 +84,7 @@ def pool_at(path, slots, row_bytes=8, owner="model"):
 
 @pytest.fixture
 def other(tmp_path):
-    (descriptor,) = lasting_memory.create(f"{tmp_path}/pools", ["g1.rank0"])
+    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g1.rank0"])
     yield f"{tmp_path}/pools/g1.rank0"
     os.close(descriptor)
 

@@ -10,11 +10,11 @@ import pytest
 import shadow_world
 from test_copier import NAMESPACE, PAGES, Rank, kv
 
-from sglang_kevlar.pool_memory.memory import disown
-from sglang_kevlar.pool_memory.namespaces import Namespace
-from sglang_kevlar.pool_memory.page_hashes import hashes_behind, rows_of
-from sglang_kevlar.pool_memory.reading import PoolReader
-from sglang_kevlar.processes import lasting_memory
+from sglang_kevlar.kv.persistent.memory import disown
+from sglang_kevlar.kv.persistent.namespaces import Namespace
+from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, rows_of
+from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.runtime.processes import persistent_memory
 
 A = list(range(100, 180))
 B = [*A[:40], *range(500, 540)]
@@ -22,7 +22,7 @@ B = [*A[:40], *range(500, 540)]
 
 @pytest.fixture(params=[1, 4])
 def rank(request, tmp_path):
-    (descriptor,) = lasting_memory.create(str(tmp_path), ["pool"])
+    (descriptor,) = persistent_memory.create(str(tmp_path), ["pool"])
     yield Rank(f"{tmp_path}/pool", request.param)
     os.close(descriptor)
 

@@ -14,7 +14,7 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 pytest.importorskip("sglang")
 
-from sglang_kevlar.pool_memory.recurrent_states import INTERVAL, RecurrentStates  # noqa: E402
+from sglang_kevlar.kv.persistent.recurrent_states import INTERVAL, RecurrentStates  # noqa: E402
 
 REQUESTS, LENGTH, PAGES = 3, 200, 500
 

@@ -18,8 +18,8 @@ from sglang.srt.mem_cache.allocator.swa import SWATokenToKVPoolAllocator  # noqa
 from sglang.srt.mem_cache.base_swa_memory_pool import BaseSWAKVPool  # noqa: E402
 from sglang.srt.mem_cache.unified_cache.components import ComponentType  # noqa: E402
 
-from sglang_kevlar.pool_memory.page_hashes import PageHashTable, Written, hashes_behind, rows_of, words_of  # noqa: E402
-from sglang_kevlar.pool_memory.sliding_windows import SlidingWindows  # noqa: E402
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, hashes_behind, rows_of, words_of  # noqa: E402
+from sglang_kevlar.kv.persistent.sliding_windows import SlidingWindows  # noqa: E402
 
 SIZE, WINDOWS, NEEDED = 100, 40, 4
 

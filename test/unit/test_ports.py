@@ -14,13 +14,13 @@ import pytest
 import uvloop
 import zmq
 
-from sglang_kevlar.cluster import question, sockets
-from sglang_kevlar.launcher import main
-from sglang_kevlar.launcher.listeners import known_listeners
-from sglang_kevlar.processes import held_ports, reaching
-from sglang_kevlar.processes.held_ports import HeldPorts, Listener, PortTaken, shared_sockets
-from sglang_kevlar.protocol.cluster import AskMessage
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.cluster import query, sockets
+from sglang_kevlar.cluster.protocol import AskMessage
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.runtime.launcher import main
+from sglang_kevlar.runtime.launcher.listeners import known_listeners
+from sglang_kevlar.runtime.processes import held_ports, port_probe
+from sglang_kevlar.runtime.processes.held_ports import HeldPorts, Listener, PortTaken, shared_sockets
 
 
 def free() -> int:
@@ -100,12 +100,12 @@ def test_a_frontend_listens_at_the_port_that_is_held(port: int, run: Callable[..
 
     async def serve() -> None:
         server = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", port)
-        await asyncio.to_thread(reaching.reach, "127.0.0.1", port, 5)
+        await asyncio.to_thread(port_probe.reach, "127.0.0.1", port, 5)
         server.close()
 
     for _ in range(2):  # the second one takes the place of one that died
         with pytest.raises(ConnectionRefusedError):
-            reaching.reach("127.0.0.1", port, 5)
+            port_probe.reach("127.0.0.1", port, 5)
         run(serve())
 
 
@@ -125,9 +125,9 @@ def test_who_waits_for_a_server_does_not_take_its_port(ask: str, monkeypatch: py
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with pytest.raises((ConnectionRefusedError, urllib.error.URLError), match="nobody listens"):
         if ask == "reach":
-            reaching.reach("127.0.0.1", port, 5)
+            port_probe.reach("127.0.0.1", port, 5)
         else:
-            reaching.open_url(f"{ask}://127.0.0.1:{port}/health", timeout=5)
+            port_probe.open_url(f"{ask}://127.0.0.1:{port}/health", timeout=5)
     with socket.socket() as server:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         server.bind(("127.0.0.1", port))
@@ -180,6 +180,6 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
 def test_a_group_that_waits_for_its_frontend_does_not_answer_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "is_loopback", lambda _: True)
     port = free()
-    with zmq.Context() as context, pytest.raises(question.NoAnswer, match="nobody listens"):
+    with zmq.Context() as context, pytest.raises(query.NoAnswer, match="nobody listens"):
         # ZMQ binds the connection to what follows the semicolon.
-        question.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=question.session()))
+        query.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=query.session()))

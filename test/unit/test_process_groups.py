@@ -22,12 +22,12 @@ torchvision_shim.install()
 
 from sglang.srt.utils import init_custom_process_group  # noqa: E402
 
-from sglang_kevlar.frontend import process_groups  # noqa: E402
-from sglang_kevlar.frontend.process_groups import ProcessGroups  # noqa: E402
-from sglang_kevlar.processes.process import recorded  # noqa: E402
-from sglang_kevlar.protocol.launch import Paths  # noqa: E402
-from sglang_kevlar.protocol.trainer import Broadcast  # noqa: E402
-from sglang_kevlar.worker.weights.from_trainer import TensorPlaces  # noqa: E402
+from sglang_kevlar.config.plan import Paths  # noqa: E402
+from sglang_kevlar.runtime.processes.process import recorded  # noqa: E402
+from sglang_kevlar.weights import trainer_groups  # noqa: E402
+from sglang_kevlar.weights.rank.trainer_tensors import TensorPlaces  # noqa: E402
+from sglang_kevlar.weights.trainer_groups import ProcessGroups  # noqa: E402
+from sglang_kevlar.weights.trainer_protocol import Broadcast  # noqa: E402
 
 NAME = "slime-pp_0/odd name"
 TENSORS = [torch.rand(4, 5), torch.arange(7), torch.rand(3).bfloat16(), torch.rand(0, 2), torch.rand(())]
@@ -88,7 +88,7 @@ def test_what_a_trainer_broadcasts_is_there_for_ranks_until_they_have_it(tmp_pat
         assert not os.path.exists(paths.received(NAME))
         assert await send(update(TENSORS), TENSORS) is None
 
-        monkeypatch.setattr(process_groups, "MOST", 1)
+        monkeypatch.setattr(trainer_groups, "MOST", 1)
         assert "/destroy_weights_update_group" in str((await meet("another"))[0])
         (members,) = recorded(paths.processes)
         torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer dies

@@ -14,10 +14,13 @@ import pytest
 from fastapi import FastAPI
 
 from sglang_kevlar import __main__ as cli
-from sglang_kevlar import support_matrix
+from sglang_kevlar.config import support_matrix
 from sglang_kevlar.engine import to_flags
-from sglang_kevlar.frontend import endpoints, page, probe_paths, trainers, workers
-from sglang_kevlar.frontend.kept import endpoints as stream_endpoints
+from sglang_kevlar.observability import dashboard
+from sglang_kevlar.router.discovery import routes as workers
+from sglang_kevlar.server import endpoints, probe_paths
+from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
+from sglang_kevlar.weights import trainer_routes
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/api.md").read_text()
@@ -80,10 +83,10 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
     manager = mock.Mock(**{"server_args.model_path": "model"})
     with mock.patch.object(endpoints, "remove_routes"):  # This app has no routes of SGLang to replace.
         endpoints.install(app, manager, health_timeout=1)
-    for module in (stream_endpoints, trainers, workers):
+    for module in (stream_endpoints, trainer_routes, workers):
         module.install(app, manager)
     routes = {f"{method} {route.path}" for route in app.routes for method in route.methods}
-    routes |= {f"GET {path}" for path in (page.PATH, *probe_paths._SAME)}  # Middleware serves these.
+    routes |= {f"GET {path}" for path in (dashboard.PATH, *probe_paths._SAME)}  # Middleware serves these.
     assert set(first_column("HTTP routes")) == routes
 
 

@@ -18,10 +18,10 @@ from sglang.srt.disaggregation.kv_events import (
     ZmqEventPublisher,
 )
 
-from sglang_kevlar.control import published_prompts
-from sglang_kevlar.control.prompt_memory import BLOCK, PromptMemory, block_hashes
-from sglang_kevlar.control.published_prompts import EventBatch, PublishedPrompts
-from sglang_kevlar.plain_servers.publishers import publishers_of
+from sglang_kevlar.core.prefix_index import BLOCK, PromptMemory, block_hashes
+from sglang_kevlar.router.external import published_prefixes
+from sglang_kevlar.router.external.kv_events import publishers_of
+from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrompts
 
 PROMPT = [number % 200 for number in range(4 * BLOCK)]
 
@@ -75,7 +75,7 @@ def test_what_cannot_be_told_is_left_out(monkeypatch) -> None:
         published, stored(PROMPT, 64, parent=99), stored(PROMPT, 64, cache_salt="a"), stored(PROMPT, 64, lora_name="b")
     )
     assert not memory.blocks
-    monkeypatch.setattr(published_prompts, "MOST_HELD", 10 * BLOCK)
+    monkeypatch.setattr(published_prefixes, "MOST_HELD", 10 * BLOCK)
     tell(published, stored(PROMPT[:BLOCK], BLOCK, first=100))
     for kind in range(20):
         tell(published, stored([kind] * BLOCK, BLOCK, first=kind, parent=100))

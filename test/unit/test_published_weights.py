@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from sglang_kevlar.frontend import published_weights
-from sglang_kevlar.frontend.published_weights import Publication, PublishedWeights, read_marker
+from sglang_kevlar.weights import published as published_weights
+from sglang_kevlar.weights.published import Publication, PublishedWeights, read_marker
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 import xxhash
 from safetensors.numpy import load_file, save_file
 
-from sglang_kevlar.frontend import pulled_weights
-from sglang_kevlar.frontend.pulled_weights import INDEX, CannotPull, newest, pull
+from sglang_kevlar.weights import pulled as pulled_weights
+from sglang_kevlar.weights.pulled import INDEX, CannotPull, newest, pull
 
 Tensors = dict[str, np.ndarray]
 

@@ -8,8 +8,7 @@ import pytest
 from peer_messages import P, alone, dropped, ended, http, opened, yielded
 
 from invariants import check_books
-from sglang_kevlar.control.records import Contradiction, Source, heir, make_room
-from sglang_kevlar.protocol.records import (
+from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     MAX_PATH,
     MAX_QUERY,
@@ -21,6 +20,7 @@ from sglang_kevlar.protocol.records import (
     why_not_recorded,
     without_content,
 )
+from sglang_kevlar.streams.peers.record_store import Contradiction, Source, heir, make_room
 from steps import exponent
 
 

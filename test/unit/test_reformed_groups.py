@@ -14,8 +14,8 @@ import pytest
 from programs import member_behaviors
 from supervised_group import Group, alive, first_free_file, pid_of
 
-from sglang_kevlar.control.reforming_group import _SPARE_PAUSE
-from sglang_kevlar.protocol.group import GroupReportMessage
+from sglang_kevlar.core.group_messages import GroupReportMessage
+from sglang_kevlar.reform.controller import _SPARE_PAUSE
 from waiting import eventually
 
 RANKS = ("rank0", "rank1")

@@ -1,8 +1,8 @@
-"""Who outlives an epoch (`control.reforming`): how long, and what is said. The rules: test/sim/test_reform_sim.py."""
+"""Who outlives an epoch (`reform.policy`): how long, and what is said. The rules: test/sim/test_reform_sim.py."""
 
 from __future__ import annotations
 
-from sglang_kevlar.control.reforming import Reforming
+from sglang_kevlar.reform.policy import Reforming
 
 
 def survivors(rules: Reforming, now: float) -> frozenset[str]:

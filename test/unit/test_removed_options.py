@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from release_lines import only_on
-from sglang_kevlar.launcher import old_options
+from sglang_kevlar.config import removed_flags
 from sglang_kevlar.upstream.translation import CannotTranslateError
 from sglang_kevlar.upstream.v1_0 import removed_options
 from sglang_kevlar.upstream.v1_0.removed_options import translate
@@ -62,7 +62,7 @@ def test_an_option_without_a_successor_is_refused_with_the_way_out(line):
 def test_a_config_file_is_translated_too_with_one_warning(tmp_path, capsys):
     file = tmp_path / "server.yaml"
     file.write_text("disable-cuda-graph: true\ntool-call-parser: qwen25\nport: 1\n")
-    argv = old_options.translated(["--config", str(file), "--port", "2"])
+    argv = removed_flags.translated(["--config", str(file), "--port", "2"])
     assert " ".join(argv) == (
         "--disable-decode-cuda-graph --disable-prefill-cuda-graph --tool-call-parser qwen --port=1 --port 2"
     )

@@ -31,12 +31,8 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightVersionReqInput,
 )
 
-from sglang_kevlar.frontend import replay  # noqa: E402
-from sglang_kevlar.frontend.replay import (  # noqa: E402
-    AddedCorpora,
-    RunTimeChanges,
-    changes_weights,
-)
+from sglang_kevlar.weights import update_log  # noqa: E402
+from sglang_kevlar.weights.update_log import AddedCorpora, RunTimeChanges, changes_weights  # noqa: E402
 
 START = frozenset({"start"})
 
@@ -226,7 +222,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as disk_is_full:
-        disk_is_full.setattr(replay, "write_whole", full)
+        disk_is_full.setattr(update_log, "write_whole", full)
         has_changes(changes, groups[0])
         for change in (changes.record, changes.begin_rolling):
             with pytest.raises(HTTPException, match=r"507: UpdateWeightFromDisk.* No space"):
@@ -242,7 +238,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
 
     changes.begin_rolling(new := disk("/new"))
     with monkeypatch.context() as disk_is_full:
-        disk_is_full.setattr(replay, "write_whole", full)
+        disk_is_full.setattr(update_log, "write_whole", full)
         changes.proven()
         changes.retract(new)
         changes.end_rolling()
@@ -279,7 +275,7 @@ def test_memory_is_released_after_everything_else():
 def test_corpora_are_remembered_by_the_next_frontend_and_not_without_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replay, "MOST_TOKENS", 10)
+    monkeypatch.setattr(update_log, "MOST_TOKENS", 10)
     corpora = AddedCorpora(str(tmp_path / "corpora"))
 
     def add(name: str, tokens: int) -> Any:

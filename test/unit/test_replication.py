@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from peer_messages import P, alone, dropped, ended, opened, yielded
 
 from invariants import check_books
-from sglang_kevlar.control.records import Source
-from sglang_kevlar.control.replication import Replication
-from sglang_kevlar.protocol.records import CompleteMessage
+from sglang_kevlar.streams.peers.protocol import CompleteMessage
+from sglang_kevlar.streams.peers.record_store import Source
+from sglang_kevlar.streams.peers.replication import Replication
 from steps import exponent
 
 

@@ -24,10 +24,10 @@ from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 from sglang.srt.model_executor.forward_batch_info import ForwardMode  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput  # noqa: E402
-from sglang_kevlar.protocol.resume import ResumeState  # noqa: E402
+from sglang_kevlar.core.resume_state import ResumeState  # noqa: E402
 from sglang_kevlar.worker import scheduler as scheduler_module  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 

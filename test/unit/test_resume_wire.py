@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import frontend_fakes
-from sglang_kevlar.control.fates import ModelFacts, why_left_behind
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput, as_resumed, register_wire_types
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resumability import ModelFacts, why_left_behind
+from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, as_resumed, register_wire_types
 
 # isort: split
 from sglang.srt.managers import io_struct

@@ -27,8 +27,8 @@ from test_ports import free, to_itself
 
 import sglang_kevlar.client
 from sglang_kevlar.client import AsyncResumingTransport, ResumeError, ResumingTransport
-from sglang_kevlar.frontend.kept.middleware import KeptMiddleware
-from sglang_kevlar.frontend.kept.registry import KeptRuns
+from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
+from sglang_kevlar.streams.resumable.registry import KeptRuns
 
 URL = "http://127.0.0.1:{}/v1/chat/completions"
 UNAVAILABLE = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 0\r\ncontent-length: 2\r\n\r\nno"

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 import pytest
 
 from lives import life
-from sglang_kevlar.control.journal import Entry, Journal
-from sglang_kevlar.control.roles import LEAST_LEFT, Role, role_for, roles_of, successor, without_unreached
-from sglang_kevlar.control.routing import RequestRouter
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.kv.disaggregation.roles import LEAST_LEFT, Role, role_for, roles_of, successor, without_unreached
 
 P, D = "prefill", "decode"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.rolling import Done, Refuse, RollingUpdate, Switch, Take, Wait, version_of
+from sglang_kevlar.weights.rolling_plan import Done, Refuse, RollingUpdate, Switch, Take, Wait, version_of
 
 
 def rolling(**fields: bool) -> RollingUpdate:

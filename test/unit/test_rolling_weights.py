@@ -11,11 +11,11 @@ from actor_world import LENGTH, World, play
 
 from frontend_fakes import tokenized
 from lives import begin
-from sglang_kevlar.control.membership import GroupReady
-from sglang_kevlar.frontend import rolling_weights as rolling_module
-from sglang_kevlar.frontend.in_flight import Call
-from sglang_kevlar.frontend.rolling_weights import InUse, RollingWeights
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.weights import rolling_update as rolling_module
+from sglang_kevlar.weights.rolling_update import InUse, RollingWeights
 
 
 class Update:

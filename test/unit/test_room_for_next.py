@@ -9,11 +9,11 @@ import torch
 from sglang.srt.arg_groups.overrides import declare_resolution
 from sglang.srt.server_args import ServerArgs
 
-from sglang_kevlar.pool_memory import start
-from sglang_kevlar.pool_memory.borrowed import NotNow, RoomForNext
-from sglang_kevlar.protocol.launch import KevlarArgs, LaunchPlan, Paths
-from sglang_kevlar.worker.room_for_next import why_nothing_to_share
-from sglang_kevlar.worker.weights import note
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.kv.persistent import startup
+from sglang_kevlar.kv.persistent.standby_memory import NotNow, RoomForNext
+from sglang_kevlar.runtime.supervisor.standby_capacity import why_nothing_to_share
+from sglang_kevlar.weights.rank import gpu_manifest
 
 GIB = 1 << 30
 
@@ -62,15 +62,15 @@ def test_an_epoch_goes_on_if_all_ranks_have_left_the_same_weights_whole(tmp_path
     def why(lasting: bool = False) -> str:
         return why_nothing_to_share(paths, plan, 0, lasting)
 
-    note.write(first, "0", b"weights")
+    gpu_manifest.write(first, "0", b"weights")
     assert why() == why(lasting=True) == "its weights are not kept"
-    note.write(second, "0", b"weights")
+    gpu_manifest.write(second, "0", b"weights")
     assert why() == ""
-    note.hide(second)  # an update has come to this rank only
+    gpu_manifest.hide(second)  # an update has come to this rank only
     assert why() == "its weights are just being changed" and why(lasting=True) == ""
-    note.write(second, "1", b"weights")
+    gpu_manifest.write(second, "1", b"weights")
     assert why() == "its weights are just being changed"
-    note.write(first, "1", b"weights")
+    gpu_manifest.write(first, "1", b"weights")
     assert why() == ""
 
 
@@ -82,9 +82,9 @@ def test_the_share_is_the_one_that_sglang_has_decided(monkeypatch: pytest.Monkey
     )  # fmt: skip
     args = ServerArgs(model_path="dummy")
     declare_resolution(args, "test", mem_fraction_static=0.75)
-    monkeypatch.setattr(start, "why_not", lambda *_: None)
+    monkeypatch.setattr(startup, "why_not", lambda *_: None)
     shares = []
-    monkeypatch.setattr(start, "RoomForNext", lambda share, ahead: shares.append(share) or RoomForNext(share, ahead))
-    with start.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_lasting_memory(args):
+    monkeypatch.setattr(startup, "RoomForNext", lambda share, ahead: shares.append(share) or RoomForNext(share, ahead))
+    with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_lasting_memory(args):
         pass
     assert shares == [0.75]

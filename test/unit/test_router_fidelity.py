@@ -9,10 +9,10 @@ from plain_world import PlainWorld, play
 from test_plain_groups import right
 
 from frontend_fakes import AbortReq
-from sglang_kevlar.control.prompt_memory import BLOCK
-from sglang_kevlar.plain_servers import watch
-from sglang_kevlar.plain_servers.wire_ids import HOLD_S, WireIds
-from sglang_kevlar.plain_servers.worker_meta import WorkerMeta
+from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.router.external import source
+from sglang_kevlar.router.external.wire_ids import HOLD_S, WireIds
+from sglang_kevlar.router.external.worker_meta import WorkerMeta
 
 
 def test_defaults_are_sent_where_the_worker_prefers_other_values(tmp_path) -> None:
@@ -126,8 +126,8 @@ def test_a_proxys_502_is_not_the_clients(tmp_path) -> None:
 
 @pytest.mark.parametrize("hold_timeout", [600.0, 1.0])
 def test_a_paused_worker_is_not_taken_for_hung_until_the_hold_timeout(tmp_path, monkeypatch, hold_timeout) -> None:
-    monkeypatch.setattr(watch, "INTERVAL", 0.5)
-    monkeypatch.setattr(watch, "PAUSE_PROBE_S", 0.5)
+    monkeypatch.setattr(source, "INTERVAL", 0.5)
+    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.5)
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)

@@ -20,14 +20,15 @@ import pytest
 from plain_http import dead_url
 
 import flag_reference
-from sglang_kevlar import config, launch_router, launch_server
-from sglang_kevlar.launcher import signals
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar import launch_router, launch_server
+from sglang_kevlar.config import cli
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router import RouterArgs, parse_router_args
 from sglang_kevlar.router.arguments import parsed
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.launch import ALWAYS, split
 from sglang_kevlar.router.translation import report, translate
+from sglang_kevlar.runtime.launcher import signals
 
 RECORDED = json.loads((Path(__file__).parents[1] / "router_commands.json").read_text())
 DEFAULTS, COMMANDS = RECORDED["defaults"], RECORDED["commands"]
@@ -68,7 +69,7 @@ def test_public_commands_are_read_as_sglang_router_does(
         return
     monkeypatch.setattr(os, "access", lambda *_: True)  # none of their files is here
     try:
-        kevlar, _ = config.split_args([*ALWAYS, *translation.argv])
+        kevlar, _ = cli.split_args([*ALWAYS, *translation.argv])
     except SystemExit:
         assert "--grpc-mode" in capsys.readouterr().err and "grpc://" in command["args"]
     else:
@@ -116,7 +117,7 @@ def test_what_flags_become(args: str, flags: str) -> None:
 
 
 def test_sglang_takes_what_flags_become() -> None:
-    from sglang_kevlar.launcher.prepare import _parsed
+    from sglang_kevlar.runtime.launcher.prepare import _parsed
 
     values = {str: "a", int: 7, float: 1.5}
     given = {
@@ -127,7 +128,7 @@ def test_sglang_takes_what_flags_become() -> None:
     given |= {"control_plane_api_keys": [("1", "ops", "key", "admin")], "log_level": "warn", "selector": {"a": "b"}}
     given |= {"prefill_urls": [("http://a", None)], "decode_urls": ["http://b"], "worker_urls": []}
     given |= {"prefill_selector": {"a": "c"}, "decode_selector": {"a": "d"}}
-    _, theirs = config.separate(translate(given).argv, config.options(KevlarArgs.__struct_fields__))
+    _, theirs = cli.separate(translate(given).argv, cli.options(KevlarArgs.__struct_fields__))
     server_args = _parsed(theirs, False)
     assert (server_args.ssl_certfile, server_args.admin_api_key, server_args.enable_trace) == ("a", "key", True)
     assert server_args.log_level == "warning" and server_args.bucket_time_to_first_token == [1.5]

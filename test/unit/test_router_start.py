@@ -16,9 +16,9 @@ from plain_http import Asked, Write, dead_url, head, plain_http
 from server import free_port
 
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
-from sglang_kevlar.plain_servers.asking import FirstAnswers, NoServer, NotYet, ServerInfo, server_info
-from sglang_kevlar.plain_servers.http import PlainServerHttp
-from sglang_kevlar.protocol.launch import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unread
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unread
+from sglang_kevlar.router.external.http import PlainServerHttp
+from sglang_kevlar.router.external.probe import FirstAnswers, NoServer, NotYet, ServerInfo, server_info
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -159,7 +159,7 @@ def chosen(info: ServerInfo, *argv: str) -> Any:
     torchvision_shim.install()
     from sglang.srt.server_args import ServerArgs
 
-    from sglang_kevlar.launcher.router.flags import choose
+    from sglang_kevlar.router.startup.worker_flags import choose
 
     return choose(info, argv, ServerArgs)
 
@@ -201,7 +201,7 @@ def test_servers_without_a_tokenizer_answer_alone() -> None:
 
 
 def test_servers_that_differ() -> None:
-    from sglang_kevlar.launcher.router.flags import differences
+    from sglang_kevlar.router.startup.worker_flags import differences
 
     other = {**INFO, "model_path": "/models/model", "tool_call_parser": "qwen"}
     (warning,) = differences({"http://a": INFO, "http://b": other})

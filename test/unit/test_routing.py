@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lives import life
-from sglang_kevlar.control import prompt_memory, routing
-from sglang_kevlar.control.prompt_memory import BLOCK, block_hashes
-from sglang_kevlar.control.routing import RequestRouter
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import prefix_index, routing
+from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
+from sglang_kevlar.core.routing import RequestRouter
 
 
 def router(groups: int = 2, capacity: int = 1000, **flags: Any) -> RequestRouter:
@@ -162,7 +162,7 @@ def test_what_was_cached_of_other_weights_is_forgotten():
 
 
 def test_memory_is_bounded_and_forgets_the_oldest(monkeypatch):
-    monkeypatch.setattr(prompt_memory, "MOST_BLOCKS", 4)
+    monkeypatch.setattr(prefix_index, "MOST_BLOCKS", 4)
     r = router()
     r.started(1, 1, prompt(2, seed=1))
     r.started(1, 1, prompt(2, seed=2))

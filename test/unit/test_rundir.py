@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from sglang_kevlar.processes import run_dir as rundir
-from sglang_kevlar.processes.process import ProcessId, identify, kill_recorded, open_pidfd, record, spawn
-from sglang_kevlar.processes.run_dir import RunDirError
-from sglang_kevlar.protocol.launch import Paths
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.runtime.processes import run_dir as rundir
+from sglang_kevlar.runtime.processes.process import ProcessId, identify, kill_recorded, open_pidfd, record, spawn
+from sglang_kevlar.runtime.processes.run_dir import RunDirError
 
 PROGRAMS = Path(__file__).with_name("programs")
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from sglang_kevlar.worker.sampler_warm_up import compile_sampler
+from sglang_kevlar.worker.sampler_warmup import compile_sampler
 
 
 @pytest.fixture

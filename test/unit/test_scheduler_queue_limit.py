@@ -16,8 +16,8 @@ pytest.importorskip("sglang")
 
 from sglang.srt.managers import scheduler as upstream  # noqa: E402
 
-from sglang_kevlar.control.journal import Journal  # noqa: E402
-from sglang_kevlar.protocol.launch import KevlarArgs  # noqa: E402
+from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
+from sglang_kevlar.core.journal import Journal  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from actor_world import LENGTH, World, play
 
-from sglang_kevlar.control.membership import GroupMembership
-from sglang_kevlar.frontend.outputs import FENCED_RID
-from sglang_kevlar.protocol.group import GroupReportMessage, ProcessRef
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
+from sglang_kevlar.core.membership import GroupMembership
+from sglang_kevlar.core.output_processor import FENCED_RID
 
 INTERNAL = {"type": "abort", "status_code": 500, "message": "Grammar accept_token failed"}
 

@@ -9,11 +9,11 @@ import pytest
 
 from frontend_fakes import AbortReq, str_batch, tokenized
 from lives import life
+from sglang_kevlar.cluster import channel as session_channel
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.control.shadow_partners import Place
-from sglang_kevlar.group_watch import session_channel
-from sglang_kevlar.group_watch.interface import CannotSend
-from sglang_kevlar.group_watch.session_channel import SessionChannel
+from sglang_kevlar.cluster.channel import SessionChannel
+from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.kv.replication.partners import Place
 
 # isort: split
 from sglang.srt.managers.io_struct import FlushCacheReqInput, GetInternalStateReq, UpdateWeightsFromIPCReqInput

@@ -11,8 +11,8 @@ import pytest
 
 from frontend_fakes import SamplingParams, tokenized
 from release_lines import IS_0_5, from_sglang, only_on
-from sglang_kevlar.messages.requests import CloseSessionsReq
 from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler
+from sglang_kevlar.worker.messages import CloseSessionsReq
 
 # isort: split
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams

@@ -12,12 +12,12 @@ import pytest
 import torch
 
 import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.protocol.shadow import ShadowCounters
-from sglang_kevlar.shadow import promote
-from sglang_kevlar.shadow.blocks import pack
-from sglang_kevlar.shadow.lookup import PromoteReq
-from sglang_kevlar.shadow.pool import PoolRows
-from sglang_kevlar.shadow.promote import Auditor
+from sglang_kevlar.kv.replication import promoter as promote
+from sglang_kevlar.kv.replication.blocks import pack
+from sglang_kevlar.kv.replication.lookup import PromoteReq
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.promoter import Auditor
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, UnquantizedKVCacheMethod  # isort: skip
 

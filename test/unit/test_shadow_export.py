@@ -12,10 +12,10 @@ import torch
 from scheduler_fakes import TextRequest
 
 import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.control.shadow_keys import KeyChain, belong, root_key
-from sglang_kevlar.control.shadow_link import SENT_AGAIN, SentSequence, ShadowLink
-from sglang_kevlar.protocol.shadow import ShadowCounters
-from sglang_kevlar.shadow.export import DECODE_INTERVAL, Exporter
+from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL, Exporter
+from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
+from sglang_kevlar.kv.replication.link_state import SENT_AGAIN, SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 BLOCK = 16
 CONTENT = "weights"

@@ -10,16 +10,10 @@ import pytest
 from shadow_line import TRANSPORTS, WINDOW, make_world
 from shadow_world import LAYOUT, sequence
 
-from sglang_kevlar.protocol.shadow import (
-    AcceptMessage,
-    AckMessage,
-    ParcelMessage,
-    RefuseMessage,
-    ResyncMessage,
-)
-from sglang_kevlar.shadow import sender as sender_module
-from sglang_kevlar.transport import TransportError
-from sglang_kevlar.transport import mooncake as mooncake_module
+from sglang_kevlar.kv.replication import sender as sender_module
+from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, ParcelMessage, RefuseMessage, ResyncMessage
+from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.kv.transport import mooncake as mooncake_module
 from waiting import eventually
 
 encode = msgspec.msgpack.encode

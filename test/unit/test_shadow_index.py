@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from invariants import check_books
-from sglang_kevlar.control.shadow_index import StoreIndex
+from sglang_kevlar.kv.replication.index import StoreIndex
 
 DEPTH = 6
 TOKENS, ORIGIN = b"", (None, None)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.shadow_link import ShadowLink
+from sglang_kevlar.kv.replication.link_state import ShadowLink
 
 
 @given(st.integers(1, 40), st.lists(st.integers(-3, 40), max_size=60))

@@ -17,14 +17,14 @@ from shadow_line import World, make_world
 from shadow_world import LAYOUT, content, sequence
 
 from forged import with_the_same_crc
-from sglang_kevlar import transport as transports
 from sglang_kevlar.cluster import keys
-from sglang_kevlar.protocol.shadow import AcceptMessage, AckMessage, EndedMessage, RefuseMessage, ResyncMessage
-from sglang_kevlar.shadow import sender as sender_module
-from sglang_kevlar.shadow import sockets as sockets_module
-from sglang_kevlar.shadow.sockets import Network
-from sglang_kevlar.transport import TransportError
-from sglang_kevlar.transport.shared_memory import SharedMemory
+from sglang_kevlar.kv import transport as transports
+from sglang_kevlar.kv.replication import sender as sender_module
+from sglang_kevlar.kv.replication import sockets as sockets_module
+from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, EndedMessage, RefuseMessage, ResyncMessage
+from sglang_kevlar.kv.replication.sockets import Network
+from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.kv.transport.shared_memory import SharedMemory
 from waiting import eventually
 
 

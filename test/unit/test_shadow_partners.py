@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.control.shadow_partners import Place, partners
+from sglang_kevlar.kv.replication.partners import Place, partners
 from steps import exponent
 
 

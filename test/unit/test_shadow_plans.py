@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from frontend_fakes import plan  # before sglang
-from sglang_kevlar.control.shadow_partners import Place, partners
-from sglang_kevlar.frontend.connected_groups import ShadowPlans
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
-from sglang_kevlar.protocol.shadow import ShadowTarget
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.connected_groups import ShadowPlans
+from sglang_kevlar.kv.replication.partners import Place, partners
+from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 ACTIVE = 3
 

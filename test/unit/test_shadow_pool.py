@@ -15,10 +15,10 @@ torchvision_shim.install()
 from sglang.srt.mem_cache import memory_pool  # noqa: E402
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool  # noqa: E402
 
-from sglang_kevlar.control.shadow_keys import block_tokens  # noqa: E402
-from sglang_kevlar.shadow.blocks import pack  # noqa: E402
-from sglang_kevlar.shadow.pool import PoolRows  # noqa: E402
-from sglang_kevlar.shadow.rank import _stream_of_passes  # noqa: E402
+from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
+from sglang_kevlar.kv.replication.keys import block_tokens  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.rank import _stream_of_passes  # noqa: E402
 from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 
 SIZE = 128

@@ -11,16 +11,16 @@ import numpy as np
 import pytest
 
 import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.control.shadow_keys import KeyChain, root_key
-from sglang_kevlar.messages.requests import CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.pool_memory import early_copies
-from sglang_kevlar.pool_memory.early_copies import EarlyCopies
-from sglang_kevlar.protocol.shadow import ParcelMessage, ShadowCounters
-from sglang_kevlar.shadow import lookup, rank
-from sglang_kevlar.shadow.lookup import AHEAD_LEAST, Lookups, PromoteReq
-from sglang_kevlar.shadow.rank import ARRIVAL_TIMEOUT, RankShadow
-from sglang_kevlar.shadow.store import ShadowStore
-from sglang_kevlar.transport import checksum
+from sglang_kevlar.kv.persistent import prefetch
+from sglang_kevlar.kv.persistent.prefetch import EarlyCopies
+from sglang_kevlar.kv.replication import lookup, rank
+from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.replication.lookup import AHEAD_LEAST, Lookups, PromoteReq
+from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
+from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT, RankShadow
+from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.kv.transport import checksum
+from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
 
 from frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip
@@ -234,7 +234,7 @@ class Awaiting(World):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, content: str = "old") -> None:
         super().__init__()
         self.clock = Clock()
-        monkeypatch.setattr(early_copies, "time", self.clock)
+        monkeypatch.setattr(prefetch, "time", self.clock)
         monkeypatch.setattr(rank, "time", self.clock)
         self.tokens = array("q", LONG + SHORT[:5])
         order = CopyKvEarlyReq(rid="a", extra_key=None, cache_salt=None, tokens=self.tokens, arrives=True)

@@ -11,8 +11,8 @@ import pytest
 from test_shadow_store import BLOCK, content, names, put
 
 from invariants import check_books
-from sglang_kevlar.shadow.shelf import CommonBlocks
-from sglang_kevlar.shadow.store import ShadowStore
+from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
+from sglang_kevlar.kv.replication.store import ShadowStore
 
 KEYS = names("a", 6)
 

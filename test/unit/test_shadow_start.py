@@ -14,10 +14,10 @@ from shadow_world import LAYOUT, Source
 
 import frontend_fakes
 from sglang_kevlar.cluster import keys
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.shadow.rank import Place, RankShadow
-from sglang_kevlar.transport import TransportError
-from sglang_kevlar.transport.tcp import Tcp
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv.replication.rank import Place, RankShadow
+from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.kv.transport.tcp import Tcp
 from waiting import eventually
 
 

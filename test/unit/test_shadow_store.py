@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from invariants import check_books
-from sglang_kevlar.protocol.shadow import ParcelMessage
-from sglang_kevlar.shadow import store as store_module
-from sglang_kevlar.shadow.store import DamagedBlock, ShadowStore, take_large_pages
-from sglang_kevlar.transport import checksum
+from sglang_kevlar.kv.replication import store as store_module
+from sglang_kevlar.kv.replication.protocol import ParcelMessage
+from sglang_kevlar.kv.replication.store import DamagedBlock, ShadowStore, take_large_pages
+from sglang_kevlar.kv.transport import checksum
 
 BLOCK = 64
 ORIGIN = ("adapter", "salt")

@@ -11,8 +11,10 @@ import pytest
 from shadow_line import TRANSPORTS, WINDOW, make_world
 from shadow_world import LAYOUT, TOKENS, Store, sequence
 
-from sglang_kevlar.protocol.files import read_json
-from sglang_kevlar.protocol.shadow import (
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.kv.replication import sender as sender_module
+from sglang_kevlar.kv.replication import server as server_module
+from sglang_kevlar.kv.replication.protocol import (
     AcceptMessage,
     AckMessage,
     EndedMessage,
@@ -21,10 +23,8 @@ from sglang_kevlar.protocol.shadow import (
     ResyncMessage,
     ShadowCounters,
 )
-from sglang_kevlar.shadow import sender as sender_module
-from sglang_kevlar.shadow import server as server_module
-from sglang_kevlar.transport import TransportError
-from sglang_kevlar.transport import shared_memory as shm_module
+from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.kv.transport import shared_memory as shm_module
 from waiting import eventually
 
 

@@ -16,26 +16,19 @@ import zmq
 from cluster_world import SAME
 
 from frontend_fakes import AbortReq, plan, str_batch, tokenized
-from sglang_kevlar.cluster import lookup, question
-from sglang_kevlar.control import found_addresses
-from sglang_kevlar.control.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
-from sglang_kevlar.frontend import sessions
-from sglang_kevlar.frontend.sessions import GroupSessions
-from sglang_kevlar.gateway import shared_group
-from sglang_kevlar.gateway.shared_group import SharedGroup
-from sglang_kevlar.group_watch.interface import CannotSend
-from sglang_kevlar.group_watch.session_channel import SessionChannel
-from sglang_kevlar.launcher.join import JoinRefused, ask
-from sglang_kevlar.messages.requests import (
-    CopiedKvOutput,
-    CopyKvEarlyReq,
-    ShadowPlanReq,
-    StartedReqOutput,
-    TransferKvReq,
-)
-from sglang_kevlar.protocol.cluster import AskMessage, AskWeightsMessage, GroupState, decode, to_group
-from sglang_kevlar.protocol.group import KillGroupMessage
-from sglang_kevlar.protocol.launch import JoinArgs, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.cluster import lookup, query, source
+from sglang_kevlar.cluster.channel import SessionChannel
+from sglang_kevlar.cluster.gateway import shared_group
+from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
+from sglang_kevlar.cluster.join import JoinRefused, ask
+from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, GroupState, decode, to_group
+from sglang_kevlar.cluster.sessions import found_addresses
+from sglang_kevlar.cluster.source import GroupSessions
+from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import KillGroupMessage
+from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
+from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, StartedReqOutput, TransferKvReq
 
 # isort: split
 from sglang.srt.managers.io_struct import (
@@ -352,7 +345,7 @@ def test_orders_of_a_frontend_reach_the_group(play) -> None:
 
 
 def test_what_cannot_travel_is_refused_and_the_session_stays(play, monkeypatch) -> None:
-    monkeypatch.setattr(sessions, "MAX_WHOLE_BYTES", 1 << 20)
+    monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 1 << 20)
 
     async def script(w: World) -> None:
         with pytest.raises(CannotSend, match="at most"):
@@ -489,7 +482,7 @@ def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None
 
 
 def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.launcher.join.version", lambda _: SAME.upstream)
+    monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _: SAME.upstream)
 
     async def script(w: World) -> None:
         setup = await asyncio.to_thread(ask, [f"127.0.0.1:{free_port()}", w.addresses[0]], None)
@@ -504,7 +497,7 @@ def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
         waiting.sessions.listener.sessions.ending = True
         assert (await asyncio.to_thread(ask, frontends, None)).argv == ["--device", "cpu"]
         waiting.sessions.close()
-        monkeypatch.setattr("sglang_kevlar.launcher.join.version", lambda _: "9")
+        monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _: "9")
         with pytest.raises(JoinRefused, match=f"it runs SGLang {SAME.upstream}, and this group 9"):
             await asyncio.to_thread(ask, w.addresses, None)
 
@@ -513,9 +506,9 @@ def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
 
 def test_a_rank_asks_where_it_can_have_its_weights(play) -> None:
     def ask_weights(address: str) -> Any:
-        message = AskWeightsMessage(session=question.session(), rank=1)
+        message = AskWeightsMessage(session=query.session(), rank=1)
         with zmq.Context() as context:
-            return decode(to_group, question.ask(context, address, None, message))
+            return decode(to_group, query.ask(context, address, None, message))
 
     async def script(w: World) -> None:
         await w.until(lambda: 0 in w.first.sessions.table.groups, "joined")
@@ -530,7 +523,7 @@ def test_a_rank_asks_where_it_can_have_its_weights(play) -> None:
 
 
 def test_a_group_that_speaks_another_version_is_told_so_before_it_starts(play, monkeypatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.launcher.join.AskMessage", partial(AskMessage, version=2))
+    monkeypatch.setattr("sglang_kevlar.cluster.join.AskMessage", partial(AskMessage, version=2))
 
     async def script(w: World) -> None:
         with pytest.raises(JoinRefused, match="this frontend speaks version 1 of the cluster's protocol, the group 2"):

@@ -25,21 +25,21 @@ from sglang.srt.utils.auth import AuthLevel
 from frontend_fakes import plan, str_batch, tokens_of
 from lives import life
 from release_lines import IS_0_5, only_on
-from sglang_kevlar.control.journal import Journal, frontend_of, mark_of
-from sglang_kevlar.frontend.body_limit import BodyRoom
-from sglang_kevlar.frontend.kept.registry import KeptRuns
-from sglang_kevlar.frontend.peers.start import start_beside
-from sglang_kevlar.frontend.replay import RunTimeChanges
-from sglang_kevlar.frontend.shared_port import others as others_module
-from sglang_kevlar.frontend.shared_port import passing
-from sglang_kevlar.frontend.shared_port.calls import CallServer, Gone, call, during
-from sglang_kevlar.frontend.shared_port.follower import Follower
-from sglang_kevlar.frontend.shared_port.others import OtherFrontends
-from sglang_kevlar.frontend.shared_port.passing import PassingOn, Ways
-from sglang_kevlar.launcher import frontend_count
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths
+from sglang_kevlar.config import frontend_count
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.journal import Journal, frontend_of, mark_of
+from sglang_kevlar.server.body_limit import BodyRoom
+from sglang_kevlar.streams.peers.startup import start_beside
+from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.shared_port import forwarding
+from sglang_kevlar.streams.shared_port import siblings as others_module
+from sglang_kevlar.streams.shared_port.calls import CallServer, Gone, call, during
+from sglang_kevlar.streams.shared_port.follower import Follower
+from sglang_kevlar.streams.shared_port.forwarding import PassingOn, Ways
+from sglang_kevlar.streams.shared_port.output_demux import ToDetokenizer, parts_of
+from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.owners import ToDetokenizer, parts_of
+from sglang_kevlar.weights.update_log import RunTimeChanges
 
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
@@ -177,7 +177,7 @@ def test_one_status_of_all() -> None:
     drain = {"kind": "operator", "cause": "drained"}
     own = _status(2, failovers=[_failover("1", **drain), _failover("4", "rank0 exited", 2, 5.0)])
     other = _status(3, "starting", uptime_s=1.0, failovers=[_failover("3", "reported down", 1, 7.0)])
-    whole = passing.status_of_all(own, [other])
+    whole = forwarding.status_of_all(own, [other])
     assert whole["groups"] == [{"id": 0, "state": "starting", "running": 5}]
     assert (whole["held"], whole["kept"], whole["uptime_s"]) == (2, {"bytes": 4}, 1.0)
     assert whole["unprotected"] == {"requests": 6}
@@ -193,7 +193,7 @@ def test_one_history_of_all() -> None:
             "seconds": [*seconds],
         }
 
-    whole = passing.history_of_all(
+    whole = forwarding.history_of_all(
         said(1.5, 3.0, [5, 10, 1.0, None]), [said(2.0, None, [4, 1, 2.0, 2.0], [5, 1, 7.0, 9.0])]
     )
     assert whole["seconds"] == [[4, 1, 2.0, 2.0], [5, 11, 7.0, 9.0]]

@@ -1,4 +1,4 @@
-"""Weights in memory that all ranks with one number map (`worker.weights.shared`)."""
+"""Weights in memory that all ranks with one number map (`weights.rank.persistent_host`)."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from sglang_kevlar.worker.weights import shared
-from sglang_kevlar.worker.weights.shared import SharedWeights
+from sglang_kevlar.weights.rank import persistent_host
+from sglang_kevlar.weights.rank.persistent_host import SharedWeights
 
 
 class Model(torch.nn.Module):
@@ -82,13 +82,13 @@ def test_a_rank_that_dies_while_it_puts_them_there_leaves_the_place_to_the_next(
     child = os.fork()
     if not child:
         torch.set_num_threads(1)  # a fork has none of its parent's threads
-        write = shared._write
+        write = persistent_host._write
 
         def die_in_the_middle(file: int, begin: int, storage: torch.UntypedStorage) -> None:
             write(file, begin, storage)
             os.kill(os.getpid(), signal.SIGKILL)
 
-        monkeypatch.setattr(shared, "_write", die_in_the_middle)
+        monkeypatch.setattr(persistent_host, "_write", die_in_the_middle)
         take(path, value=3.0)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
     assert take(path)[0].values() == {7.0}
@@ -99,7 +99,7 @@ def test_a_rank_that_dies_while_it_puts_them_there_leaves_the_place_to_the_next(
 def test_where_there_is_no_memory_for_them_nobody_writes_over_what_is_in_use(
     path: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    write, written = shared._write, []
+    write, written = persistent_host._write, []
 
     def full(file: int, begin: int, storage: torch.UntypedStorage) -> None:
         written.append(begin)
@@ -108,7 +108,7 @@ def test_where_there_is_no_memory_for_them_nobody_writes_over_what_is_in_use(
         write(file, begin, storage)
 
     with monkeypatch.context() as patched:
-        patched.setattr(shared, "_write", full)
+        patched.setattr(persistent_host, "_write", full)
         first, _ = take(path)
     assert first.values() == {7.0} and "no memory" in caplog.text
     second, there = take(path, value=8.0)

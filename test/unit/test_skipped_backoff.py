@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from actor_world import World, play
 
-from sglang_kevlar.frontend.groups import WorkerGroups
+from sglang_kevlar.core.groups import WorkerGroups
 
 
 def asked(world: World) -> list[int]:

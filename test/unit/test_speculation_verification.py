@@ -20,7 +20,7 @@ from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 from test_resume_penalties import VOCAB, Batch, batch_of, expected, orchestrator
 
 from sglang_cpu.speculation import trees
-from sglang_kevlar.upstream.impossible import IMPOSSIBLE
+from sglang_kevlar.upstream.sampling_guard import IMPOSSIBLE
 from sglang_kevlar.upstream.v0_5 import penalties, verification
 
 NODES = 6

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.launcher import prepare
+from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream.adapter import flags_api
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.detection import Observation
-from sglang_kevlar.control.standstills import LEAST, TIMES, TOGETHER, UNKNOWN, Doings, Standstills
-from sglang_kevlar.protocol.heartbeat import Heartbeat, Phase
+from sglang_kevlar.core.failure_detection import Observation
+from sglang_kevlar.observability.stalls import LEAST, TIMES, TOGETHER, UNKNOWN, Doings, Standstills
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 
 def beat(phase: Phase, tokens: int = 0, since: float = 0.0) -> Heartbeat:

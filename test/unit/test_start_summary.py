@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.launcher.start_summary import fates, never_ran, summary
-from sglang_kevlar.protocol.launch import KevlarArgs
-from sglang_kevlar.support_served import AGAIN, ERROR, Kind, Served
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.config.start_summary import fates, never_ran, summary
+from sglang_kevlar.config.support_served import AGAIN, ERROR, Kind, Served
 
 
 @pytest.mark.parametrize(

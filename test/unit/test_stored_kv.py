@@ -26,11 +26,11 @@ from sglang.srt.mem_cache.hicache_storage import (  # noqa: E402
     PoolTransfer,
 )
 
-from sglang_kevlar.messages.requests import ShadowPlanReq  # noqa: E402
-from sglang_kevlar.messages.weights import FetchWeightsReq  # noqa: E402
-from sglang_kevlar.worker import stored_kv  # noqa: E402
-from sglang_kevlar.worker.stages import StageScheduler  # noqa: E402
-from sglang_kevlar.worker.stored_kv import NamedStorage, StoredKvScheduler  # noqa: E402
+from sglang_kevlar.kv import hicache_storage  # noqa: E402
+from sglang_kevlar.kv.hicache_storage import NamedStorage, StoredKvScheduler  # noqa: E402
+from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
+from sglang_kevlar.worker.messages import ShadowPlanReq  # noqa: E402
+from sglang_kevlar.worker.pipeline_stages import StageScheduler  # noqa: E402
 
 KEYS = ["0a" * 32, "0b" * 32]
 PLAN = ShadowPlanReq(content="0", target=None, flushing=False)
@@ -93,8 +93,8 @@ def upstream(monkeypatch) -> None:
     monkeypatch.setattr(StageScheduler, "flush_cache", lambda self, empty_cache=True: True, raising=False)
     monkeypatch.setattr(StageScheduler, "run_batch", lambda self: None, raising=False)
     parallel = SimpleNamespace(tp_size=1, tp_rank=0, pp_size=1, pp_rank=0)
-    monkeypatch.setattr(stored_kv, "get_parallel", lambda: parallel)
-    monkeypatch.setattr(stored_kv, "least", lambda numbers: numbers)
+    monkeypatch.setattr(hicache_storage, "get_parallel", lambda: parallel)
+    monkeypatch.setattr(hicache_storage, "least", lambda numbers: numbers)
 
 
 def started(weights: float) -> Rank:
@@ -149,10 +149,10 @@ def test_fetched_weights_have_a_name_when_the_frontend_says_so() -> None:
 
 
 def test_the_weights_of_all_ranks_count(monkeypatch) -> None:
-    monkeypatch.setattr(stored_kv.get_parallel(), "tp_size", 2)
+    monkeypatch.setattr(hicache_storage.get_parallel(), "tp_size", 2)
     names = []
-    for other in (5, 6, stored_kv._UNKNOWN):
-        monkeypatch.setattr(stored_kv, "least", lambda numbers, other=other: numbers.put(1, other) or numbers)
+    for other in (5, 6, hicache_storage._UNKNOWN):
+        monkeypatch.setattr(hicache_storage, "least", lambda numbers, other=other: numbers.put(1, other) or numbers)
         names.append((started(1.0).name, started(1.0).name))
     assert names[0][0] == names[0][1] != names[1][0] and names[2][0] != names[2][1]
 
@@ -162,7 +162,9 @@ def test_an_adapter_of_the_start_with_other_weights_has_other_kv() -> None:
         layer = SimpleNamespace(weights={"a": torch.full((2, 2), value)})
         adapter = SimpleNamespace(layers=[layer], scaling=2.0, embedding_layers={}, added_tokens_embeddings={})
         rank = Rank(1.0)
-        rank._adapters = stored_kv._weights_of_adapters(SimpleNamespace(loras={"id of its name and path": adapter}))
+        rank._adapters = hicache_storage._weights_of_adapters(
+            SimpleNamespace(loras={"id of its name and path": adapter})
+        )
         rank.process_input_requests([PLAN])
         return rank.name
 

@@ -20,7 +20,7 @@ from detokenized import Answering, client_text, stock  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
 
-from sglang_kevlar.upstream.stop_beginnings import may_be_cut_off  # noqa: E402
+from sglang_kevlar.upstream.stop_prefix import may_be_cut_off  # noqa: E402
 from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 
 WORDS = [*"🥹。!\né\ufffd", "你好", "👩\u200d🚀", "今天天气", "日本語", " the", " Say", " isn't", "    ", "u\u0308"]

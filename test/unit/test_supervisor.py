@@ -12,8 +12,8 @@ import pytest
 from programs import member_behaviors, supervisor_behaviors
 from supervised_group import LAUNCH_ID, Group, alive, pid_of
 
-from sglang_kevlar.processes.process import identify
-from sglang_kevlar.protocol.launch import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_id
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_id
+from sglang_kevlar.runtime.processes.process import identify
 from waiting import eventually
 
 #: where it matters how members are started

@@ -8,12 +8,13 @@ import pytest
 
 from release_lines import only_on
 from sglang_cpu import torchvision_shim
-from sglang_kevlar import recommended, support_matrix
-from sglang_kevlar.launcher import prepare
-from sglang_kevlar.launcher.checks import LaunchRefused
-from sglang_kevlar.launcher.start_summary import never_ran
-from sglang_kevlar.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
-from sglang_kevlar.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
+from sglang_kevlar import recommended
+from sglang_kevlar.config import support_matrix
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.start_summary import never_ran
+from sglang_kevlar.config.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
+from sglang_kevlar.config.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
+from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[2]

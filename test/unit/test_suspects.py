@@ -6,10 +6,10 @@ import asyncio
 
 from actor_world import World, play
 
-from sglang_kevlar.control.admission import FIRST_DEATH, LONGEST_TRIAL, SuspectTrials
-from sglang_kevlar.control.journal import Entry
-from sglang_kevlar.frontend.in_flight import InFlight
-from sglang_kevlar.messages.requests import StartedReqOutput
+from sglang_kevlar.core.admission import FIRST_DEATH, LONGEST_TRIAL, SuspectTrials
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.worker.messages import StartedReqOutput
 
 POISON = "poison"
 
@@ -72,7 +72,7 @@ def test_after_a_first_death_a_suspect_waits_a_second_at_most() -> None:
 
 
 def test_a_trial_keeps_others_back_until_it_has_a_token_or_its_time_is_over() -> None:
-    from sglang_kevlar.control.journal import Attempt
+    from sglang_kevlar.core.journal import Attempt
 
     trials = SuspectTrials()
     entry, other, new = suspect("a", deaths=2), suspect("b", deaths=2), Entry("new", 1, 1, weights="")

@@ -24,11 +24,11 @@ from sglang.srt.mem_cache.cache_init_params import CacheInitParams  # noqa: E402
 from sglang.srt.mem_cache.unified_cache.components import ComponentType  # noqa: E402
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache  # noqa: E402
 
-from sglang_kevlar.pool_memory.kept import KeptPool  # noqa: E402
-from sglang_kevlar.pool_memory.memory import PoolMemory  # noqa: E402
-from sglang_kevlar.pool_memory.namespaces import Namespace  # noqa: E402
-from sglang_kevlar.pool_memory.page_hashes import Written, rows_of  # noqa: E402
-from sglang_kevlar.processes import lasting_memory  # noqa: E402
+from sglang_kevlar.kv.persistent.memory import PoolMemory  # noqa: E402
+from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
+from sglang_kevlar.kv.persistent.page_hashes import Written, rows_of  # noqa: E402
+from sglang_kevlar.kv.persistent.pool import KeptPool  # noqa: E402
+from sglang_kevlar.runtime.processes import persistent_memory  # noqa: E402
 from sglang_kevlar.upstream.adapter import kv_api  # noqa: E402
 
 SLOTS = 400
@@ -84,7 +84,7 @@ class Pool(KeptPool):
 
 @pytest.fixture
 def path(tmp_path):
-    lasting_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     return f"{tmp_path}/pools/g0.rank0"
 
 

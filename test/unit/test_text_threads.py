@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.frontend.text_threads import TextThreads, TokenizerOfThread
+from sglang_kevlar.server.tokenizer_threads import TextThreads, TokenizerOfThread
 
 torchvision_shim.install()
 
@@ -131,7 +131,7 @@ def test_contexts_and_errors_travel() -> None:
 
 
 def test_a_caller_that_left_makes_room_when_its_text_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.frontend.text_threads.MOST_CHARACTERS", 10)
+    monkeypatch.setattr("sglang_kevlar.server.tokenizer_threads.MOST_CHARACTERS", 10)
     threads = TextThreads(None)
     begun, end = threading.Event(), threading.Event()
 

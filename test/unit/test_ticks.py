@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.control.ticks import until_next
+from sglang_kevlar.core.ticks import until_next
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sglang_kevlar.frontend.history import CHANGES, WINDOW, Timeline
+from sglang_kevlar.observability.history import CHANGES, WINDOW, Timeline
 
 
 def test_only_changes_are_kept() -> None:

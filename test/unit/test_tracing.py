@@ -16,8 +16,8 @@ pytest.importorskip("sglang")
 from sglang.srt.observability import trace  # noqa: E402
 from sglang.srt.observability.req_time_stats import APIServerReqTimeStats  # noqa: E402
 
-from sglang_kevlar.frontend.tracing import SPAN, redirect_span  # noqa: E402
 from sglang_kevlar.observability.events import Redirect  # noqa: E402
+from sglang_kevlar.server.tracing import SPAN, redirect_span  # noqa: E402
 
 REDIRECT = Redirect(0, 3, 1, 7, "rank0 exited", "exit", 0.25, 14, 500)
 

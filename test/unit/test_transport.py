@@ -19,10 +19,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from sglang_kevlar import transport
-from sglang_kevlar.launcher import prepare
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths, window_name
-from sglang_kevlar.transport import Transport, TransportError, mooncake
+from sglang_kevlar.config.plan import KevlarArgs, Paths, window_name
+from sglang_kevlar.kv import transport
+from sglang_kevlar.kv.transport import Transport, TransportError, mooncake
+from sglang_kevlar.runtime.launcher import prepare
 
 PROGRAMS = Path(__file__).with_name("programs")
 SIZE = 1 << 20

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from sglang_kevlar.frontend.turns import Gate
+from sglang_kevlar.core.loop_budget import Gate
 
 
 @pytest.mark.parametrize("left", [0, 300])

@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from test_config_prepare import CONFIG, Done, outcomes
 
-from sglang_kevlar import config, support_matrix
-from sglang_kevlar.launcher import old_options
-from sglang_kevlar.protocol.launch import EXIT_CONFIG
+from sglang_kevlar.config import cli, removed_flags, support_matrix
+from sglang_kevlar.config.plan import EXIT_CONFIG
 
 #: GPUs of the host, and flags behind the model's
 CASES: dict[str, tuple[int, str]] = {
@@ -52,9 +51,9 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Done]:
         model = "qwen" if "attention" in name else "model"
         argv = ["--model-path", str(top / model), "--device", "cuda", "--port", "0"]
         argv += flags.replace("FILE", str(top / "flags.yaml")).split()
-        kevlar, theirs = config.split_args(argv)
-        theirs = old_options.translated(theirs)
-        own = ["--kevlar", msgspec.json.encode(kevlar).decode(), "--left-open", *config.left_open(argv)]
+        kevlar, theirs = cli.split_args(argv)
+        theirs = removed_flags.translated(theirs)
+        own = ["--kevlar", msgspec.json.encode(kevlar).decode(), "--left-open", *cli.left_open(argv)]
         commands[name] = ([*own, "--", *theirs], gpus)
     return outcomes(top, commands)
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import msgspec
 
-from sglang_kevlar.cluster import wire
-from sglang_kevlar.protocol import cluster, resume, shadow
+from sglang_kevlar.cluster import protocol, wire
+from sglang_kevlar.core import resume_state
+from sglang_kevlar.kv.replication import protocol as shadow
 
 BY_NAME = """
 ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_bytes shadowed_tokens saved_tokens
@@ -58,7 +59,7 @@ def listed(text: str) -> dict[str, list[str]]:
 
 
 def messages_by_name() -> dict[str, list[str]]:
-    kinds = [kind for kind in vars(cluster).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
+    kinds = [kind for kind in vars(protocol).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
     kinds += [shadow.ShadowCounters]
     return {kind.__name__: list(kind.__struct_fields__) for kind in kinds if not kind.__name__.startswith("_")}
 
@@ -67,12 +68,12 @@ def messages_by_position() -> dict[str, list[str]]:
     """Ours. Those of SGLang have its version, which is the same."""
     kinds = [kind for kind in (*wire._TO_GROUP, *wire._FROM_GROUP) if kind.__module__.startswith("sglang_kevlar")]
     return {kind.__name__: list(getattr(kind, "__annotations__", {})) for kind in kinds} | {
-        kind.__name__: list(kind.__struct_fields__) for kind in (resume.ResumeState, shadow.ShadowTarget)
+        kind.__name__: list(kind.__struct_fields__) for kind in (resume_state.ResumeState, shadow.ShadowTarget)
     }
 
 
 def test_no_message_has_changed() -> None:
-    assert cluster.CLUSTER_VERSION == 1, "write the new messages down here"
+    assert protocol.CLUSTER_VERSION == 1, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     now = messages_by_position()
     assert now.keys() == listed(BY_POSITION).keys()

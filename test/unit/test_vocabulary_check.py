@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from frontend_fakes import tokenized
-from sglang_kevlar.frontend.call_check import check_vocabulary
-from sglang_kevlar.frontend.wire_check import Unsendable
+from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.request_validation import check_vocabulary
 
 # isort: split
 from sglang.srt.sampling.sampling_params import SamplingParams

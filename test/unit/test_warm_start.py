@@ -18,9 +18,9 @@ from programs import member_behaviors, supervisor_behaviors, template_behaviors
 from programs.behaviors import Behavior
 from supervised_group import Group, alive, first_free_file, pid_of
 
-from sglang_kevlar.processes.process import children
-from sglang_kevlar.protocol.group import GroupReportMessage
-from sglang_kevlar.worker.template import why_not_forkable
+from sglang_kevlar.core.group_messages import GroupReportMessage
+from sglang_kevlar.runtime.processes.process import children
+from sglang_kevlar.runtime.supervisor.forkserver import why_not_forkable
 from waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")

@@ -23,15 +23,15 @@ import torch  # noqa: E402
 import zmq  # noqa: E402
 
 from sglang_kevlar.cluster import keys  # noqa: E402
-from sglang_kevlar.messages.weights import ServeWeightsReq  # noqa: E402
-from sglang_kevlar.protocol.weights import TakenMessage  # noqa: E402
-from sglang_kevlar.shadow.sockets import Network  # noqa: E402
-from sglang_kevlar.worker.weights import source as source_module  # noqa: E402
-from sglang_kevlar.worker.weights.memory import NoPlainMemory, WeightMemory  # noqa: E402
-from sglang_kevlar.worker.weights.rank import RankWeights  # noqa: E402
-from sglang_kevlar.worker.weights.sockets import TransferError, listen  # noqa: E402
-from sglang_kevlar.worker.weights.source import WeightSource  # noqa: E402
-from sglang_kevlar.worker.weights.target import WeightTarget  # noqa: E402
+from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
+from sglang_kevlar.weights.messages import ServeWeightsReq  # noqa: E402
+from sglang_kevlar.weights.protocol import TakenMessage  # noqa: E402
+from sglang_kevlar.weights.rank import source as source_module  # noqa: E402
+from sglang_kevlar.weights.rank.memory import NoPlainMemory, WeightMemory  # noqa: E402
+from sglang_kevlar.weights.rank.sockets import TransferError, listen  # noqa: E402
+from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
+from sglang_kevlar.weights.rank.target import WeightTarget  # noqa: E402
+from sglang_kevlar.weights.rank.transfer import RankWeights  # noqa: E402
 
 
 class Model(torch.nn.Module):

@@ -11,17 +11,17 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWe
 
 from frontend_fakes import FakeChannel, VirtualLoop, run_virtual
 from lives import life
-from sglang_kevlar.control.shadow_partners import Place
-from sglang_kevlar.frontend import weight_transfers as module
-from sglang_kevlar.frontend.replay import RunTimeChanges
-from sglang_kevlar.frontend.weight_transfers import ANSWER_GRACE, WeightTransfers
-from sglang_kevlar.messages.weights import (
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.weights import peer_copy as module
+from sglang_kevlar.weights.messages import (
     FetchWeightsReq,
     FetchWeightsReqOutput,
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.weights.peer_copy import ANSWER_GRACE, WeightTransfers
+from sglang_kevlar.weights.update_log import RunTimeChanges
 
 TIMEOUT = 60.0
 #: seconds that a group of the world takes for its part

@@ -23,13 +23,13 @@ import torch  # noqa: E402
 from sglang.srt.configs.load_config import LoadConfig, LoadFormat  # noqa: E402
 from sglang.srt.model_executor import model_runner  # noqa: E402
 
-from sglang_kevlar.control.weight_layout import difference  # noqa: E402
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths  # noqa: E402
-from sglang_kevlar.shadow.sockets import Network  # noqa: E402
-from sglang_kevlar.worker.weights import at_start  # noqa: E402
-from sglang_kevlar.worker.weights.memory import LoadedWeights, NoPlainMemory, WeightMemory  # noqa: E402
-from sglang_kevlar.worker.weights.sockets import listen  # noqa: E402
-from sglang_kevlar.worker.weights.source import WeightSource  # noqa: E402
+from sglang_kevlar.config.plan import KevlarArgs, Paths  # noqa: E402
+from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
+from sglang_kevlar.weights.layout import difference  # noqa: E402
+from sglang_kevlar.weights.rank import loader as at_start  # noqa: E402
+from sglang_kevlar.weights.rank.memory import LoadedWeights, NoPlainMemory, WeightMemory  # noqa: E402
+from sglang_kevlar.weights.rank.sockets import listen  # noqa: E402
+from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
 
 PLAN = SimpleNamespace(
     kevlar=KevlarArgs(worker_groups=3),

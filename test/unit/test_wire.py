@@ -13,9 +13,9 @@ import pytest
 from frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
 from release_lines import IS_0_5
 from sglang_kevlar.cluster import batches, wire
-from sglang_kevlar.messages.requests import StartedReqOutput, as_resumed
-from sglang_kevlar.protocol.resume import ResumeState
+from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed
 
 # isort: split
 import torch

@@ -9,7 +9,7 @@ import pytest
 
 from frontend_fakes import tokenized
 from release_lines import only_on
-from sglang_kevlar.frontend.wire_check import Unsendable, check_message, check_request
+from sglang_kevlar.server.message_validation import Unsendable, check_message, check_request
 
 # isort: split
 from sglang.srt.managers import io_struct

@@ -11,9 +11,9 @@ from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
 
 from plain_stand_in import StandIn
-from sglang_kevlar.launcher.router.flags import choose
-from sglang_kevlar.plain_servers import release, settings
-from sglang_kevlar.protocol.launch import KevlarArgs, Unread
+from sglang_kevlar.config.plan import KevlarArgs, Unread
+from sglang_kevlar.router.external import release, settings
+from sglang_kevlar.router.startup.worker_flags import choose
 
 #: What SGLang's endpoints read although it is the router's own business, or is decided by the worker.
 NOT_FOR_PARSING = """

@@ -17,20 +17,20 @@ from plain_world import PlainWorld, play
 
 from asgi_exchange import Exchange
 from plain_stand_in import StandIn, answer
-from sglang_kevlar.control import plain_servers as table
-from sglang_kevlar.control.plain_servers import NamedServer
-from sglang_kevlar.frontend import workers
-from sglang_kevlar.frontend.plain import source_of, take_over
-from sglang_kevlar.launcher.router.waiting import first_server
-from sglang_kevlar.protocol.files import read_json
-from sglang_kevlar.protocol.launch import KevlarArgs, Paths, Unread
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import KevlarArgs, Paths, Unread
+from sglang_kevlar.router.discovery import routes
+from sglang_kevlar.router.external import table
+from sglang_kevlar.router.external.table import NamedServer
+from sglang_kevlar.router.frontend import source_of, take_over
+from sglang_kevlar.router.startup.waiting import first_server
 from sglang_kevlar.upstream.adapter import http_api
 
 
 class Calls:
     def __init__(self, world: PlainWorld, key: str | None = None, admin_key: str | None = None) -> None:
         self.app = FastAPI()
-        workers.install(self.app, world.servers)
+        routes.install(self.app, world.servers)
         if key or admin_key:
             http_api.check_keys(self.app, api_key=key, admin_api_key=admin_key)
 
@@ -89,7 +89,7 @@ def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
         await world.serving(3)
         for i in range(200):
             server = servers[i % 3]
-            at = f"/workers/{workers.id_of(server.url)}"
+            at = f"/workers/{routes.id_of(server.url)}"
             assert (await calls.ask("DELETE", at)).status == 202
             if i % 2:
                 await world.until(lambda: len(world.groups.ids()) == 2)
@@ -188,7 +188,7 @@ def test_who_is_not_reached_has_a_reason(tmp_path) -> None:
 def test_the_next_frontend_finds_the_same_servers(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
-        await calls.ask("DELETE", f"/workers/{workers.id_of(servers[0].url)}")
+        await calls.ask("DELETE", f"/workers/{routes.id_of(servers[0].url)}")
         await calls.add(f"{servers[1].url}/")
         await calls.add(servers[2].url, api_key="theirs")
         manager: Any = SimpleNamespace(plan=SimpleNamespace(kevlar=world.args), paths=world.paths)

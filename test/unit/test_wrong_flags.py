@@ -12,7 +12,8 @@ import pytest
 import warm
 
 from sglang_kevlar import demo, serve_command
-from sglang_kevlar.launcher import engine_environment, given_flags, wrong_flags
+from sglang_kevlar.config import flag_errors, given_flags
+from sglang_kevlar.runtime.launcher import engine_environment
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -43,7 +44,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 )
 def test_a_mistake_is_named(argv: str, said: str, capsys: pytest.CaptureFixture) -> None:
     with pytest.raises(SystemExit) as exit_:
-        wrong_flags.exit_on_mistake(argv.split())
+        flag_errors.exit_on_mistake(argv.split())
     assert exit_.value.code == 2
     assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {said}")
 
@@ -95,7 +96,7 @@ def test_a_mistake_in_a_file_is_named(content: bytes, said: str, tmp_path: Path,
     file = tmp_path / "flags.yaml"
     file.write_bytes(content)
     with pytest.raises(SystemExit):
-        wrong_flags.exit_on_mistake(["--config", str(file)])
+        flag_errors.exit_on_mistake(["--config", str(file)])
     assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {said.replace('FILE', str(file))}")
 
 
@@ -108,7 +109,7 @@ def test_what_may_be_right_is_left_to_sglang(tmp_path: Path) -> None:
         ["--model-path", "owner/name/folder/weights-Q4.gguf"],
         [f"--model-path={tmp_path}/a model", "--random-seed", "-1"],
     ):
-        wrong_flags.exit_on_mistake(argv)
+        flag_errors.exit_on_mistake(argv)
 
 
 def test_options_get_the_names_by_which_they_are_looked_for() -> None:
@@ -121,7 +122,7 @@ def test_the_options_of_sglang_and_their_values_are_known() -> None:
     done = warm.program(PROGRAMS / "print_sglang_options.py")
     options = json.loads(done.stdout.splitlines()[-1])
     assert len(options) > 300, done.stderr
-    assert wrong_flags._unknown([*options, "--no-such"]) == ["--no-such"]
+    assert flag_errors._unknown([*options, "--no-such"]) == ["--no-such"]
     declared = [*given_flags.declared_values()]
     assert len(declared) > 200
     for names, value in declared:

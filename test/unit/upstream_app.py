@@ -15,11 +15,11 @@ from sglang_kevlar.upstream import patches
 patches.install()  # before anything imports what they change
 
 from sglang_cpu import torchvision_shim  # noqa: E402
-from sglang_kevlar.frontend import middleware  # noqa: E402
-from sglang_kevlar.frontend.failover import routing_key  # noqa: E402
-from sglang_kevlar.frontend.kept import endpoints as kept_endpoints  # noqa: E402
-from sglang_kevlar.frontend.kept.registry import KeptRuns  # noqa: E402
-from sglang_kevlar.frontend.outcome import Failure, RequestOutcome, outcome_of  # noqa: E402
+from sglang_kevlar.core.failover import routing_key  # noqa: E402
+from sglang_kevlar.core.outcome import Failure, RequestOutcome, outcome_of  # noqa: E402
+from sglang_kevlar.server import middleware  # noqa: E402
+from sglang_kevlar.streams.resumable import endpoints as kept_endpoints  # noqa: E402
+from sglang_kevlar.streams.resumable.registry import KeptRuns  # noqa: E402
 
 torchvision_shim.install()
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sglang_kevlar.chaos.processes import Disobeyed, NotHere, Processes, ask, send
+from sglang_kevlar.chaos.protocol import CorruptOrder, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
 from sglang_kevlar.chaos.scenario import (
     DISRUPTIVE,
     ORDERS,
@@ -32,8 +33,7 @@ from sglang_kevlar.chaos.scenario import (
 )
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Group, Status, Watch
-from sglang_kevlar.processes.process import ProcessId, spawn
-from sglang_kevlar.protocol.chaos import CorruptOrder, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
+from sglang_kevlar.runtime.processes.process import ProcessId, spawn
 
 #: How many seconds all groups have to become ready again. If they need longer, we give up.
 READY_TIMEOUT = 900.0
@@ -42,7 +42,7 @@ BITE = 5.0
 #: To slow a process down, it is stopped for a time between these two shares of --stop-grace. The time varies, because
 #: the server looks at regular intervals.
 SLOW_STOP = (0.2, 0.4)
-_BURDEN = [sys.executable, "-m", "sglang_kevlar.chaos.burden"]
+_BURDEN = [sys.executable, "-m", "sglang_kevlar.chaos.resource_hog"]
 
 
 @dataclass

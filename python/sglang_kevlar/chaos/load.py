@@ -12,9 +12,9 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from sglang_kevlar.chaos.answers import Answer, End, Reference, judge
+from sglang_kevlar.chaos.responses import Answer, End, Reference, judge
 from sglang_kevlar.chaos.scenario import Load
-from sglang_kevlar.protocol.files import text_of
+from sglang_kevlar.config.files import text_of
 
 #: seconds after which a client tries again whose request was refused
 RETRY = 0.2

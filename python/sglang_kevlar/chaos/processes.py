@@ -14,12 +14,12 @@ import msgspec
 import psutil
 import zmq
 
-from sglang_kevlar.processes.process import ProcessId, identify, open_pidfd
-from sglang_kevlar.protocol.chaos import Obeyed, Order
-from sglang_kevlar.protocol.files import read_json
-from sglang_kevlar.protocol.launch import LaunchPlan, Paths, member_record
+from sglang_kevlar.chaos.protocol import Obeyed, Order
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import LaunchPlan, Paths, member_record
+from sglang_kevlar.runtime.processes.process import ProcessId, identify, open_pidfd
 
-_SUPERVISOR = "sglang_kevlar.worker.supervisor"
+_SUPERVISOR = "sglang_kevlar.runtime.supervisor.main"
 
 
 class NotHere(Exception):

@@ -12,11 +12,11 @@ import aiohttp
 import msgspec
 
 from sglang_kevlar.chaos import verdict
-from sglang_kevlar.chaos.answers import Reference
 from sglang_kevlar.chaos.faults import READY_TIMEOUT, Faults
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.processes import NotHere, Processes
 from sglang_kevlar.chaos.report import Report
+from sglang_kevlar.chaos.responses import Reference
 from sglang_kevlar.chaos.scenario import DISRUPTIVE, ORDERS, Scenario
 from sglang_kevlar.chaos.verdict import Evidence, Growth, Tally
 from sglang_kevlar.chaos.waiting import unless

@@ -11,8 +11,8 @@ import msgspec
 import yaml
 from msgspec import Meta
 
-from sglang_kevlar.protocol.chaos import Harm
-from sglang_kevlar.protocol.files import text_of
+from sglang_kevlar.chaos.protocol import Harm
+from sglang_kevlar.config.files import text_of
 
 Count: TypeAlias = Annotated[int, Meta(ge=0)]
 Positive: TypeAlias = Annotated[int, Meta(ge=1)]

@@ -14,9 +14,9 @@ from typing import Any, Literal
 import msgspec
 import psutil
 
-from sglang_kevlar.chaos.answers import BROKEN, Answer
+from sglang_kevlar.chaos.responses import BROKEN, Answer
 from sglang_kevlar.chaos.scenario import Checks
-from sglang_kevlar.processes.process import ProcessId
+from sglang_kevlar.runtime.processes.process import ProcessId
 
 #: How many wrong answers are reported one by one. Further ones are only counted.
 TOLD = 1000

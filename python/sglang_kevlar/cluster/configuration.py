@@ -20,8 +20,8 @@ from sglang.srt.arg_groups.model_override_base import model_config_of
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.server_args import ServerArgs
 
-from sglang_kevlar.protocol.cluster import Configuration, clip
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.cluster.protocol import Configuration, clip
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.version import __version__
 
 #: Flags in which the nodes of one group may differ: where things are on a host, and what is logged there. All else must

@@ -10,10 +10,10 @@ import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.keys import ClusterKey
+from sglang_kevlar.cluster.protocol import BadFrame, GroupState, decode, encode, to_group
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Misshapen
-from sglang_kevlar.control.group_session import GroupSession
-from sglang_kevlar.control.session import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
-from sglang_kevlar.protocol.cluster import BadFrame, GroupState, decode, encode, to_group
 
 logger = logging.getLogger(__name__)
 

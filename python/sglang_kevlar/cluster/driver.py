@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 
 import zmq
 
+from sglang_kevlar.cluster.sessions.link import TICK, Effect, Event
 from sglang_kevlar.cluster.sockets import wait
-from sglang_kevlar.control.session import TICK, Effect, Event
-from sglang_kevlar.control.ticks import until_next
+from sglang_kevlar.core.ticks import until_next
 
 #: least number of seconds between two log lines of one kind, and between two that are the same
 LOG_INTERVAL, SAME_INTERVAL = 1.0, 60.0

@@ -9,7 +9,7 @@ import msgspec
 
 from sglang_kevlar.cluster.keys import is_loopback
 from sglang_kevlar.cluster.sockets import split_address
-from sglang_kevlar.protocol.launch import JoinArgs, KevlarArgs
+from sglang_kevlar.config.plan import JoinArgs, KevlarArgs
 
 
 def label() -> str:

@@ -16,7 +16,7 @@ import zmq
 import zmq.auth
 from zmq.auth.thread import ThreadAuthenticator
 
-from sglang_kevlar.protocol.files import text_of
+from sglang_kevlar.config.files import text_of
 
 #: environment variable with the key itself, for use without a file
 ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"

@@ -10,11 +10,11 @@ import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.keys import ClusterKey
-from sglang_kevlar.cluster.router import SocketRouter
+from sglang_kevlar.cluster.protocol import BadFrame, RefusedMessage, decode, encode, from_group, version_of
+from sglang_kevlar.cluster.server_socket import SocketRouter
+from sglang_kevlar.cluster.sessions.frontend_session import Sessions
+from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, Joined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Frame
-from sglang_kevlar.control.frontend_session import Sessions
-from sglang_kevlar.control.session import TICK, Dial, Effect, Event, HangUp, Joined, Send
-from sglang_kevlar.protocol.cluster import BadFrame, RefusedMessage, decode, encode, from_group, version_of
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from ipaddress import ip_address
 from typing import Any
 
 from sglang_kevlar.cluster.driver import RareLog
+from sglang_kevlar.cluster.sessions.found_addresses import LOOK_UP_INTERVAL, FoundAddresses
 from sglang_kevlar.cluster.sockets import split_address
-from sglang_kevlar.control.found_addresses import LOOK_UP_INTERVAL, FoundAddresses
 
 logger = logging.getLogger(__name__)
 

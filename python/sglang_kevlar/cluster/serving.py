@@ -20,7 +20,7 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
-from sglang_kevlar.processes.reaching import open_url
+from sglang_kevlar.runtime.processes.port_probe import open_url
 
 #: environment variable with the server's --api-key
 API_KEY = "SGLANG_KEVLAR_API_KEY"

@@ -14,9 +14,9 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from sglang_kevlar.cluster.keys import ClusterKey, KeyProblem, is_loopback, limit_frames, secure_client
-from sglang_kevlar.control.session import MAX_UNSEEN
-from sglang_kevlar.processes.reaching import NOBODY, leads_to_itself
-from sglang_kevlar.protocol.cluster import MAX_FRAME_BYTES
+from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
+from sglang_kevlar.cluster.sessions.link import MAX_UNSEEN
+from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
 
 #: How many messages ZMQ keeps for one peer, and how many of one peer. The first is more than a session leaves unread.
 SEND_HWM, RECEIVE_HWM = MAX_UNSEEN + 10_000, 200

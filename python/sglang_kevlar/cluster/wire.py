@@ -17,7 +17,14 @@ import torch
 from sglang.srt.managers import io_struct
 from sglang.srt.utils.msgpack_utils import dec_hook, enc_hook, ext_hook
 
-from sglang_kevlar.messages.requests import (
+from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights.messages import (
+    FetchWeightsReq,
+    FetchWeightsReqOutput,
+    ServeWeightsReq,
+    ServeWeightsReqOutput,
+)
+from sglang_kevlar.worker.messages import (
     CopiedKvOutput,
     CopyKvEarlyReq,
     RefusedReqOutput,
@@ -27,13 +34,6 @@ from sglang_kevlar.messages.requests import (
     TransferKvReq,
     tag_of,
 )
-from sglang_kevlar.messages.weights import (
-    FetchWeightsReq,
-    FetchWeightsReqOutput,
-    ServeWeightsReq,
-    ServeWeightsReqOutput,
-)
-from sglang_kevlar.upstream.adapter import messages_api
 
 #: Control requests that only read, so that any frontend may send them; each with the type of its answer.
 READS: dict[type, type] = {

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from sglang_kevlar import shadow_sizing
+from sglang_kevlar.config.flag_table import url
+from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
 from sglang_kevlar.ctl import tables
-from sglang_kevlar.ctl.moves import Moves
+from sglang_kevlar.ctl.maintenance import Moves
 from sglang_kevlar.ctl.server import Failed, Server
-from sglang_kevlar.flag_table import url
-from sglang_kevlar.protocol.launch import DRAIN_GRACE, WEIGHTS_GRACE
 
 API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
 _EXIT_STATUS = """exit status:

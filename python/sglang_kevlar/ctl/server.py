@@ -9,7 +9,7 @@ import urllib.parse
 import urllib.request
 from typing import Any
 
-from sglang_kevlar.processes.reaching import open_url
+from sglang_kevlar.runtime.processes.port_probe import open_url
 
 _MAX_BYTES = 16 << 20
 

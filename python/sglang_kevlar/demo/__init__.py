@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from sglang_kevlar.install_engine import host
-from sglang_kevlar.processes.process import PARENT_ENV
+from sglang_kevlar.runtime.processes.process import PARENT_ENV
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 #: seconds within which the hub must have answered for the first time

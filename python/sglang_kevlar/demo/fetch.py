@@ -14,7 +14,7 @@ import sys
 from fnmatch import fnmatch
 from pathlib import Path
 
-from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.process import die_with_parent
 
 #: What SGLang reads. The repository of a model can have the weights in other formats, too.
 _FILES = ("*config.json", "*token*.json", "*.jinja", "model.safetensors")

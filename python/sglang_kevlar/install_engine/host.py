@@ -16,7 +16,7 @@ COMMAND = f"{sys.executable} -m sglang_kevlar install-engine"
 _DISK = {"cpu": 5, "cuda": 20}
 
 
-#: the exit status for a wrong configuration. `protocol.launch` has it, too, but needs msgspec, which may be missing.
+#: the exit status for a wrong configuration. `config.plan` has it, too, but needs msgspec, which may be missing.
 EXIT_CONFIG = 78
 
 

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from sglang_kevlar.control.standstills import Standstill
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.observability.stalls import Standstill
 
 logger = logging.getLogger("sglang_kevlar.events")
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import Any, Literal, get_args
 
-from sglang_kevlar.protocol.group import GroupFormed, LossKind
+from sglang_kevlar.core.group_messages import GroupFormed, LossKind
 
 #: files of gauges that only count while their process lives; upstream uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
@@ -81,7 +81,7 @@ LOAD_GAUGES = {
 
 
 def shadow_gauges(status: dict[str, Any]) -> dict[str, float]:
-    """The values of `KV_GAUGES` in the part ``shadow`` of a group's status (`group_watch.shadow_status`)."""
+    """The values of `KV_GAUGES` in the part ``shadow`` of a group's status (`kv.replication.status`)."""
     store = status["store"]
     known = {"linked": float(status["to"] is not None), "lag_seconds": status["lag_ms"] / 1e3, **status, **store}
     known |= {f"store_{name}": value for name, value in store.items()}
@@ -138,7 +138,7 @@ class NoMetrics:
         """Show nothing of groups that are not among these: they are known no more."""
 
     def formed(self, group: int, how: str, seconds: float) -> None:
-        """A group became ready ``seconds`` after its epoch began. ``how``: see `protocol.group.GroupFormed`."""
+        """A group became ready ``seconds`` after its epoch began. ``how``: see `core.group_messages.GroupFormed`."""
 
     def weight_transfer(self, outcome: TransferOutcome, size: int, seconds: float) -> None:
         """A try to give a group the weights of another has ended. ``size``: number of bytes that were copied."""

@@ -10,7 +10,7 @@ from typing import Any
 from verl.workers.rollout import base
 from verl.workers.rollout.replica import RolloutReplicaRegistry
 
-from sglang_kevlar import engine_required
+from sglang_kevlar.runtime import engine_required
 
 
 def _load() -> Any:

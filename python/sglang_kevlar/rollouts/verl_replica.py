@@ -15,9 +15,9 @@ from typing import Any
 
 import ray
 
-from sglang_kevlar import config
-from sglang_kevlar.launcher import started
+from sglang_kevlar.config import cli as config
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp
+from sglang_kevlar.runtime.launcher import embedded
 from sglang_kevlar.upstream.adapter import trainer_api
 
 trainer_api.prepare_for_verl()
@@ -103,8 +103,8 @@ async def _start(flags: list[str], url: str) -> None:
 
     def serve() -> None:
         try:
-            started.serve(flags, f"{url}/health", lambda: healthy.set_result(None))
-            raise started.ServerFailed("the server was ended")
+            embedded.serve(flags, f"{url}/health", lambda: healthy.set_result(None))
+            raise embedded.ServerFailed("the server was ended")
         except Exception as error:
             if healthy.done():
                 logger.error("%s: %s", url, error)

@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
-from sglang_kevlar.config import FlagParser
+from sglang_kevlar.config.cli import FlagParser
 from sglang_kevlar.router.flags import FLAGS, RouterFlag
 
 #: They may be named for the server beside which a program starts the router.

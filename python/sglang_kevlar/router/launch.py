@@ -8,11 +8,11 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from sglang_kevlar import engine_required
-from sglang_kevlar.launcher import wrong_flags
+from sglang_kevlar.config import flag_errors
 from sglang_kevlar.router.arguments import RouterArgs, parsed
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import Translation, translate
+from sglang_kevlar.runtime import engine_required
 
 #: The processes of a router have no use for a GPU.
 ALWAYS = ("--worker-groups", "0", "--device", "cpu")
@@ -28,12 +28,12 @@ def parse_router_args(args: Sequence[str]) -> Any:
 def launch_router(args: Any) -> None:
     """Serve until a signal ends the router.
 
-    Raises ValueError for what cannot work, and `launcher.started.ServerFailed`.
+    Raises ValueError for what cannot work, and `runtime.launcher.embedded.ServerFailed`.
     ``args``: `RouterArgs`, or what a parser with its flags has returned.
     """
     engine_required.raise_without_engine()
-    from sglang_kevlar.launcher import started
-    from sglang_kevlar.launcher.main import log
+    from sglang_kevlar.runtime.launcher import embedded
+    from sglang_kevlar.runtime.launcher.main import log
 
     if isinstance(args, argparse.Namespace):
         args = RouterArgs.from_cli_args(args)
@@ -44,7 +44,7 @@ def launch_router(args: Any) -> None:
         raise ValueError(translation.problem)
     for line in surprises(translation):
         log(line)
-    started.serve([*ALWAYS, *translation.argv], "", None)
+    embedded.serve([*ALWAYS, *translation.argv], "", None)
 
 
 def surprises(translation: Translation) -> list[str]:
@@ -69,4 +69,4 @@ def split(argv: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def _is_theirs(name: str) -> bool:
     begun = len(name) > 2 and any(each.startswith(name) for each in _NAMES)
-    return name in _NAMES or (begun and not wrong_flags.is_whole(name))
+    return name in _NAMES or (begun and not flag_errors.is_whole(name))

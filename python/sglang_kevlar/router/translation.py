@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.launcher import wrong_flags
+from sglang_kevlar.config import flag_errors
 from sglang_kevlar.router.flags import FLAGS, ONLY_SGLANG, Fate, RouterFlag
 
 #: SGLang's names for the parsers of tool calls
@@ -53,7 +53,7 @@ def _tool_parser(name: str) -> str:
 
 def _model(path: str) -> str:
     """Manifests name the servers' folder, which the router there does not need."""
-    if wrong_flags.missing(path):
+    if flag_errors.missing(path):
         raise _NotThis("without effect", f"{path} is not on this host, so what the servers say counts")
     return path
 

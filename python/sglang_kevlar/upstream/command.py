@@ -15,7 +15,7 @@ from pathlib import PurePath
 from typing import Any
 
 REPLACE = "SGLANG_KEVLAR_REPLACE"
-#: The same as `protocol.launch.EXIT_CONFIG`. It is not imported, because every Python of the image loads this module.
+#: The same as `config.plan.EXIT_CONFIG`. It is not imported, because every Python of the image loads this module.
 _EXIT_CONFIG = 78
 
 

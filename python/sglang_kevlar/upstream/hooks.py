@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from sglang.srt.plugins.hook_registry import HookType
 
-from sglang_kevlar.upstream import impossible, slow_requests, stop_beginnings
+from sglang_kevlar.upstream import sampling_guard, slow_requests, stop_prefix
 
 AFTER, AROUND = HookType.AFTER, HookType.AROUND
 RESULTS = "sglang.srt.managers.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
@@ -30,11 +30,11 @@ def common_hooks(req: str) -> list[Hook]:
     scheduler = "sglang.srt.managers.scheduler.Scheduler"
     grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
     return [
-        Hook(f"{scheduler}._relay_forward_payload", impossible.relay, AROUND, "sampling-guard"),
-        Hook(f"{req}._check_vocab_boundary_finish", impossible.end_impossible, AROUND, "sampling-guard"),
+        Hook(f"{scheduler}._relay_forward_payload", sampling_guard.relay, AROUND, "sampling-guard"),
+        Hook(f"{req}._check_vocab_boundary_finish", sampling_guard.end_impossible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", slow_requests.end_slow_grammar, AFTER, "slow-grammar-guard"),
         Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{req}._check_str_based_finish", slow_requests.check_stop_regex, AROUND),
-        Hook(f"{req}.check_match_stop_str_prefix", stop_beginnings.may_be_cut_off, AROUND),
+        Hook(f"{req}.check_match_stop_str_prefix", stop_prefix.may_be_cut_off, AROUND),
     ]

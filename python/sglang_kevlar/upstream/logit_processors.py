@@ -41,7 +41,7 @@ def error_of(req: Req) -> str | None:
 
 
 class GuardedProcessor:
-    """Where upstream's processor raises an error, no token is possible (`upstream.impossible`)."""
+    """Where upstream's processor raises an error, no token is possible (`upstream.sampling_guard`)."""
 
     def __init__(self, key: int, processor: Callable[..., torch.Tensor]) -> None:
         """``key``: the hash of the serialized processor."""

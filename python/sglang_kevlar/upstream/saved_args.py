@@ -1,8 +1,8 @@
 """Saves SGLang's resolved arguments (``ServerArgs``), so that every process of a launch loads the same.
 
-``launcher.prepare`` writes them once. When SGLang resolves its arguments, it also sets environment variables (for
-deterministic inference and NCCL), and may add to ``sys.path`` (for a model with code of its own). SGLang's own child
-processes inherit both. Ours are started by another process, so both are saved beside the arguments.
+``runtime.launcher.prepare`` writes them once. When SGLang resolves its arguments, it also sets environment variables
+(for deterministic inference and NCCL), and may add to ``sys.path`` (for a model with code of its own). SGLang's own
+child processes inherit both. Ours are started by another process, so both are saved beside the arguments.
 
 The record is a pickle, and whoever reads a pickle runs the code in it. Only the user that wrote this one can write into
 its directory. `docs/security.md` lists the places where we read pickles.
@@ -88,7 +88,7 @@ def load(path: str) -> ServerArgs:
         server_args: ServerArgs = pickle.load(file)
     copy, model = _model_files(path), server_args.model_path
     if os.path.isdir(copy) and not os.path.exists(model):
-        # A group can have its weights from another one (`worker.weights.at_start`).
+        # A group can have its weights from another one (`weights.rank.loader`).
         from sglang.srt.arg_groups.overrides import declare_resolution
 
         declare_resolution(server_args, "sglang_kevlar", model_path=copy)

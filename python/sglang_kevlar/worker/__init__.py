@@ -9,6 +9,6 @@ request of a lost group, and `intake` refuses a message that would end the sched
 groups. `detokenizer` and `streamed_text` make text of tokens. `reforming_rank` and `reforming_supervisor` let ranks
 outlive the death of another one.
 
-When to start and end processes is decided in `control.life_cycle`. The frontend watches a group through `group_watch`,
-and the package `shadow` copies its KV to another group.
+When to start and end processes is decided in `runtime.supervisor.controller`. The frontend watches a group through
+`group_watch`, and the package `shadow` copies its KV to another group.
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.process import die_with_parent
 
 if __name__ == "__main__":
     die_with_parent()
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import zmq
 
-from sglang_kevlar.group_watch.heartbeat import TURN
-from sglang_kevlar.worker.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
+from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
+from sglang_kevlar.runtime.monitor.heartbeat import TURN
 
 if TYPE_CHECKING:
     from sglang.srt.managers.detokenizer_manager import DetokenizerManager
@@ -46,8 +46,8 @@ def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
     """A detokenizer that writes a heartbeat when it begins to work on a batch, and while it waits for the next one."""
     from sglang.srt.managers.io_struct import BaseBatchReq
 
-    from sglang_kevlar.messages.requests import register_wire_types
-    from sglang_kevlar.worker.owners import ToOwners, further_frontends
+    from sglang_kevlar.streams.shared_port.output_demux import ToOwners, further_frontends
+    from sglang_kevlar.worker.messages import register_wire_types
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
     register_wire_types()

@@ -19,10 +19,10 @@ from sglang.srt.managers.io_struct import CloseSessionReqInput, TokenizedGenerat
 from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.messages.requests import CloseSessionsReq
+from sglang_kevlar.kv.hicache_storage import StoredKvScheduler
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import scheduler_api
-from sglang_kevlar.worker.stored_kv import StoredKvScheduler
+from sglang_kevlar.worker.messages import CloseSessionsReq
 
 
 def install() -> None:

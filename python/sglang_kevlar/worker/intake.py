@@ -26,10 +26,10 @@ from sglang.srt.managers.io_struct import (
     UnloadLoRAAdapterReqInput,
 )
 
-from sglang_kevlar.messages.requests import REQUESTS, RefusedReqOutput, tag_of
-from sglang_kevlar.messages.weights import MEMORY, UPDATES, FetchWeightsReq
 from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
-from sglang_kevlar.worker.culprit import harmless
+from sglang_kevlar.weights.messages import MEMORY, UPDATES, FetchWeightsReq
+from sglang_kevlar.worker.messages import REQUESTS, RefusedReqOutput, tag_of
+from sglang_kevlar.worker.poison_bisect import harmless
 
 if TYPE_CHECKING:
     from sglang.srt.managers.io_struct import ProfileReq
@@ -63,7 +63,7 @@ _CAUSED_BY_THE_MESSAGE = (
 REFUSALS_IN_A_ROW = 100
 #: the most characters of an error's cause that a client is told
 _CAUSE_LENGTH = 300
-#: The frontend restarts a group whose answer has these words (`frontend.control_requests`).
+#: The frontend restarts a group whose answer has these words (`server.control_requests`).
 _HALF_DONE = "the model may be partially updated"
 #: seconds that the frontend has to do that, before the scheduler ends by itself
 TOLD = 1.0

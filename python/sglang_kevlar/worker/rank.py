@@ -6,7 +6,7 @@ join an epoch, it creates communicators and a scheduler, which loads this rank's
 
 from __future__ import annotations
 
-from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.process import die_with_parent
 
 if __name__ == "__main__":
     die_with_parent()
@@ -18,15 +18,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.control.reforming import IN_PLACE
-from sglang_kevlar.worker.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
+from sglang_kevlar.reform.policy import IN_PLACE
+from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
+    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.weights.rank.loader import StartWeights
     from sglang_kevlar.worker.rank_scheduler import RankScheduler
-    from sglang_kevlar.worker.sabotage import OrderTaker
-    from sglang_kevlar.worker.weights.at_start import StartWeights
 
 
 class _ReadyPipe:
@@ -64,24 +64,24 @@ class Rank:
         with maybe_reindex_device_id(plan.gpu_ids[self.membership.group][self._rank]) as gpu_id:
             self._prepare(server_args)
             if plan.reforms and not self._in_place:
-                from sglang_kevlar.worker import reforming_rank
+                from sglang_kevlar.reform import rank as reforming_rank
 
                 return reforming_rank.serve(self, server_args, gpu_id)
             return self.serve(server_args, gpu_id)
 
     def _prepare(self, server_args: ServerArgs) -> None:
         """Do what needs no epoch."""
+        from sglang_kevlar.weights.rank import trainer_tensors
         from sglang_kevlar.worker import guarded_requests
-        from sglang_kevlar.worker.weights import from_trainer
 
         guarded_requests.install()
-        from_trainer.install(self.membership.paths)
+        trainer_tensors.install(self.membership.paths)
         paths, group = self.membership.paths, self.membership.group
         if server_args.weight_cache_mode == "client":
-            from sglang_kevlar.worker import weight_cache
+            from sglang_kevlar.weights.rank import cache_daemon
 
-            weight_cache.prepare(Path(paths.mapped(group, self._rank)))
-        from sglang_kevlar.worker.weights.at_start import StartWeights
+            cache_daemon.prepare(Path(paths.mapped(group, self._rank)))
+        from sglang_kevlar.weights.rank.loader import StartWeights
 
         self._weights = StartWeights(self.membership.plan, paths, group, self._rank, files_first=self._in_place)
 
@@ -122,7 +122,7 @@ class Rank:
         return scheduler
 
     def _orders(self, incarnation: Incarnation) -> OrderTaker:
-        from sglang_kevlar.worker.sabotage import OrderTaker
+        from sglang_kevlar.chaos.fault_injection import OrderTaker
 
         return OrderTaker(incarnation.paths.channel(incarnation.group, incarnation.epoch, f"chaos{self._rank}"))
 

@@ -12,27 +12,28 @@ import torch
 from sglang.srt.runtime_context import get_exec
 from sglang.srt.server_args import PortArgs, ServerArgs
 
-from sglang_kevlar.pool_memory.borrowed import NotNow
-from sglang_kevlar.pool_memory.kept import KeptPool
-from sglang_kevlar.pool_memory.neighbours import Neighbours
-from sglang_kevlar.pool_memory.start import PoolStart
-from sglang_kevlar.protocol.group import FOR_PROMPTS, KV_ADDRESS, WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
-from sglang_kevlar.shadow import rank as shadow
-from sglang_kevlar.shadow.lines import LOOPBACK
-from sglang_kevlar.shadow.promote import Promoter
-from sglang_kevlar.shadow.rank import RankShadow
-from sglang_kevlar.worker import owners, replicas
-from sglang_kevlar.worker.bootstrap import Incarnation, describe
-from sglang_kevlar.worker.engine_group import meeting_port
-from sglang_kevlar.worker.sampler_warm_up import compile_sampler
+from sglang_kevlar.core.group_messages import FOR_PROMPTS, KV_ADDRESS, WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
+from sglang_kevlar.kv.persistent.peer_copy import Neighbours
+from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.standby_memory import NotNow
+from sglang_kevlar.kv.persistent.startup import PoolStart
+from sglang_kevlar.kv.replication import rank as shadow
+from sglang_kevlar.kv.replication.links import LOOPBACK
+from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.rank import RankShadow
+from sglang_kevlar.runtime.bootstrap import Incarnation, describe
+from sglang_kevlar.runtime.supervisor.commands import meeting_port
+from sglang_kevlar.streams.shared_port import output_demux
+from sglang_kevlar.weights.rank.loader import StartWeights
+from sglang_kevlar.weights.rank.transfer import RankWeights
+from sglang_kevlar.worker import replicas
+from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.scheduler import KevlarScheduler
-from sglang_kevlar.worker.weights.at_start import StartWeights
-from sglang_kevlar.worker.weights.rank import RankWeights
 
 if TYPE_CHECKING:
-    from sglang_kevlar.kv_transfer.incoming import Incoming
-    from sglang_kevlar.kv_transfer.outgoing import Outgoing
-    from sglang_kevlar.worker.sabotage import OrderTaker
+    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.kv.disaggregation.incoming import Incoming
+    from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
 
 #: seconds in which the supervisor ends all ranks of an epoch that cannot be made ahead now
 _ENDED_WITHIN = 10.0
@@ -58,7 +59,7 @@ class RankScheduler(KevlarScheduler):
         plan, paths, group = incarnation.plan, incarnation.paths, incarnation.group
         self.replica = (group, plan.kevlar.worker_groups)
         self.heartbeat = incarnation.heartbeat
-        self.further_frontends = owners.further_frontends(plan, paths, group, incarnation.epoch)
+        self.further_frontends = output_demux.further_frontends(plan, paths, group, incarnation.epoch)
         self.skips_detokenizer = bool(server_args.skip_tokenizer_init)
         self._computes_prompts = group < plan.kevlar.prefill_groups
         self._kept_pool = PoolStart(plan, paths, group, epoch.rank, incarnation)
@@ -84,7 +85,7 @@ class RankScheduler(KevlarScheduler):
         plan = self._epoch.incarnation.plan
         if not plan.transfers_kv:
             return None
-        from sglang_kevlar.kv_transfer.start import start
+        from sglang_kevlar.kv.disaggregation.startup import start
 
         port = partial(meeting_port, plan, self._epoch.incarnation.group)
         return start(self, self._computes_prompts, plan.kevlar.advertise or LOOPBACK, port)

@@ -17,7 +17,7 @@ from pathlib import Path
 from sglang.srt.managers.scheduler_components import kv_events_publisher, load_publisher
 from sglang.srt.runtime_context import get_context, get_parallel
 
-from sglang_kevlar.protocol.launch import Paths
+from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.upstream.adapter import scheduler_api
 
 

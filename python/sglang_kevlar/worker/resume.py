@@ -22,15 +22,15 @@ from sglang.srt.managers.schedule_batch import Req
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.control.fates import why_left_behind
-from sglang_kevlar.messages.requests import ResumedGenerateReqInput, resume_of
-from sglang_kevlar.protocol.resume import MOVED, ResumeState
+from sglang_kevlar.core.resumability import why_left_behind
+from sglang_kevlar.core.resume_state import MOVED, ResumeState
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
-from sglang_kevlar.upstream.impossible import check_parameters
-from sglang_kevlar.worker.culprit import Trial
+from sglang_kevlar.upstream.sampling_guard import check_parameters
 from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, first_forced
 from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, resume_of
+from sglang_kevlar.worker.poison_bisect import Trial
 
 logger = logging.getLogger(__name__)
 
@@ -152,7 +152,7 @@ def _was_accepted(req: Req) -> bool:
 
 
 def _to_try_again(message: Any) -> Any:
-    """What `worker.culprit` may need. Features of images take much memory, and the request has them itself."""
+    """What `worker.poison_bisect` may need. Features of images take much memory, and the request has them itself."""
     if message.mm_inputs is not None:
         message = copy.copy(message)
         message.mm_inputs = ()

@@ -1,7 +1,7 @@
 """Upstream's scheduler with our additions.
 
 It can continue a request that another group began, it writes heartbeats, and it works together with the shadow
-(`shadow`) and with transfers of weights (`worker.weights`).
+(`shadow`) and with transfers of weights (`weights.rank`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,25 @@ from sglang.srt.managers.scheduler_components.request_receiver import SchedulerR
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.server_args import PortArgs
 
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-from sglang_kevlar.messages.requests import (
+from sglang_kevlar.core.group_messages import COPIES_KV, SHADOW_ENDPOINT
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, Neighbours
+from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.prefetch import LOOK
+from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.lookup import PromoteReq
+from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.rank import RankShadow
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.streams.shared_port.output_demux import FurtherFrontends, ToDetokenizer, ToOwners
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
+from sglang_kevlar.upstream.sampling_guard import mark_results
+from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq, ServeWeightsReq
+from sglang_kevlar.weights.rank.transfer import RankWeights
+from sglang_kevlar.worker.dp_attention import AttentionParts
+from sglang_kevlar.worker.forced_decode import ForcedDecode
+from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
+from sglang_kevlar.worker.messages import (
     REQUESTS,
     CloseSessionsReq,
     ResumedGenerateReqInput,
@@ -28,26 +45,9 @@ from sglang_kevlar.messages.requests import (
     StartedReqOutput,
     register_wire_types,
 )
-from sglang_kevlar.messages.weights import MAY_CHANGE_WEIGHTS, FetchWeightsReq, ServeWeightsReq
-from sglang_kevlar.pool_memory.early_copies import LOOK
-from sglang_kevlar.pool_memory.kept import KeptPool
-from sglang_kevlar.pool_memory.neighbours import CopyKvReq, Neighbours
-from sglang_kevlar.protocol.group import COPIES_KV, SHADOW_ENDPOINT
-from sglang_kevlar.shadow.export import Exporter
-from sglang_kevlar.shadow.lookup import PromoteReq
-from sglang_kevlar.shadow.promote import Promoter
-from sglang_kevlar.shadow.rank import RankShadow
-from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
-from sglang_kevlar.upstream.impossible import mark_results
-from sglang_kevlar.worker.attention_parts import AttentionParts
-from sglang_kevlar.worker.culprit import CulpritSearch
-from sglang_kevlar.worker.first_passes import compute_first_passes
-from sglang_kevlar.worker.forced_decode import ForcedDecode
-from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
-from sglang_kevlar.worker.owners import FurtherFrontends, ToDetokenizer, ToOwners
+from sglang_kevlar.worker.poison_bisect import CulpritSearch
 from sglang_kevlar.worker.resume import ResumingScheduler
-from sglang_kevlar.worker.weights.rank import RankWeights
+from sglang_kevlar.worker.warmup import compute_first_passes
 
 logger = logging.getLogger(__name__)
 

@@ -42,7 +42,7 @@ def steps(manager):
     """(class, method, whether a call's arguments are those of the faulty request)"""
     from sglang.srt.managers.tokenizer_manager import ReqState, TokenizerManager
 
-    from sglang_kevlar.frontend.outputs import Outputs
+    from sglang_kevlar.core.output_processor import Outputs
 
     def has_its_state(*args):
         return any(isinstance(each, ReqState) and each.obj.rid == "faulty" for each in args)

@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 
-import sglang_kevlar.stock  # noqa: F401
+import sglang_kevlar.runtime.stock  # noqa: F401
 
 # isort: split
 import sglang.launch_server
@@ -45,10 +45,10 @@ def main() -> None:
             os.dup2(log, 2)
             os.environ.update(asked["environment"])
             sys.argv = ["sglang.launch_server", *asked["arguments"]]
-            for name in ("sglang_kevlar.stock", "sglang.launch_server"):
+            for name in ("sglang_kevlar.runtime.stock", "sglang.launch_server"):
                 sys.modules.pop(name)
             try:
-                runpy.run_module("sglang_kevlar.stock", run_name="__main__")
+                runpy.run_module("sglang_kevlar.runtime.stock", run_name="__main__")
             finally:
                 os._exit(1)
         connection.sendall(str(pid).encode())

@@ -5,7 +5,7 @@
 
 import os
 
-from sglang_kevlar.launcher import engine_environment
+from sglang_kevlar.runtime.launcher import engine_environment
 
 engine_environment.prepare([])
 print(os.environ["CUDA_HOME"])

@@ -3,7 +3,7 @@
 import sys
 import time
 
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
 page = HeartbeatWriter(sys.argv[1])
 while True:

@@ -4,7 +4,7 @@ import builtins
 import os
 import subprocess
 
-from sglang_kevlar.worker import template
+from sglang_kevlar.runtime.supervisor import forkserver
 
 
 def open_there(path, *rest, open=open):
@@ -14,11 +14,11 @@ def open_there(path, *rest, open=open):
 
 
 builtins.open = open_there
-assert template.why_not_forkable() is None
+assert forkserver.why_not_forkable() is None
 child = subprocess.Popen(["sleep", "1000"])
-assert template.why_not_forkable() == "the imports have started 1 processes"
+assert forkserver.why_not_forkable() == "the imports have started 1 processes"
 child.kill()
 os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-assert template.why_not_forkable() == "the imports have started 1 processes", "nobody has reaped it"
+assert forkserver.why_not_forkable() == "the imports have started 1 processes", "nobody has reaped it"
 child.wait()
-assert template.why_not_forkable() is None
+assert forkserver.why_not_forkable() is None

@@ -105,8 +105,8 @@ def serve_with_heartbeats(child: Child) -> None:
     """With a running event loop, like a real frontend or supervisor."""
     import asyncio
 
-    from sglang_kevlar.group_watch.event_loop_beats import beats
-    from sglang_kevlar.protocol.launch import Paths
+    from sglang_kevlar.config.plan import Paths
+    from sglang_kevlar.runtime.monitor.loop_heartbeat import beats
 
     async def run() -> None:
         beats(Paths(child.run_dir)).start()

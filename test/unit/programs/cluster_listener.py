@@ -2,7 +2,7 @@
 
 from cluster_world import listening
 
-from sglang_kevlar.control.session import Joined, OutputsMessage
+from sglang_kevlar.cluster.sessions.link import Joined, OutputsMessage
 
 with listening(None, lease=1.0) as (listener, heard):
     print(listener.address, flush=True)

@@ -4,7 +4,7 @@ import os
 import sys
 import time
 
-from sglang_kevlar.launcher.output import copied
+from sglang_kevlar.runtime.launcher.output import copied
 
 with copied(sys.argv[1]):
     for _ in range(3):

@@ -6,7 +6,7 @@ from pathlib import Path
 import behaviors
 from child_behaviors import Child
 
-from sglang_kevlar.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.process import die_with_parent
 
 die_with_parent()
 directory, role, run_dir, group, launch_id = sys.argv[1:6]

@@ -13,7 +13,7 @@ from pathlib import Path
 import behaviors
 from member_behaviors import Member
 
-from sglang_kevlar.processes.process import DUMP_STACKS, die_with_parent
+from sglang_kevlar.runtime.processes.process import DUMP_STACKS, die_with_parent
 
 
 class LeaveEpochError(Exception): ...

@@ -7,14 +7,14 @@ import sys
 
 import behaviors
 
-from sglang_kevlar.processes.process import die_with_parent
-from sglang_kevlar.worker import template
+from sglang_kevlar.runtime.processes.process import die_with_parent
+from sglang_kevlar.runtime.supervisor import forkserver
 
 die_with_parent()
 run_dir = sys.argv[1]
 with open(f"{run_dir}/templates", "a") as file:
     file.write(f"{os.getpid()}\n")
 behaviors.run(run_dir, "template")
-template.MEMBERS = ("fake_member",)
+forkserver.MEMBERS = ("fake_member",)
 importlib.import_module("fake_member")
-template.serve(socket.socket(fileno=int(sys.argv[3])))
+forkserver.serve(socket.socket(fileno=int(sys.argv[3])))

@@ -6,7 +6,7 @@ import sys
 
 import numpy as np
 
-from sglang_kevlar.pool_memory.memory import PoolMemory
+from sglang_kevlar.kv.persistent.memory import PoolMemory
 
 memory = PoolMemory(sys.argv[1])
 kept = np.frombuffer(memory.take(8000, "kv"), np.uint64)

@@ -7,15 +7,15 @@ from pathlib import Path
 import behaviors
 import msgspec
 
-from sglang_kevlar.control import reforming_group
-from sglang_kevlar.processes.process import die_with_parent
-from sglang_kevlar.processes.status import StatusWriter
-from sglang_kevlar.protocol.launch import LaunchPlan, Paths
-from sglang_kevlar.protocol.nodes import MeetingMessage
-from sglang_kevlar.worker.supervisor import supervisor_class
+from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.reform import controller
+from sglang_kevlar.runtime.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.runtime.supervisor.main import supervisor_class
 
 die_with_parent()
-reforming_group.LEAVE_WITHIN = 2.0
+controller.LEAVE_WITHIN = 2.0
 run_dir, warm, fail_fast = sys.argv[1], sys.argv[2] == "1", sys.argv[3] == "1"
 behaviors.run(run_dir, "supervisor")
 status = os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND)

@@ -2,7 +2,7 @@
 
 import time
 
-from sglang_kevlar.launcher import signals
+from sglang_kevlar.runtime.launcher import signals
 
 signals.end_at_once()
 print("up", flush=True)

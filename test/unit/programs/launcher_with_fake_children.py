@@ -7,8 +7,8 @@ import tempfile
 
 import msgspec
 
-from sglang_kevlar.launcher import hangs, main, next_frontend, start_notes
-from sglang_kevlar.protocol.launch import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.runtime.launcher import hangs, main, standby_frontend, startup_progress
 
 
 class InterruptedJanitor(main.Janitor):
@@ -36,8 +36,8 @@ def make(run_dir):
 
 
 tempfile.tempdir = None  # the process that this one is forked from may have cached it
-hangs.LEAST, hangs.SUPERVISOR_HANGS, start_notes.EVERY = 0, 2, 0.3
-next_frontend.AFTER = float(os.environ["NEXT_AFTER"])
+hangs.LEAST, hangs.SUPERVISOR_HANGS, startup_progress.EVERY = 0, 2, 0.3
+standby_frontend.AFTER = float(os.environ["NEXT_AFTER"])
 if os.environ.get("SIGTERM_BEFORE_JANITOR"):
     main.Janitor = InterruptedJanitor
 directory, settings, internal = sys.argv[1:4]

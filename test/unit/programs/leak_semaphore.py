@@ -6,7 +6,7 @@ import signal
 import sys
 from multiprocessing import resource_tracker
 
-from sglang_kevlar.worker.bootstrap import name_semaphores
+from sglang_kevlar.runtime.bootstrap import name_semaphores
 
 name_semaphores(sys.argv[1])
 multiprocessing.set_start_method("spawn")

@@ -5,7 +5,7 @@ import signal
 import sys
 from multiprocessing import shared_memory
 
-from sglang_kevlar.worker.bootstrap import name_semaphores
+from sglang_kevlar.runtime.bootstrap import name_semaphores
 
 name_semaphores(sys.argv[1])
 print(shared_memory.SharedMemory(create=True, size=1).name, flush=True)

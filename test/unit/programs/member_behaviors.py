@@ -204,8 +204,8 @@ def lose_device_in_first_epoch(member: Member) -> None:
 
 def hang_in_forward_pass(member: Member) -> None:
     """Idle until the file `step` exists, then begin a forward pass that never ends."""
-    from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
-    from sglang_kevlar.protocol.launch import Paths
+    from sglang_kevlar.config.plan import Paths
+    from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
     page = HeartbeatWriter(Paths(str(member.run_dir)).heartbeat(0, member.epoch, member.name))
     while not member.has_file("step"):

@@ -38,9 +38,9 @@ class Steps:
         self.metrics.requests({1: 5})
         import msgspec
 
-        from sglang_kevlar.group_watch.shadow_status import ShadowReader
+        from sglang_kevlar.kv.replication.protocol import ShadowCounters
+        from sglang_kevlar.kv.replication.status import ShadowReader
         from sglang_kevlar.observability.metrics import shadow_gauges
-        from sglang_kevlar.protocol.shadow import ShadowCounters
 
         file_name = os.environ["PROMETHEUS_MULTIPROC_DIR"] + "/counters"
         paths = SimpleNamespace(shadow_counters=lambda *at: file_name, copier_counters=lambda *at: "")
@@ -104,7 +104,7 @@ class Steps:
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = os.environ["LATE_DIRECTORY"]
 
     def fill_disk(self) -> None:
-        from sglang_kevlar.processes import metrics_files
+        from sglang_kevlar.runtime.processes import metrics_files
 
         metrics_files.install()
         from prometheus_client import Counter, Histogram
@@ -125,7 +125,7 @@ class Steps:
         self.waits.observe(1)
 
     def free_disk(self) -> None:
-        from sglang_kevlar.processes import metrics_files
+        from sglang_kevlar.runtime.processes import metrics_files
 
         os.truncate(self.filler, 0)
         real = time.monotonic

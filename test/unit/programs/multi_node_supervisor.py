@@ -6,10 +6,10 @@ from pathlib import Path
 
 import msgspec
 
-from sglang_kevlar.processes.process import die_with_parent
-from sglang_kevlar.processes.status import StatusWriter
-from sglang_kevlar.protocol.launch import LaunchPlan, Paths
-from sglang_kevlar.worker import follower, head, node_supervisor, nodes
+from sglang_kevlar.cluster.multinode import follower, head, main, node_supervisor
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.runtime.processes.process import die_with_parent
+from sglang_kevlar.runtime.processes.status import StatusWriter
 
 die_with_parent()
 run_dir = sys.argv[1]
@@ -35,4 +35,4 @@ def noted(meet):
 for each in (head.Head, follower.Follower):
     each._meeting = noted(each._meeting)
 node_supervisor.engine_commands = members
-sys.exit(nodes.run(Paths(run_dir), plan, 0, status, {"exit_on_failed_start": sys.argv[2] == "1"}))
+sys.exit(main.run(Paths(run_dir), plan, 0, status, {"exit_on_failed_start": sys.argv[2] == "1"}))

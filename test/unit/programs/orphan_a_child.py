@@ -4,7 +4,7 @@ import sys
 import time
 from pathlib import Path
 
-from sglang_kevlar.processes.process import die_with_parent, spawn
+from sglang_kevlar.runtime.processes.process import die_with_parent, spawn
 
 role, survived = sys.argv[1:]
 if role == "parent":

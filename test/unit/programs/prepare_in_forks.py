@@ -6,7 +6,7 @@ import sys
 
 import torch
 
-from sglang_kevlar.launcher import prepare
+from sglang_kevlar.runtime.launcher import prepare
 
 for run_dir, argv, gpus in json.loads(sys.argv[1]):
     if (child := os.fork()) == 0:

@@ -1,5 +1,5 @@
 """Prints the server's --help."""
 
-from sglang_kevlar import config
+from sglang_kevlar.config import cli
 
-config.split_args(["--help"])
+cli.split_args(["--help"])

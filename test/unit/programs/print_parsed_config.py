@@ -3,10 +3,11 @@
 import json
 import sys
 
-from sglang_kevlar.launcher import prepare, upstream_check, wrong_flags
+from sglang_kevlar.config import flag_errors
+from sglang_kevlar.runtime.launcher import prepare, upstream_check
 
 argv = ["--config", sys.argv[1]]
-wrong_flags.exit_on_mistake(argv)
+flag_errors.exit_on_mistake(argv)
 upstream_check.load()
 server_args = prepare._parse(argv)
 print(json.dumps([server_args.served_model_name, server_args.weight_version]))

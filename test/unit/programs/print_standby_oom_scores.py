@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
-from sglang_kevlar.worker.bootstrap import Incarnation
-from sglang_kevlar.worker.orders import Order
+from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.runtime.supervisor.orders import Order
 
 score = Path("/proc/self/oom_score_adj")
 score.write_text(str(max(900, int(score.read_text()))))  # any process may raise it

@@ -5,8 +5,8 @@
 
 from types import SimpleNamespace
 
+from sglang_kevlar.runtime import bootstrap
 from sglang_kevlar.upstream import saved_args
-from sglang_kevlar.worker import bootstrap
 
 saved_args.load = lambda path: None
 bootstrap.import_upstream(SimpleNamespace(server_args_file=""))

@@ -5,15 +5,15 @@ import sys
 
 import torch
 
-from sglang_kevlar.worker import template
+from sglang_kevlar.runtime.supervisor import forkserver
 
-assert template.why_not_forkable() is None and torch.get_num_threads() == 1
+assert forkserver.why_not_forkable() is None and torch.get_num_threads() == 1
 for told in sys.argv[1:]:
     os.environ["SGLANG_KEVLAR_OMP_NUM_THREADS"] = told
     if os.fork():
         assert os.wait()[1] == 0
         continue
-    template._restore_threads()
+    forkserver._restore_threads()
     torch.rand(2048, 2048) @ torch.rand(2048, 2048)
     print(torch.get_num_threads(), os.environ.get("OMP_NUM_THREADS"), flush=True)
     os._exit(0)

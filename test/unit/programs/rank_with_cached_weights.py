@@ -3,8 +3,8 @@
 import sys
 import time
 
-from sglang_kevlar.worker import weight_cache
+from sglang_kevlar.weights.rank import cache_daemon
 
-weight_cache._end_with(sys.argv[1], int(sys.argv[2]))
+cache_daemon._end_with(sys.argv[1], int(sys.argv[2]))
 print("mapped", flush=True)
 time.sleep(60)

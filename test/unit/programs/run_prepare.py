@@ -2,6 +2,6 @@
 
 import sys
 
-from sglang_kevlar.launcher import prepare
+from sglang_kevlar.runtime.launcher import prepare
 
 sys.exit(prepare.main(sys.argv[1:]))

@@ -4,28 +4,27 @@ import os
 import signal
 
 from sglang_cpu import cgroups
-from sglang_kevlar.control import life_cycle, next_epoch
-from sglang_kevlar.processes.process import Child
-from sglang_kevlar.worker import warm_start
-from sglang_kevlar.worker.supervisor import Supervisor
+from sglang_kevlar.runtime.processes.process import Child
+from sglang_kevlar.runtime.supervisor import controller, forkserver_client, warm_standby
+from sglang_kevlar.runtime.supervisor.main import Supervisor
 
 
 def set_stop_timeout(seconds: float) -> None:
-    life_cycle._STOP_TIMEOUT = seconds
+    controller._STOP_TIMEOUT = seconds
 
 
 def set_quit_grace(seconds: float) -> None:
-    life_cycle._QUIT_GRACE = seconds
+    controller._QUIT_GRACE = seconds
 
 
 def set_fork_timeout(seconds: float) -> None:
-    warm_start._ANSWER = seconds
+    forkserver_client._ANSWER = seconds
 
 
 def start_standby_at_once() -> None:
-    assert hasattr(next_epoch, "_AFTER_START")
-    next_epoch._AFTER_START = next_epoch._AFTER_LOSS = 0.0
-    next_epoch._REPLACE = (0.1, 0.2)
+    assert hasattr(warm_standby, "_AFTER_START")
+    warm_standby._AFTER_START = warm_standby._AFTER_LOSS = 0.0
+    warm_standby._REPLACE = (0.1, 0.2)
 
 
 def receive_sigquit_after_promotion() -> None:

@@ -2,7 +2,7 @@
 
 import sys
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 window = transport.choose("mooncake", sys.argv[1]).offer("", int(sys.argv[2]))
 window.accepted(" ".join(sys.argv[3:]))

@@ -3,7 +3,7 @@
 import sys
 import zlib
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 taken = transport.choose(*sys.argv[1:])
 for line in sys.stdin:

@@ -2,7 +2,7 @@
 
 import sys
 
-from sglang_kevlar.group_watch.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
 writer = HeartbeatWriter(sys.argv[1])
 step = 0

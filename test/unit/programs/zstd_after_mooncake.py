@@ -2,7 +2,7 @@
 
 import ctypes
 
-from sglang_kevlar import transport
+from sglang_kevlar.kv import transport
 
 transport.require("mooncake")
 content, compressed = b"abc" * 50, ctypes.create_string_buffer(400)

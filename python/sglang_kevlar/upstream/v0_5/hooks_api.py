@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.upstream import impossible
+from sglang_kevlar.upstream import sampling_guard
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 from sglang_kevlar.upstream.v0_5 import penalties
@@ -36,14 +36,14 @@ def _guard_processors(_: None, info: Any, _batch: Any, _vocab_size: int) -> None
 
 
 def _allow_the_end(_: None, penalizer: Any) -> None:
-    penalizer.stop_token_penalties.clamp_(min=impossible.UNLIKELY)
+    penalizer.stop_token_penalties.clamp_(min=sampling_guard.UNLIKELY)
 
 
 def _guard_logits(result: Any, sampler: Any, logits: Any, sampling_info: Any) -> None:
     """Nothing changes the logits behind ``Sampler._preprocess_logits``."""
     if sampling_info.has_custom_logit_processor:
-        result.clamp_(max=impossible.CERTAIN)
-    rows = impossible.guard(result)
+        result.clamp_(max=sampling_guard.CERTAIN)
+    rows = sampling_guard.guard(result)
     if rows is not None:
         sampler.__dict__.setdefault("kevlar_impossible", rows)
 
@@ -56,7 +56,7 @@ def _sample(original: Callable[..., Any], sampler: Any, logits_output: Any, *arg
 
 
 def _accept_possible(original: Callable[..., list[int]], processor: Any, req: Any, tokens: int | list[int]) -> Any:
-    if (split := impossible.split_at_marker(tokens)) is None:
+    if (split := sampling_guard.split_at_marker(tokens)) is None:
         return original(processor, req, tokens)
     possible, marker = split
     accepted = original(processor, req, possible)

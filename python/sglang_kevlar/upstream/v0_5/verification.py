@@ -24,7 +24,7 @@ from sglang.srt.runtime_context import get_spec, max_speculative_num_draft_token
 from sglang.srt.sampling.penaltylib.repetition_penalty import apply_scaling_penalties
 
 from sglang_kevlar.upstream.draft_sampling import first_columns, leave_only, on_accepted_paths, sample_behind_nodes
-from sglang_kevlar.upstream.impossible import guard
+from sglang_kevlar.upstream.sampling_guard import guard
 from sglang_kevlar.upstream.v0_5.penalties import BY_TOKEN, count_mixed_in, count_tokens, counts_on_device
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def make_sample(original: Callable[..., Any]) -> Callable[..., Any]:
 class _Guarded:
     """Takes the place of the grammar's mask, which upstream applies last, and makes a token possible behind each node.
 
-    See `upstream.impossible`.
+    See `upstream.sampling_guard`.
     """
 
     def __init__(self, grammar_mask: Any) -> None:

@@ -17,7 +17,7 @@ _check_payloads = tokenizer_control_mixin.check_one_payload_per_engine_rank
 
 
 def _check_payloads_of_all_groups(payloads: list[bytes]) -> None:
-    """A trainer may send a payload for each rank of every worker group. `frontend.update_groups` divides them."""
+    """A trainer may send a payload for each rank of every worker group. `weights.update_split` divides them."""
     parallel = get_parallel()
     ranks = tensor_readers(parallel.tp_size, parallel.pp_size)
     _check_payloads(payloads if len(payloads) % ranks else payloads[:ranks])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.upstream import impossible
+from sglang_kevlar.upstream import sampling_guard
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 
@@ -36,7 +36,7 @@ def _allow_the_end(penalties: tuple[Any, Any], _rows: Any) -> None:
     tokens become unlikely instead of impossible, and the text ends."""
     additive, _ = penalties
     if additive is not None:
-        additive.clamp_(min=impossible.UNLIKELY)
+        additive.clamp_(min=sampling_guard.UNLIKELY)
 
 
 def _guard_and_sample(
@@ -45,13 +45,13 @@ def _guard_and_sample(
     """The logits have passed every stage of the sampling pipeline by now."""
     logits = logits_output.next_token_logits
     if info.facts.custom_logit_processor:
-        logits.clamp_(max=impossible.CERTAIN)
-    logits_output.kevlar_impossible = impossible.guard(logits)
+        logits.clamp_(max=sampling_guard.CERTAIN)
+    logits_output.kevlar_impossible = sampling_guard.guard(logits)
     return original(sampler, logits_output, info, *args, **options)
 
 
 def _accept_possible(original: Callable[..., Any], processor: Any, req: Any, tokens: int | list[int]) -> Any:
-    if (split := impossible.split_at_marker(tokens)) is None:
+    if (split := sampling_guard.split_at_marker(tokens)) is None:
         return original(processor, req, tokens)
     possible, marker = split
     accepted, rejected = original(processor, req, possible)

@@ -14,7 +14,7 @@ import msgspec
 import torch
 from sglang.srt.runtime_context import get_spec
 
-from sglang_kevlar.upstream import contract, impossible
+from sglang_kevlar.upstream import contract, sampling_guard
 from sglang_kevlar.upstream.draft_sampling import leave_only, on_accepted_paths, sample_behind_nodes
 
 
@@ -42,8 +42,8 @@ def make_sample(original: Callable[..., Any]) -> Callable[..., Any]:
         no_token = None
         if contract.holds("sampling-guard"):
             if info.facts.custom_logit_processor:
-                logits.clamp_(max=impossible.CERTAIN)
-            no_token = impossible.guard(logits)
+                logits.clamp_(max=sampling_guard.CERTAIN)
+            no_token = sampling_guard.guard(logits)
         if samples_here:
             facts = info.facts
             tokens = sample_behind_nodes(logits, info, drafts, info.sampling_seeds, facts.truncates, facts.need_min_p)

@@ -1,0 +1,58 @@
+"""``python -m sglang_kevlar.chaos.resource_hog``: a child that takes CPU time or memory, and ends with its parent."""
+
+from __future__ import annotations
+
+from sglang_kevlar.runtime.processes.process import die_with_parent
+
+if __name__ == "__main__":
+    die_with_parent()
+
+import argparse
+import mmap
+import os
+import time
+from pathlib import Path
+
+import psutil
+
+#: how many bytes are taken at a time
+CHUNK = 64 << 20
+
+
+def use_cpu(cpus: list[int]) -> None:
+    os.sched_setaffinity(0, cpus)
+    while True:
+        pass
+
+
+def use_memory(leave: int) -> None:
+    """Take memory until only ``leave`` bytes are available, and keep that up while this process lives."""
+    # If memory runs out, the kernel shall kill this process and not the server.
+    Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
+    taken: list[mmap.mmap] = []
+    while True:
+        available = psutil.virtual_memory().available
+        if available > leave + CHUNK:
+            memory = mmap.mmap(-1, CHUNK)
+            for page in range(0, CHUNK, mmap.PAGESIZE):
+                memory[page] = 1
+            taken.append(memory)
+        elif available < leave and taken:
+            taken.pop().close()
+        else:
+            time.sleep(0.05)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cpus", help="a busy loop on these, such as 0,1")
+    parser.add_argument("--leave", type=int, help="memory, until this many bytes are available")
+    args = parser.parse_args()
+    if args.cpus:
+        use_cpu([int(cpu) for cpu in args.cpus.split(",")])
+    if args.leave:
+        use_memory(args.leave)
+
+
+if __name__ == "__main__":
+    main()

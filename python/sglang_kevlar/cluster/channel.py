@@ -1,0 +1,73 @@
+"""The channel to a group on another host: the part of its session that belongs to one epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sglang.srt.managers.load_snapshot import LoadSnapshot
+
+from sglang_kevlar.cluster import wire
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_source import CannotSend, QueuedChannel
+from sglang_kevlar.kv.replication.partners import Place
+
+#: How many outputs may wait for the frontend. If there are more, it cannot keep up, and gives the group up.
+MAX_WAITING = 65_536
+
+
+class SessionChannel(QueuedChannel):
+    """The frontend's session with the group puts in what has arrived, decoded and in order.
+
+    The gateway reports a group as ready only after the group has connected to the gateway.
+    """
+
+    remote = True
+
+    def __init__(
+        self,
+        life: GroupLife,
+        place: Place,
+        send: Callable[[bytes], None],
+        load: Callable[[], LoadSnapshot | None],
+        is_primary: Callable[[], bool] = lambda: False,
+        may_change: bool = True,
+    ) -> None:
+        """``send`` may raise CannotSend, and ends the session if the group does not read. ``load``: returns the load
+        that the group reported last. ``is_primary``: whether this frontend is the first of those that the group has
+        joined. ``may_change``: whether the first one may change the group.
+        """
+        super().__init__(life, place)
+        self._send = send
+        self._load = load
+        self._is_primary = is_primary
+        self._may_change = may_change
+
+    def tells_plans(self) -> bool:
+        return self._is_primary()
+
+    def send(self, message: Any) -> None:
+        if self.closed:
+            return
+        try:
+            payload = wire.encode(message)
+        except wire.NotForNetwork as reason:
+            raise CannotSend(str(reason)) from reason
+        self._send(payload)
+
+    def refusal(self, message: Any) -> str | None:
+        kind = type(message)
+        if not wire.reads(message) and not (self._may_change and self._is_primary()):
+            only = "only from the first frontend of its --join, and not from one with --peers"
+            return f"worker group {self.group} takes {kind.__name__} {only}"
+        try:
+            wire.encode(message)
+        except wire.NotForNetwork as reason:
+            return f"worker group {self.group} is on another host: {reason}"
+        return None
+
+    def put(self, message: Any) -> bool:
+        return len(self._waiting) < MAX_WAITING and super().put(message)
+
+    def load(self) -> LoadSnapshot | None:
+        return self._load()

@@ -1,0 +1,149 @@
+"""The worker group of this host, to which a gateway speaks as a frontend speaks to a group of its own host."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import zmq
+from sglang.srt.managers.io_struct import AbortReq
+
+from sglang_kevlar.cluster.protocol import GroupState
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
+from sglang_kevlar.core.group_source import ChannelFull
+from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
+from sglang_kevlar.runtime.monitor.channels import GroupChannel
+from sglang_kevlar.runtime.monitor.local_groups import GroupsOfThisHost
+
+logger = logging.getLogger(__name__)
+
+#: number of the group: a launch with a gateway has only this one
+GROUP = 0
+
+
+class LocalGroup:
+    """Calls ``on_message`` with each message of the group and its epoch, and ``on_change`` when the group's state
+    changes.
+
+    The order of these calls shows which messages came before a change, and which after it.
+    """
+
+    def __init__(
+        self, plan: LaunchPlan, paths: Paths, on_message: Callable[[int, Any], None], on_change: Callable[[], None]
+    ) -> None:
+        assert plan.join is not None
+        self._plan = plan
+        self._on_message = on_message
+        self._on_change = on_change
+        self._monitor = GroupsOfThisHost(plan, paths, self._on_event)
+        #: what was last said of an epoch that became ready, and the channel to it while it is
+        self._ready: GroupReady | None = None
+        self._channel: GroupChannel | None = None
+        self._kind: LossKind | None = None
+        self._receiving: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._monitor.start()
+
+    def check(self) -> None:
+        """Raise the error at which receiving has failed, if it has: the gateway then ends."""
+        task = self._receiving
+        if task is not None and task.done() and not task.cancelled():  # a closed channel cancels it
+            task.result()
+
+    def close(self) -> None:
+        if self._receiving is not None:
+            self._receiving.cancel()
+        if self._channel is not None:
+            self._channel.close()
+        self._monitor.close()
+
+    @property
+    def serving_epoch(self) -> int | None:
+        """The epoch that takes requests now; None if none does."""
+        return self._channel.epoch if self._channel is not None and self._channel.life.has_joined else None
+
+    @property
+    def kv_source(self) -> str:
+        """Where SGLang's transfer is asked for KV of this group; empty if the group sends none."""
+        return "" if self._ready is None else str(self._ready.init_info.get(KV_SOURCE) or "")
+
+    def state(self) -> GroupState:
+        life = self._monitor.table.groups[GROUP].life
+        ready = self._ready if self.serving_epoch == life.epoch else None
+        phase: GroupPhase = "ready" if ready else "down" if life.is_over else "starting"
+        load = self._channel.load() if ready and self._channel is not None else None
+        join = self._plan.join
+        assert join is not None
+        return GroupState(
+            epoch=life.epoch,
+            phase=phase,
+            init_info=ready.init_info if ready else None,
+            cause="" if ready else life.cause,
+            kind=self._kind if phase == "down" else None,
+            suspicions=list(life.suspicions),
+            pids={"launcher": os.getppid(), "gateway": os.getpid(), **self._monitor.pids(GROUP)},
+            role="standby" if join.standby else "active",
+            loads=[] if load is None else [msgspec.to_builtins(load)],
+            shadow=self._monitor.shadows.read(GROUP, life.epoch),
+            shadow_endpoints=ready.shadow_endpoints if ready else [],
+        )
+
+    def send(self, message: Any) -> None:
+        """Send a message to the group. If the group does not read, it is given up, and gets nothing more."""
+        if (channel := self._channel) is not None:
+            try:
+                channel.send(message)
+            except ChannelFull as full:
+                self.kill(channel.epoch, str(full))
+
+    def flush(self) -> None:
+        """Pass on all messages that have arrived already."""
+        if (channel := self._channel) is not None and channel.life.has_joined:
+            for message in channel.drain():
+                self._on_message(channel.epoch, message)
+
+    def kill(self, epoch: int, cause: str, planned: bool = False) -> None:
+        self._monitor.kill(GROUP, epoch, cause, planned)
+
+    def _on_event(self, event: Event) -> None:
+        if isinstance(event, GroupReady):
+            assert self._channel is None, "the group is attached twice"
+            try:
+                self._channel = self._monitor.open(event)
+            except (OSError, zmq.ZMQError) as error:  # this process can open no more files
+                self.kill(event.epoch, f"the gateway has no room for a connection to it: {error}")
+                return
+            self._ready = event
+            self._receiving = asyncio.get_running_loop().create_task(self._attach(self._channel))
+        elif isinstance(event, GroupLost):
+            self.flush()
+            self._kind = event.kind
+            if self._channel is not None:
+                self._channel.close()
+                self._channel = None
+            logger.warning("the group (epoch %d) is lost: %s", event.epoch, event.cause)
+            self._on_change()
+
+    async def _attach(self, channel: GroupChannel) -> None:
+        if not await channel.connected():
+            self.kill(channel.epoch, "did not connect to the gateway after it became ready")
+            return
+        if channel.closed:
+            return
+        # Requests of an earlier gateway may still run. Its sessions ended with it, so no one waits for them.
+        channel.send(AbortReq(abort_all=True))
+        channel.life.join()
+        logger.info("the group (epoch %d) is ready", channel.epoch)
+        self._on_change()
+        while not channel.closed:
+            await channel.arrival()
+            if not channel.closed:
+                self._on_message(channel.epoch, channel.take())
+            # Receiving does not suspend while messages are there. So let the other tasks of the loop run.
+            await asyncio.sleep(0)

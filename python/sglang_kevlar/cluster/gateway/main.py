@@ -1,0 +1,144 @@
+"""``python -m sglang_kevlar.cluster.gateway.main``: stands for the frontends of other hosts beside their worker group.
+
+The gateway watches the group, kills epochs that were given up, and carries messages. It has no HTTP port, no journal
+and no model. The launcher starts it beside the group's supervisor. When it dies, the group lives on without work until
+the next gateway joins the frontends again.
+"""
+
+from __future__ import annotations
+
+from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
+
+if __name__ == "__main__":
+    die_with_parent()
+
+import argparse
+import asyncio
+import contextlib
+import gc
+import secrets
+import signal
+import sys
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.cluster.gateway.spot_notices import Notice
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
+from sglang_kevlar.runtime.processes.status import StatusWriter
+
+#: seconds between two reports of the group's load
+TICK = 0.25
+#: When a cloud takes the machine back, the group has left so many seconds before.
+LAST_SECONDS = 2.0
+#: A machine that still runs so many seconds after its end stays.
+STAYS = 60.0
+
+
+class GatewayRefused(Exception):
+    """The frontends have refused this group, and another try would not help."""
+
+
+async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
+    """Serve until SIGTERM, or until a cloud takes the machine back. Raises GatewayRefused, or the exception of a task
+    that failed."""
+    from sglang_kevlar.cluster.gateway import spot_watch
+    from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
+    from sglang_kevlar.runtime.monitor.loop_heartbeat import beats
+
+    gc.freeze()  # imports are no garbage, and a collection that looks at all of them may take longer than a lease
+    gc.enable()
+    loop = asyncio.get_running_loop()
+    ending, leaving = asyncio.Event(), asyncio.Event()
+
+    def on_signal() -> None:
+        ending.set()
+        leaving.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, on_signal)
+    shared = SharedGroup(plan, paths, keys.load(plan.kevlar.cluster_key_file), secrets.token_hex(8))
+    seconds, why = plan.kevlar.drain_timeout, "it is shut down"
+
+    def on_notice(notice: Notice | None) -> None:
+        nonlocal seconds, why
+        if leaving.is_set():
+            return
+        if notice is None or notice.seconds is None or not notice.is_imminent:
+            shared.doubt(None if notice is None else notice.why)
+        else:
+            seconds, why = max(0.0, notice.seconds - LAST_SECONDS), notice.why
+            leaving.set()
+
+    watching: asyncio.Task[None] | None = None
+    if plan.join is not None and plan.join.cloud_notices is not None:
+        cloud, _, url = plan.join.cloud_notices.partition("=")
+        watching = loop.create_task(spot_watch.watch(cloud, url, on_notice))
+    reason = "the gateway ends"
+    heartbeat = beats(paths)
+    try:
+        shared.start()
+        heartbeat.start()
+        status.send({"status": "ready"})
+        while not leaving.is_set():
+            shared.tick()
+            shared.group.check()
+            if shared.is_refused:
+                raise GatewayRefused("; ".join(f"{at}: {why}" for at, why in shared.refused.items()))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TICK):
+                    await leaving.wait()
+        reason = "the group shuts down"
+        shared.leave(why)
+        deadline = loop.time() + seconds
+        while shared.is_needed and loop.time() < deadline:
+            shared.tick()
+            shared.group.check()
+            await asyncio.sleep(TICK)
+    finally:
+        if watching is not None:
+            watching.cancel()
+        shared.close(reason)
+    if not ending.is_set():
+        # The machine ends, too. If it does not, the launcher starts the next gateway, and the group serves again.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds + STAYS):
+                await ending.wait()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--run-dir", required=True)
+    parser.add_argument("--status-fd", type=int, required=True)
+    args = parser.parse_args()
+    gc.disable()  # until everything is imported, see `serve`
+    paths, status = Paths(args.run_dir), StatusWriter(args.status_fd)
+    plan = read_json(paths.plan, LaunchPlan)
+
+    from sglang_cpu import torchvision_shim
+    from sglang_kevlar.runtime.bootstrap import name_semaphores
+    from sglang_kevlar.upstream import contract, releases, saved_args
+
+    name_semaphores(f"kevlar-{plan.launch_id}-gateway")
+    torchvision_shim.install()
+    server_args = saved_args.load(plan.server_args_file)
+
+    from sglang.srt.utils import configure_logger
+
+    configure_logger(server_args, prefix=" gateway")
+    try:
+        contract.check("gateway")
+        from sglang_kevlar.worker.messages import register_wire_types
+
+        register_wire_types()
+        asyncio.run(serve(plan, paths, status))
+    except releases.UpstreamMismatch as mismatch:
+        status.send({"status": "failed", "cause": str(mismatch)})
+        sys.exit(EXIT_CONFIG)
+    except GatewayRefused as refusal:
+        status.send({"status": "failed", "cause": str(refusal)})
+        sys.exit(EXIT_CONFIG)
+
+
+if __name__ == "__main__":
+    main()
+    end_process()

@@ -1,0 +1,340 @@
+"""Shares one group among the frontends that it has joined.
+
+Each request belongs to one frontend, by its wire id. The first connected frontend of --join is the *primary*. Only that
+one changes the group (its weights, adapters and caches), and says which other group keeps its shadow. Other frontends
+cannot know of such a change, and would get other answers than they expect. So while a change is in effect, they see the
+group as down.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+from sglang.srt.managers.io_struct import (
+    AbortReq,
+    BatchEmbeddingOutput,
+    BatchStrOutput,
+    BatchTokenIDOutput,
+    TokenizedEmbeddingReqInput,
+    TokenizedGenerateReqInput,
+)
+
+from sglang_kevlar.cluster import batches, wire
+from sglang_kevlar.cluster.dialler import Dialler
+from sglang_kevlar.cluster.driver import RareLog
+from sglang_kevlar.cluster.gateway.local_group import LocalGroup
+from sglang_kevlar.cluster.keys import ClusterKey
+from sglang_kevlar.cluster.lookup import Lookup
+from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import Ended, Event, NotJoined
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.failure_detection import TOLD_TO_END
+from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, StartedReqOutput, TransferKvReq
+
+logger = logging.getLogger(__name__)
+
+#: seconds between two reports of the group's load
+STATE_INTERVAL = 1.0
+#: While one frontend refuses a new group, others may not be there yet that take it: for so many seconds.
+REFUSED_GRACE = 300.0
+#: Seconds within which a server that has changed the group may come back.
+#: Then the group restarts without the changes, for the others.
+CHANGES_GRACE = 30.0
+
+
+class SharedGroup:
+    """Create this on the event loop that runs it."""
+
+    def __init__(self, plan: LaunchPlan, paths: Paths, key: ClusterKey | None, instance: str) -> None:
+        assert plan.join is not None and plan.configuration is not None
+        self.group = LocalGroup(plan, paths, self._on_answer, self._on_change)
+        #: why frontends refused this group for good, by their address
+        self.refused: dict[str, str] = {}
+        self._log = RareLog(logger)
+        #: the number of the frontend that each request of this epoch belongs to, by wire id
+        self._owners: dict[str, int] = {}
+        #: By kind of answer: the numbers of the frontends that asked, because the group answers in the order in which
+        #: it was asked. -1 stands for a frontend that is gone.
+        self._asked: defaultdict[type, deque[int]] = defaultdict(deque)
+        #: names of the frontends with a session
+        self._joined: dict[int, str] = {}
+        self._was_joined = False
+        self._began = time.monotonic()
+        #: whether the group is to end when no frontend needs it any more
+        self._leaving = False
+        #: why it may end soon, beside what is known of its processes
+        self._doubts: list[str] = []
+        #: name of the frontend whose changes are in effect; None if there are none
+        self._changed_by: str | None = None
+        #: number of the frontend that last sent a request that only the primary may send, and that gets the answer
+        self._controller: int | None = None
+        self._away_since: float | None = None
+        self._epoch = -1
+        self._stated: dict[int, tuple[GroupState, float]] = {}
+        self._identity = Identity(name=plan.join.name, host=plan.join.host, instance=instance)
+        self._configuration, self._key = plan.configuration, key
+        #: how many answers the group gives to a question
+        self._parts = plan.attention_parts
+        #: the ways to the frontends, by number
+        self._ways: dict[int, Dialler] = {}
+        self._numbers = itertools.count()
+        self._lookup = Lookup(plan.join.frontends, self._connected, self._dial)
+
+    def start(self) -> None:
+        self.group.start()
+        self._lookup.start()
+
+    def close(self, reason: str) -> None:
+        """Leave all frontends. They get what the group has sent so far, and move the rest of their requests."""
+        self.group.flush()
+        self._lookup.close()
+        for way in self._ways.values():
+            way.close(reason)
+        self.group.close()
+
+    def _connected(self) -> set[str]:
+        return {self._ways[number].address for number in self._joined}
+
+    def _dial(self, addresses: list[str]) -> None:
+        """Have a way to each of these frontends, and to no other."""
+        for number, way in list(self._ways.items()):
+            if way.address not in addresses:
+                way.close("no name of --join stands for this address any more")
+                del self._ways[number]
+                self._stated.pop(number, None)
+                self.refused.pop(way.address, None)
+        dialled = {way.address for way in self._ways.values()}
+        for address in addresses:
+            if address not in dialled:
+                number = next(self._numbers)
+                end = GroupSession(self._identity, self._configuration, self.group.state(), time.monotonic(), number)
+                way = self._ways[number] = Dialler(address, self._key, end, partial(self._on_session, number))
+                way.start()
+
+    def _first(self, *numbers: int) -> int:
+        """Of these frontends and those that are joined, the one that may change the group."""
+        return min({*self._joined, *numbers}, key=lambda number: self._lookup.order(self._ways[number].address))
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether all frontends refuse the group, or some do and no other has taken it for long."""
+        if self._ways and len(self.refused) == len(self._ways):
+            return True
+        waited = time.monotonic() - self._began > REFUSED_GRACE
+        return len(self.refused) > 0 and not self._was_joined and waited
+
+    def doubt(self, why: str | None) -> None:
+        """Let the frontends prefer other groups, for this reason. None ends that."""
+        self._doubts = [] if why is None else [why]
+        self._on_change()
+
+    def leave(self, why: str) -> None:
+        """Ask the frontends to let other groups go on with their requests."""
+        self._leaving = True
+        self.doubt(f"{why}: the group {TOLD_TO_END}")
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a frontend still has requests here. A frontend ends its session when it has none.
+
+        One to which the group is down because of another one's changes has none, and does not know that it leaves."""
+        users = [name for name in self._joined.values() if self._changed_by in (None, name)]
+        return bool(users) and self.group.serving_epoch is not None
+
+    # ---- state ---------------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Call this regularly. It reports what changes slowly."""
+        now = time.monotonic()
+        self._state_all(now)
+        self._free_of_changes(now)
+
+    def _on_change(self) -> None:
+        self._state_all(time.monotonic())
+
+    def _state_all(self, now: float) -> None:
+        state = self.group.state()
+        if state.epoch != self._epoch:
+            # A new epoch has the configured weights and nobody's requests.
+            self._epoch, self._changed_by = state.epoch, None
+        if state.phase != "ready":
+            self._owners.clear()
+            self._asked.clear()
+        # Frontends without a session get a new state, too, because a join begins with it.
+        for number in self._ways:
+            self._state(number, state, now)
+
+    def _state(self, number: int, state: GroupState, now: float) -> None:
+        state = msgspec.structs.replace(state, primary=number == self._first(number))
+        if self._changed_by not in (None, self._joined.get(number)) and state.phase == "ready":
+            why = "its weights or adapters were changed at run time, by a server that is not this one"
+            state = msgspec.structs.replace(state, phase="down", kind="unfit", cause=why, init_info=None)
+        if self._doubts:
+            state = msgspec.structs.replace(state, suspicions=[*state.suspicions, *self._doubts])
+        said, at = self._stated.get(number, (None, 0.0))
+        if said is not None and _without_load(said) == _without_load(state) and now - at < STATE_INTERVAL:
+            return
+        self._stated[number] = state, now
+        self._ways[number].change_state(state)
+
+    # ---- sessions ------------------------------------------------------------------------------------------------
+
+    def _on_session(self, number: int, event: Event) -> None:
+        if isinstance(event, RequestsMessage):
+            self._on_request(number, event.epoch, event.payload)
+        elif isinstance(event, KillMessage):
+            self.group.kill(event.epoch, event.cause, event.planned)
+        elif isinstance(event, WelcomeMessage):
+            logger.info("joined the frontend at %s", self._ways[number].address)
+            for other in [other for other, name in self._joined.items() if name == event.frontend]:
+                self._ways[other].leave("it has another address, too")
+            self._joined[number] = event.frontend
+            self.refused.pop(self._ways[number].address, None)
+            self._was_joined = True
+            self._on_change()
+        elif isinstance(event, Ended):
+            logger.warning("the session with %s ended: %s: %s", self._ways[number].address, event.kind, event.reason)
+            self._joined.pop(number, None)
+            if self._leaving:
+                self._ways[number].leave("the group shuts down")
+            self._forget(number)
+            self._on_change()
+        elif isinstance(event, NotJoined) and event.retry_s is None:
+            self.refused[self._ways[number].address] = event.reason
+
+    def _free_of_changes(self, now: float) -> None:
+        """Restart the group if the server that changed it is gone. Otherwise the other frontends could never use it."""
+        epoch = self.group.serving_epoch
+        if self._changed_by is None or self._changed_by in self._joined.values() or not self._joined or epoch is None:
+            self._away_since = None
+        elif self._away_since is None:
+            self._away_since = now
+        elif now - self._away_since > CHANGES_GRACE:
+            self.group.kill(epoch, "the server that changed its weights, adapters or settings is gone", planned=True)
+
+    def _forget(self, number: int) -> None:
+        """A frontend is gone, and with it the clients of its requests."""
+        if self._controller == number:
+            self._controller = None
+        for asked in self._asked.values():
+            for place, who in enumerate(asked):
+                asked[place] = -1 if who == number else who
+        for rid in self._requests_of(number):
+            del self._owners[rid]
+            if self.group.serving_epoch is not None:
+                self.group.send(AbortReq(rid=rid))
+
+    def _requests_of(self, number: int) -> list[str]:
+        return [rid for rid, owner in self._owners.items() if owner == number]
+
+    # ---- from the frontends --------------------------------------------------------------------------------------
+
+    def _on_request(self, number: int, epoch: int, payload: bytes) -> None:
+        try:
+            message = wire.decode_request(payload)
+        except wire.NotForNetwork as problem:
+            self._ways[number].reject(f"a request that cannot be read: {problem}")
+            return
+        if epoch != self.group.serving_epoch:
+            return  # this epoch is lost, which the frontend will hear soon
+        if isinstance(message, TokenizedGenerateReqInput | TokenizedEmbeddingReqInput):
+            if message.rid in self._owners:
+                self._refuse(number, epoch, message.rid, "a request of this id runs already")
+            else:
+                self._owners[message.rid] = number
+                self.group.send(message)
+        elif isinstance(message, AbortReq):
+            for rid in self._requests_of(number) if message.abort_all else [message.rid]:
+                if self._owners.get(rid) == number:
+                    self.group.send(msgspec.structs.replace(message, rid=rid, abort_all=False))
+        elif isinstance(message, TransferKvReq) and message.source == self.group.kv_source:
+            self.group.send(message)  # only the group that gets the KV answers
+        elif isinstance(message, CopyKvEarlyReq | TransferKvReq):
+            if self._owners.setdefault(message.rid, number) == number:
+                self.group.send(message)
+        elif wire.reads(message):
+            self._asked[wire.READS[type(message)]].extend([number] * self._parts)
+            self.group.send(message)
+        elif number == self._first():
+            if isinstance(message, wire.CHANGES):
+                self._changed_by = self._joined[number]
+                self._on_change()
+            if not isinstance(message, ShadowPlanReq):
+                self._controller = number
+            self.group.send(message)
+        elif not isinstance(message, ShadowPlanReq):
+            # A frontend asks whether it is the primary before it sends this.
+            # Another one has become the primary meanwhile.
+            self._log("not primary", "ignored %s from a frontend that may not change the group", type(message).__name__)
+
+    # ---- from the group ------------------------------------------------------------------------------------------
+
+    def _on_answer(self, epoch: int, message: Any) -> None:
+        if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
+            self._outputs(epoch, message)
+        elif isinstance(message, AbortReq | StartedReqOutput | CopiedKvOutput):
+            rid = message.rid or ""
+            owner = self._owners.get(rid)
+            if not isinstance(message, StartedReqOutput):
+                self._owners.pop(rid, None)
+            if owner is not None:
+                self._send(owner, epoch, message)
+        elif (read := wire.read_answered_by(message)) is not None:
+            asked = self._asked[read]
+            if asked and (number := asked.popleft()) >= 0:
+                self._send(number, epoch, message)
+        elif self._controller is not None:
+            self._send(self._controller, epoch, message)
+
+    def _outputs(self, epoch: int, batch: Any) -> None:
+        rids: Sequence[str] = batch.rids
+        owners = [self._owners.get(rid) for rid in rids]
+        try:
+            parts = {number: wire.encode(part) for number, part in batches.cut(batch, owners).items()}
+        except (wire.NotForNetwork, batches.UnknownShape) as problem:
+            for rid, owner in zip(rids, owners, strict=True):
+                if owner is not None:
+                    self._owners.pop(rid, None)
+                    self.group.send(AbortReq(rid=rid))
+                    self._refuse(owner, epoch, rid, str(problem))
+            return
+        for rid, reason in zip(rids, batch.finished_reasons, strict=True):
+            if reason is not None:
+                self._owners.pop(rid, None)
+        for number, payload in parts.items():
+            self._outgoing(number, epoch, payload)
+
+    def _refuse(self, number: int, epoch: int, rid: str, why: str) -> None:
+        reason = {
+            "type": "abort",
+            "status_code": 500,
+            "message": f"request {rid}: {why}",
+            "err_type": "not_continuable",
+        }
+        self._send(number, epoch, AbortReq(rid=rid, finished_reason=reason))
+
+    def _send(self, number: int, epoch: int, message: Any) -> None:
+        try:
+            payload = wire.encode(message)
+        except wire.NotForNetwork as problem:
+            self._log("answer", "an answer was not sent: %s", problem)
+            return
+        self._outgoing(number, epoch, payload)
+
+    def _outgoing(self, number: int, epoch: int, payload: bytes) -> None:
+        try:
+            self._ways[number].outputs(epoch, payload)
+        except ValueError as too_large:
+            self._ways[number].reject(f"an answer is too large to be sent: {too_large}")
+
+
+def _without_load(state: GroupState) -> GroupState:
+    return msgspec.structs.replace(state, loads=[], shadow=[])

@@ -1,0 +1,95 @@
+"""Asks a cloud, on its machine, whether it is about to take the machine back (--cloud-notices)."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from datetime import UTC, datetime
+from http.client import HTTPException
+
+from sglang_kevlar.cluster.driver import RareLog
+from sglang_kevlar.cluster.gateway import spot_notices
+from sglang_kevlar.cluster.gateway.spot_notices import Notice
+from sglang_kevlar.runtime.processes.port_probe import open_url
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between two looks. Of the 30 s that two of the clouds leave, few should pass.
+LOOK = 2.0
+TIMEOUT = 2.0
+#: Azure switches its scheduled events on at the first request, and answers none until then.
+AZURE_FIRST_ANSWER_S = 120.0
+_MOST_BYTES = 1 << 20
+#: seconds for which AWS's token is valid; each look takes a new one
+_TOKEN = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
+_AZURE = {"Metadata": "true"}
+
+
+def _get(url: str, headers: dict[str, str], method: str = "GET") -> str | None:
+    """None if there is no such item."""
+    request = urllib.request.Request(url, headers=headers, method=method)
+    try:
+        with open_url(request, TIMEOUT, by_proxy=False) as answer:
+            text: str = answer.read(_MOST_BYTES).decode()
+            return text.strip()
+    except urllib.error.HTTPError as error:
+        if error.code == 404:
+            return None
+        raise
+
+
+def _aws(url: str) -> Notice | None:
+    headers = {"X-aws-ec2-metadata-token": _get(f"{url}/latest/api/token", _TOKEN, "PUT") or ""}
+    action = _get(f"{url}/latest/meta-data/spot/instance-action", headers)
+    recommendation = _get(f"{url}/latest/meta-data/events/recommendations/rebalance", headers)
+    return spot_notices.of_aws(action, recommendation, datetime.now(UTC))
+
+
+def _google(url: str) -> Notice | None:
+    preempted = _get(f"{url}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
+    return spot_notices.of_google(preempted or "")
+
+
+@functools.cache
+def _azure_name(url: str) -> str:
+    """Asked once, because all groups of a machine together may send only five requests a second."""
+    name = _get(f"{url}/metadata/instance/compute/name?api-version=2021-02-01&format=text", _AZURE)
+    if name is None:
+        raise LookupError("the machine has no name")
+    return name
+
+
+def _azure(url: str) -> Notice | None:
+    name = _azure_name(url)
+    events = _get(f"{url}/metadata/scheduledevents?api-version=2020-07-01", _AZURE)
+    return spot_notices.of_azure(events or "", name, datetime.now(UTC))
+
+
+CLOUDS: dict[str, Callable[[str], Notice | None]] = {"aws": _aws, "google": _google, "azure": _azure}
+
+
+async def watch(cloud: str, url: str, on_notice: Callable[[Notice | None], None]) -> None:
+    """Tell each new notice, and None when the cloud withdraws it. A machine that does not answer says nothing."""
+    log, said = RareLog(logger), None
+    patient_until = time.monotonic() + (AZURE_FIRST_ANSWER_S if cloud == "azure" else 0.0)
+    while True:
+        try:
+            notice = await asyncio.to_thread(CLOUDS[cloud], url)
+        except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
+            if not (isinstance(error, TimeoutError) and time.monotonic() < patient_until):
+                log("cloud", "--cloud-notices: %s does not answer as %s does: %s", url, cloud, error)
+        else:
+            kind = None if notice is None else (notice.why, notice.is_imminent)
+            if kind != said:
+                if notice is None:
+                    logger.warning("The cloud has withdrawn its notice")
+                else:
+                    logger.warning("%s%s", notice.why, "" if notice.seconds is None else f" in {notice.seconds:.0f} s")
+                on_notice(notice)
+            said = kind
+        await asyncio.sleep(LOOK)

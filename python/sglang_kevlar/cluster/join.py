@@ -1,0 +1,161 @@
+"""Starts one worker group for servers on other hosts. It first asks a frontend with which flags."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
+
+import msgspec
+import zmq
+
+from sglang_kevlar.cluster import hosts, join_config, keys, lookup, query
+from sglang_kevlar.cluster.protocol import (
+    GROUPS,
+    UPSTREAM,
+    AskMessage,
+    BadFrame,
+    OverMessage,
+    RefusedMessage,
+    Setup,
+    ToldMessage,
+    decode,
+    to_group,
+)
+from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
+from sglang_kevlar.config import flag_errors, given_flags
+from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
+from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.runtime.launcher import engine_environment, main, signals
+from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, Internal, engine_commands, split_internal
+from sglang_kevlar.runtime.processes import run_dir as rundir
+from sglang_kevlar.runtime.processes.process import PARENT_ENV
+
+#: Shortest and longest pause before all frontends are asked again, in seconds.
+BACKOFF_BASE, BACKOFF_CAP = 0.5, 10.0
+#: seconds between two log lines about that
+LOG_INTERVAL = 30.0
+
+
+class JoinRefused(Exception):
+    """The frontend refuses this group, and another try would not help. The message is for the operator."""
+
+
+def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
+    """Get the flags from the frontend with the fewest groups, and wait until one answers. Raises JoinRefused.
+
+    In a rollout some frontends may have other flags than the groups that there are, and wait for the first with theirs.
+    """
+    backoff = Backoff(BACKOFF_BASE, BACKOFF_CAP)
+    said = -LOG_INTERVAL
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+
+    def ask_one(address: str) -> Setup | JoinRefused | str:
+        try:
+            return _setup(query.ask(context, address, key, AskMessage(session=query.session())))
+        except JoinRefused as refusal:
+            return refusal
+        except query.NoAnswer as problem:
+            return f"{address}: {problem}"
+
+    try:
+        with ThreadPoolExecutor(MAX_FRONTENDS) as pool:
+            while True:
+                answers: list[Setup | JoinRefused | str] = []
+                addresses: list[str] = []
+                for name in frontends:
+                    try:
+                        addresses += lookup.addresses_of(name)
+                    except OSError as error:
+                        answers.append(f"{name}: {error}")
+                answers += pool.map(ask_one, addresses)
+                if setups := [answer for answer in answers if isinstance(answer, Setup)]:
+                    return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
+                if refusals := [answer for answer in answers if isinstance(answer, JoinRefused)]:
+                    raise refusals[0]
+                if time.monotonic() - said >= LOG_INTERVAL:
+                    said = time.monotonic()
+                    main.log(f"waiting for a frontend ({'; '.join(map(str, answers))})")
+                time.sleep(backoff.failed(0.0))
+    finally:
+        context.destroy(linger=0)
+
+
+def _setup(frame: bytes) -> Setup:
+    try:
+        message = decode(to_group, frame)
+    except BadFrame as problem:
+        raise JoinRefused(f"the frontend speaks another protocol: {problem}") from problem
+    if isinstance(message, ToldMessage):
+        there, here = message.setup.kevlar.get(UPSTREAM), version("sglang")
+        if there not in (None, here):
+            raise JoinRefused(f"it runs SGLang {there}, and this group {here}")
+        return message.setup
+    if isinstance(message, RefusedMessage) and message.retry_s is None:
+        raise JoinRefused(message.reason)
+    raise query.NoAnswer(
+        message.reason if isinstance(message, RefusedMessage | OverMessage) else "it did not answer the question"
+    )
+
+
+def _nodes(node: NodeArgs | None) -> list[str]:
+    """The flags with which upstream learns about the nodes of the group."""
+    if node is None:
+        return []
+    return ["--nnodes", str(node.count), "--node-rank", str(node.rank), "--dist-init-addr", node.head]
+
+
+def run(argv: Sequence[str]) -> int:
+    """``launch_worker_group`` with these arguments. Returns the exit status."""
+    if "--version" in argv:
+        print(main.version_text())
+        return 0
+    signals.end_at_once()
+    owned, argv = split_internal(argv)
+    in_file = given_flags.in_file(given_flags.named_fully(argv))
+    flags, upstream_argv = join_config.split_args(argv, in_file)
+    upstream_argv = given_flags.named_fully(upstream_argv)
+    flag_errors.exit_on_mistake(upstream_argv, needs_model=False)
+    os.environ.pop(PARENT_ENV, None)
+    try:
+        setup = ask(flags.frontends, keys.load(flags.given.get("cluster_key_file")))
+        kevlar = flags.settings(setup.kevlar)
+    except JoinRefused as refusal:
+        print(f"sglang-kevlar: error: the frontend refuses this group: {refusal}", file=sys.stderr, flush=True)
+        return EXIT_CONFIG
+    except msgspec.ValidationError as error:
+        print(
+            f"sglang-kevlar: error: the frontend sends settings that this version does not know: {error}",
+            file=sys.stderr,
+            flush=True,
+        )
+        return EXIT_CONFIG
+    except KeyboardInterrupt:
+        return 130
+    follows = flags.node is not None and flags.node.rank > 0
+    upstream_argv = [*setup.argv, *upstream_argv, *_nodes(flags.node)]
+    engine_environment.prepare(upstream_argv)
+    # A group on several hosts has its gateway on the first.
+    internal = Internal(front=GATEWAY, groups_only=follows, follows=follows, owner_pid=owned.owner_pid)
+    host = kevlar.host_label or hosts.label()
+
+    def commands(run_dir: rundir.RunDir) -> Commands:
+        name = flags.name or f"{host[:48]}-{run_dir.launch_id}"
+        join = JoinArgs(
+            frontends=flags.frontends,
+            name=name,
+            host=host,
+            standby=flags.standby,
+            node=flags.node,
+            cloud_notices=flags.cloud_notices,
+        )
+        return engine_commands(run_dir, kevlar, internal, upstream_argv, join)
+
+    return main.launch(kevlar, internal, commands)
+
+
+if __name__ == "__main__":
+    sys.exit(run(sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""Worker groups whose ranks are spread over several hosts."""

@@ -1,0 +1,184 @@
+"""The supervisor on every host but the first, for a group that is spread over several hosts.
+
+It has a session with the supervisor of the first node (`cluster.multinode.head`), which orders it to start and end
+epochs. Without that session, it runs nothing.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import Any
+
+import zmq
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.cluster.dialler import Dialler
+from sglang_kevlar.cluster.multinode import coordination
+from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
+from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode
+from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, NotJoined
+from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import GroupReportMessage
+from sglang_kevlar.kv.replication.status import ShadowReader
+from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
+from sglang_kevlar.runtime.supervisor import group_files
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+
+
+class Follower(NodeSupervisor):
+    """Follows the orders of the first node, and reports to it."""
+
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
+        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem or ValueError."""
+        self._orders = coordination.Follower()
+        #: No frontend sees this process. So its launcher watches it.
+        self._heartbeat = loop_heartbeat(paths)
+        self._shadows = ShadowReader(plan, paths)
+        #: whether a rank of another node is held up, for which the ranks here may wait
+        self._held_up_elsewhere = False
+        #: the sockets to the first node that the loop polls
+        self._dialled: list[zmq.Socket[bytes]] = []
+        #: the newest state of this node, if the first node has not been told yet
+        self._unsaid: GroupState | None = None
+        super().__init__(paths, plan, group, **how)
+        # Only the first node decides whether a failed start ends the group.
+        self._exit_on_failed_start = False
+
+    # -- the first node
+
+    def _connect(self) -> None:
+        plan, node = self._plan, self._plan.node
+        assert node is not None and plan.join is not None and plan.node_configuration is not None
+        identity = Identity(kind="node", name=f"node{node.rank}", host=plan.join.host, instance=secrets.token_hex(8))
+        state = GroupState(epoch=group_files.read_epoch(self._paths, self._group), phase="down")
+        end = GroupSession(identity, plan.node_configuration, state, time.monotonic())
+        key = keys.load(plan.kevlar.cluster_key_file)
+        self._dialler = Dialler(node.head, key, end, self._on_event, whom="first node")
+
+    def _disconnect(self) -> None:
+        self._end_local_watch()
+        self._dialler.close("this node shuts down")
+
+    def _look_elsewhere(self) -> None:
+        self._heartbeat.listen()
+        self._judge()
+        self._say()
+        self._dialler.turn()
+        self._watch_connection()
+
+    def _watch_connection(self) -> None:
+        """Poll the sockets of the current connection. Each try to connect makes new ones, and sending may end them."""
+        now_there = self._dialler.sockets
+        for each in [each for each in self._dialled if each not in now_there]:
+            self._unwatch(each)
+        for each in [each for each in now_there if each not in self._dialled]:
+            self._watch(each, lambda: None)
+        self._dialled = now_there
+
+    def _say(self) -> None:
+        """Send the state of this node, if it has changed."""
+        state, self._unsaid = self._unsaid, None
+        if state is not None:
+            self._dialler.change_state(state)
+            self._watch_connection()
+
+    def _on_event(self, event: Event) -> None:
+        if isinstance(event, WelcomeMessage):
+            self._log("joined the first node")
+        elif isinstance(event, RequestsMessage):
+            self._on_order(event)
+        elif isinstance(event, KillMessage):
+            if event.epoch == self._epoch:
+                self._end_by_order(event.cause)
+        elif isinstance(event, Ended):
+            self._orders.on_over()
+            self._end_by_order(f"the session with the first node ended: {event.reason}")
+        elif isinstance(event, NotJoined) and event.retry_s is None:
+            self._exit_status = EXIT_CONFIG
+            if self._status is not None:
+                self._status.send({"status": "failed", "cause": f"refused by the first node: {event.reason}"})
+
+    def _on_order(self, event: RequestsMessage) -> None:
+        try:
+            order = decode(event.payload)
+        except ValueError as problem:
+            self._dialler.reject(f"an order that cannot be read: {problem}")
+            return
+        if isinstance(order, HeldUpElsewhereMessage):
+            self._held_up_elsewhere = order.now
+            return
+        if not self._orders.on_order(
+            event.epoch, order, epoch=self._epoch, running=self._phase in coordination.RUNNING
+        ):
+            self._dialler.reject(f"an order to start after epoch {event.epoch}, in epoch {self._epoch} ({self._phase})")
+
+    def _end_by_order(self, cause: str) -> None:
+        if self._phase == "stopped":
+            for member in self._members.values():
+                member.process.kill()
+        elif self._members and not self._ending:
+            self._end_epoch(EpochEnd(cause, by_itself=False))
+
+    # -- an epoch
+
+    def _start_at(self) -> float:
+        """Start at once when there is an order. The first node has waited for the back-off already."""
+        return 0.0 if self._orders.order is not None and super()._start_at() < float("inf") else float("inf")
+
+    def _timeout_ms(self) -> int:
+        return 0 if self._unsaid is not None else min(super()._timeout_ms(), int(TICK * 1000))
+
+    def _meeting(self) -> MeetingMessage:
+        self._held_up_elsewhere = False
+        return self._orders.take()
+
+    def _judge(self) -> None:
+        """End an epoch that is lost here, and tell the first node what its ranks may have to wait for."""
+        before = self._seen_here()
+        if (loss := self._look_here(self._held_up_elsewhere)) is not None:
+            self._end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind))
+        elif self._phase == "ready" and before != self._seen_here():
+            self._report()
+
+    def _seen_here(self) -> tuple[bool, list[str]]:
+        """Whether a rank here is in a long step, and which ones are held up."""
+        if self._local is None or self._phase != "ready":
+            return False, []
+        return self._local.busy, self._local.held_up
+
+    def _stop(self) -> None:
+        if self._phase not in coordination.RUNNING or self._dialler.end.phase != "joined":
+            super()._stop()
+            return
+        # The first node is told before any process ends, and then orders the end. Otherwise its own ranks would fail
+        # first, because they lose these, and would be taken for the cause.
+        self._phase, self._cause, self._kind = "stopped", "this node shuts down", None
+        self._signs.clear()
+        self._report()
+
+    # -- reports
+
+    def _what_next(self, delay: float) -> str:
+        return "the first node says when to start again"
+
+    def _tell(self, report: GroupReportMessage) -> None:
+        ranks = self._shadows.by_rank(self._group, report.epoch) if report.phase == "ready" else {}
+        busy, suspicions = self._seen_here()
+        self._unsaid = GroupState(
+            epoch=report.epoch,
+            phase=report.phase,
+            cause=report.cause,
+            kind=report.kind,
+            pids={member.name: member.pid for member in report.members},
+            shadow=list(ranks.values()),
+            shadow_ranks=list(ranks),
+            shadow_endpoints=report.shadow_endpoints,
+            suspicions=suspicions,
+            busy=busy,
+        )
+        if report.kind is not None:
+            # Sent at once, so that the first node knows the cause before its own ranks fail.
+            self._say()

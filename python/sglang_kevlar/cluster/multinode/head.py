@@ -1,0 +1,175 @@
+"""The supervisor on the first host, for a group that is spread over several hosts.
+
+It decides when an epoch begins and ends, on all hosts together. It starts an epoch when all other nodes have joined and
+have ended the last one. The group is ready when all nodes are. When the epoch ends on one node, or a node is lost, this
+supervisor ends the epoch on all nodes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.cluster.listener import Listener
+from sglang_kevlar.cluster.multinode import coordination
+from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
+from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, encode
+from sglang_kevlar.cluster.protocol import GroupState, StateMessage
+from sglang_kevlar.cluster.sessions.frontend_session import Sessions
+from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined
+from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
+from sglang_kevlar.runtime.supervisor.commands import meeting_port
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+
+#: seconds between two log lines that name the missing nodes
+_LOG_INTERVAL = 30.0
+#: When this supervisor ends, it tells the other nodes to connect again after this many seconds.
+_RETRY = 0.5
+
+
+class Head(NodeSupervisor):
+    """Gives orders to the supervisors of the other nodes (`cluster.multinode.follower`)."""
+
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
+        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        assert plan.node is not None
+        self._nodes = coordination.Nodes(range(1, plan.node.count))
+        #: The number of each node that has joined, by its session.
+        self._ranks: dict[str, int] = {}
+        self._lost: EpochEnd | None = None
+        self._waiting = ""
+        self._told_at = 0.0
+        super().__init__(paths, plan, group, **how)
+
+    # -- the other nodes
+
+    def _connect(self) -> None:
+        super()._connect()
+        plan = self._plan
+        assert plan.node is not None and plan.node_configuration is not None
+        sessions = Sessions(f"head-{secrets.token_hex(8)}", plan.node_configuration, plan.kevlar.lease, takes="node")
+        self._listener = Listener(plan.node.head, keys.load(plan.kevlar.cluster_key_file), sessions, self._on_event)
+        here = split_address(self._listener.address)[0]
+        if keys.is_loopback(here) and not keys.is_loopback(split_address(plan.node.head)[0]):
+            raise ValueError(
+                f"it is {here} on this host, which no other host can reach; give an address that others reach"
+            )
+        for each in self._listener.sockets:
+            self._watch(each, lambda: None)  # this only wakes the loop, which then calls `_look_elsewhere`
+
+    def _disconnect(self) -> None:
+        self._listener.close("the first node ends", _RETRY)
+        super()._disconnect()
+
+    def _look_elsewhere(self) -> None:
+        self._listener.turn()
+        lost, self._lost = self._lost, None
+        if lost is not None and self._members and not self._ending:
+            self._end_epoch(lost)
+        self._ready_if_all()
+        self._look_here()  # whether the epoch is lost is for the frontend to say
+        self._act(self._nodes.held_up(self._local is not None and bool(self._local.held_up)))
+        self._waiting = "" if self._members or self._stop_deadline is not None else "; ".join(self._nodes.missing())
+        now = time.monotonic()
+        if self._waiting and now - self._told_at >= _LOG_INTERVAL:
+            self._told_at = now
+            self._log(f"waiting for other nodes ({self._waiting})")
+
+    def _on_event(self, event: Event) -> None:
+        if isinstance(event, Joined):
+            rank = self._rank_of(event.identity.name)
+            if rank is None:
+                self._listener.end(event.session, f"{event.identity.name} is no node of this group")
+                return
+            self._ranks[event.session] = rank
+            self._log(f"node {rank} ({event.identity.host}) has joined")
+            self._act(self._nodes.on_joined(rank, event.session, event.identity.host, event.state))
+        elif isinstance(event, StateMessage) and (rank := self._ranks.get(event.session)) is not None:
+            self._keep_counters(rank, event.state)
+            self._act(self._nodes.on_state(rank, event.state))
+        elif isinstance(event, Ended) and (rank := self._ranks.pop(event.session, None)) is not None:
+            kind: LossKind = "left" if event.kind == "left" else "network"
+            self._log(f"node {rank} is gone: {event.reason}")
+            self._act(self._nodes.on_left(rank, event.reason, kind))
+
+    def _rank_of(self, name: str) -> int | None:
+        assert self._plan.node is not None
+        return next((rank for rank in range(1, self._plan.node.count) if name == f"node{rank}"), None)
+
+    def _act(self, effects: Sequence[coordination.Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, coordination.Order):
+                self._listener.requests(effect.session, effect.after, encode(effect.start))
+            elif isinstance(effect, coordination.Kill):
+                self._listener.kill(effect.session, effect.epoch, effect.cause)
+            elif isinstance(effect, coordination.Tell):
+                self._listener.requests(
+                    effect.session, effect.epoch, encode(HeldUpElsewhereMessage(now=effect.held_up))
+                )
+            else:
+                self._lost = self._lost or effect
+
+    # -- an epoch
+
+    def _start_at(self) -> float:
+        return float("inf") if self._nodes.missing() else super()._start_at()
+
+    def _timeout_ms(self) -> int:
+        return min(super()._timeout_ms(), int(TICK * 1000))
+
+    def _meeting(self) -> MeetingMessage:
+        """Order all other nodes to start the epoch, too, and tell them where the ranks meet."""
+        assert self._plan.node is not None
+        host, port = split_address(self._plan.node.head)[0], meeting_port(self._plan, self._group)
+        self._lost = None
+        meeting = MeetingMessage(host=host, port=port)
+        self._act(self._nodes.begin(meeting))
+        return meeting
+
+    def _all_ready(self) -> bool:
+        return self._nodes.ready and super()._all_ready()
+
+    def _end_epoch(self, end: EpochEnd) -> None:
+        super()._end_epoch(end)
+        self._act(self._nodes.end(end.cause))
+
+    def _stop(self) -> None:
+        super()._stop()
+        self._act(self._nodes.end("the group shuts down"))
+
+    # -- reports
+
+    def _tell(self, report: GroupReportMessage) -> None:
+        cause = report.cause
+        if self._waiting and report.phase == "down":
+            cause = f"{cause}; {self._waiting}" if cause else self._waiting
+        there = {"busy_elsewhere": self._nodes.busy, "suspicions_elsewhere": self._nodes.suspicions}
+        super()._tell(msgspec.structs.replace(report, cause=cause, **there))
+
+    def _shadow_endpoints(self) -> list[str]:
+        node = self._plan.node
+        assert node is not None
+        share = len(self._plan.ranks)
+        said = [super()._shadow_endpoints()]
+        said += [state.shadow_endpoints if (state := self._nodes.state(r)) else [] for r in range(1, node.count)]
+        return [each for part in said for each in (part or [""] * share)] if any(said) else []
+
+    def _keep_counters(self, node: int, state: GroupState) -> None:
+        """Write another node's shadow counters to files on this host, where the gateway reads them."""
+        if self._phase != "ready":
+            return
+        first = node * len(self._plan.ranks)
+        for rank, counters in zip(state.shadow_ranks, state.shadow, strict=False):
+            if first <= rank < first + len(self._plan.ranks):
+                path = self._paths.shadow_counters(self._group, self._epoch, rank)
+                with contextlib.suppress(OSError):  # the disk is full: the group goes on without these figures
+                    write_whole(path, msgspec.json.encode(counters))

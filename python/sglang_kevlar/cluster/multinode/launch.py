@@ -1,0 +1,157 @@
+"""SGLang's own command for one model over several hosts: ``launch_server --nnodes --node-rank --dist-init-addr``.
+
+Each host runs the same command but for ``--node-rank``. Here they become one worker group over these hosts, which joins
+a frontend on the first host, as with `launch_worker_group --nnodes`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import signal
+import sys
+import time
+from collections.abc import Sequence
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.cluster.join_config import node_args
+from sglang_kevlar.config import address_flags, cli, given_flags
+from sglang_kevlar.config.plan import HOLD_FOR_ONLY_GROUP, NodeArgs
+from sglang_kevlar.runtime.launcher import main, signals
+from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
+
+_FLAGS = ("--nnodes", "--node-rank", "--dist-init-addr")
+#: flags of ours that say something of this host, and not of the server
+_OF_HOST = ("cluster_key_file", "host_label", "advertise")
+#: The frontend listens for its group at the port behind that of ``--dist-init-addr``.
+_NEXT_PORT = 1
+#: seconds before a launch is started again that something has killed
+_PAUSE = 1.0
+_PYTHON = (sys.executable, "-m")
+
+
+class LaunchesTogether:
+    """Runs several launches as one server: a frontend, and the group that joins it.
+
+    Each launch cleans up after itself, and ends when this process does. One that ends by itself ends all others. One
+    that was killed is started again.
+    """
+
+    def __init__(self, launches: Sequence[tuple[str, Sequence[str]]]) -> None:
+        """Name, module and arguments of each. They are told to end one after the other, in this order."""
+        self._commands = {name: [*_PYTHON, *command, "--owner-pid", str(os.getpid())] for name, command in launches}
+        self._running: dict[str, Child] = {}
+        self._due = dict.fromkeys(self._commands, 0.0)
+        self._ending = False
+        self._exit_status = 0
+        self._signals = signals.record()
+
+    def run(self) -> int:
+        """Returns the exit status of the launch that ended first."""
+        while self._running or not self._ending:
+            self._start_due()
+            self._wait()
+            for name, child in list(self._running.items()):
+                if (status := child.reap()) is not None:
+                    del self._running[name]
+                    self._on_exit(name, status)
+            reap_adopted([child.pid for child in self._running.values()])
+        return self._exit_status
+
+    def _start_due(self) -> None:
+        for name, due in list(self._due.items()):
+            if not self._ending and time.monotonic() >= due:
+                del self._due[name]
+                self._running[name] = spawn(name, self._commands[name])
+
+    def _wait(self) -> None:
+        left = min(self._due.values(), default=float("inf")) - time.monotonic()
+        ready, _, _ = select.select([self._signals], [], [], None if left == float("inf") else max(0.0, left))
+        if ready and any(map(_ends, self._signals.recv(64))):
+            if self._ending:  # the second signal: at once
+                for child in self._running.values():
+                    child.signal(signal.SIGTERM)
+            self._end_next()
+
+    def _on_exit(self, name: str, status: int) -> None:
+        if status < 0 and not self._ending:
+            main.log(f"{name} {describe_exit(status)}; next start in {_PAUSE:g} s")
+            self._due[name] = time.monotonic() + _PAUSE
+            return
+        self._exit_status = self._exit_status or max(0, status)
+        self._end_next()
+
+    def _end_next(self) -> None:
+        """The first launch that still runs is told to end. The next one follows when it has."""
+        self._ending = True
+        self._due.clear()
+        for name in self._commands:
+            if (child := self._running.get(name)) is not None:
+                child.signal(signal.SIGTERM)
+                return
+
+
+def _ends(number: int) -> bool:
+    return number != signal.SIGCHLD and not signals.is_habit(number)
+
+
+def split(argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
+    """The place of this host among the nodes, and the other arguments. None: the model is on this host alone.
+
+    Exits with 2 and a message that names the flag if a value is wrong.
+    """
+    if {"--stock", "-h", "--help"} & set(argv):
+        return None, list(argv)
+    ours, rest = cli.separate(argv, dict.fromkeys(_FLAGS, True))
+    parser = cli.FlagParser(cli.PROG)
+    parser.add_argument("--nnodes", type=int, default=1)
+    parser.add_argument("--node-rank", type=int, default=0)
+    parser.add_argument("--dist-init-addr")
+    given = parser.parse_args(ours)
+    return node_args(parser, given.nnodes, given.node_rank, given.dist_init_addr), list(rest)
+
+
+def run(node: NodeArgs, argv: Sequence[str]) -> int:
+    """Run this host's part until the end. ``argv``: all flags but those of the nodes. Returns the exit status."""
+    members = launches(node, argv)
+    return LaunchesTogether(members).run()
+
+
+def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]:
+    """What runs on this host: name, module and arguments. Exits with 2 if the flags cannot work."""
+    whole = given_flags.with_file(argv)
+    kevlar, theirs = cli.split_args(argv, given_flags.in_file(argv))
+    host, port = address_flags.address(node.head)
+    at = kevlar.listen or f"{host}:{port + _NEXT_PORT}"
+    if "worker_groups" not in cli.left_open(whole) and kevlar.worker_groups != 1:
+        cli.refuse("argument --nnodes: all hosts together are one worker group; leave --worker-groups out")
+    _check_key(kevlar.cluster_key_file, node.head)
+    ours, _ = cli.separate(whole, cli.options(type(kevlar).__struct_fields__))
+    of_host, _ = cli.separate(ours, cli.options(_OF_HOST))
+    place = ["--nnodes", str(node.count), "--node-rank", str(node.rank), "--dist-init-addr", node.head]
+    name = re.sub(r"[^A-Za-z0-9.-]", "-", f"nodes-{host}-{port}")[:64]
+    join = ["sglang_kevlar.cluster.join", "--join", at, "--name", name, *place, *of_host]
+    if node.rank > 0:
+        # The first node says what is equal; SGLang's flags are given too, so that a difference is an error.
+        return [("worker group", [*join, *theirs])]
+    server = ["sglang_kevlar.runtime.launcher.main", *ours, "--worker-groups", "0", *theirs]
+    if kevlar.listen is None:
+        server += ["--listen", at]
+    if "hold_timeout" in cli.left_open(whole):
+        server += ["--hold-timeout", f"{HOLD_FOR_ONLY_GROUP:g}"]
+    return [("frontend", server), ("worker group", join)]
+
+
+def _check_key(key_file: str | None, head: str) -> None:
+    if cli.key_problem(key_file, "--dist-init-addr", head) is None:
+        return
+    try:
+        keys.load(key_file)
+    except keys.KeyProblem as error:
+        cli.refuse(f"argument --cluster-key-file: {error}")
+    cli.refuse(
+        "argument --nnodes: the hosts need a key in common, by which they know and trust each other. Type this on each "
+        "of them first (the key is a new one):\n\n"
+        f"  export {keys.ENVIRONMENT}='{keys.generate()}'\n"
+    )

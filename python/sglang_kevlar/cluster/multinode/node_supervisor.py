@@ -1,0 +1,113 @@
+"""The supervisor on one of several hosts of a group: what `cluster.multinode.head` and `cluster.multinode.follower`
+have in common."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core.failure_detection import CALM_INTERVAL, HELD_UP, EpochWatch, Loss, lasts_long
+from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
+from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
+from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
+from sglang_kevlar.runtime.supervisor.commands import engine_commands
+from sglang_kevlar.runtime.supervisor.main import Supervisor
+
+
+class LocalWatch:
+    """Watches the ranks of this host in one epoch that is ready. The supervisor itself sees when one of them ends.
+
+    On the first node, the `GroupMonitor` of a frontend or gateway finds the ranks that hang or are stopped.
+    """
+
+    def __init__(self, args: KevlarArgs, paths: Paths, group: int, epoch: int, members: Iterable[ProcessRef]) -> None:
+        self._args = args
+        self._evidence = EpochWatch(args, time.monotonic())
+        self._processes: list[ProcessWatch] = []
+        for ref in members:
+            try:
+                self._processes.append(ProcessWatch(ref, paths.heartbeat(group, epoch, ref.name)))
+            except OSError:
+                continue  # the process is dead, and its supervisor is about to see that
+        self._compilers = CompilerWatch(lambda: [os.getpid()])
+        #: when `look` is to be called again
+        self.next_look = 0.0
+        #: whether a rank here is in a long phase, for which ranks of other nodes may wait
+        self.busy = False
+
+    @property
+    def held_up(self) -> list[str]:
+        """A suspicion for each rank here that a debugger or a CPU limiter holds up."""
+        return self._evidence.held_up
+
+    def look(self, now: float, held_up_elsewhere: bool = False) -> Loss | None:
+        """``held_up_elsewhere``: whether ranks here may wait for one of another node that is held up."""
+        self.next_look = now + CALM_INTERVAL
+        # An idle rank waits for the first rank, which runs on another node. That node judges the first rank.
+        obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE, compilers=self._compilers)
+        self.busy = any(lasts_long(beat, self._args, now) for beat in obs.beats.values())
+        self._evidence.on_report(suspicions_elsewhere=[f"another node {HELD_UP}"] if held_up_elsewhere else [])
+        return self._evidence.observe(obs, now)
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.close()
+
+
+class _Handler(logging.Handler):
+    def __init__(self, write: Callable[[str], None]) -> None:
+        super().__init__(logging.WARNING)
+        self._write = write
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._write(self.format(record))
+
+
+def log_by(write: Callable[[str], None]) -> None:
+    """Write all log records of our package from WARNING on with ``write``, which never waits for the terminal."""
+    logger = logging.getLogger("sglang_kevlar")
+    logger.handlers = [_Handler(write)]
+    logger.propagate = False
+
+
+class NodeSupervisor(Supervisor):
+    """Watches the ranks of its host while their epoch is ready."""
+
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
+        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        #: None while no epoch is ready
+        self._local: LocalWatch | None = None
+        super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._meeting, **how)
+        log_by(self._log)
+        self._phase = "down"
+
+    @abstractmethod
+    def _meeting(self) -> MeetingMessage:
+        """Where the ranks of the next epoch meet."""
+
+    def _disconnect(self) -> None:
+        self._end_local_watch()
+        super()._disconnect()
+
+    def _end_local_watch(self) -> None:
+        if self._local is not None:
+            self._local.close()
+            self._local = None
+
+    def _look_here(self, held_up_elsewhere: bool = False) -> Loss | None:
+        """Check whether the processes of this node are alive and make progress."""
+        if self._phase != "ready":
+            self._end_local_watch()
+            return None
+        now = time.monotonic()
+        if self._local is None:
+            members = [ProcessRef(m.name, *m.process.identity) for m in self._members.values()]
+            self._local = LocalWatch(self._plan.kevlar, self._paths, self._group, self._epoch, members)
+        return self._local.look(now, held_up_elsewhere) if now >= self._local.next_look else None

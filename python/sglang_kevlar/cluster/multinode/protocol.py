@@ -1,0 +1,36 @@
+"""Orders of the first node of a group on several hosts to the other nodes.
+
+They come inside `cluster.protocol.RequestsMessage`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from sglang_kevlar.cluster.protocol import Short
+
+
+class MeetingMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="start"):
+    """Start the ranks of this node. Those of all nodes meet at this address, which is new for each epoch."""
+
+    #: None: this host, for a group that is on no other
+    host: Short | None = None
+    port: Annotated[int, Meta(ge=1, le=65535)]
+
+
+class HeldUpElsewhereMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="held_up"):
+    """Whether a debugger or a CPU limiter holds up a rank of another node, for which the ranks of this one may wait."""
+
+    now: bool
+
+
+def encode(order: MeetingMessage | HeldUpElsewhereMessage) -> bytes:
+    return msgspec.msgpack.encode(order)
+
+
+def decode(payload: bytes) -> MeetingMessage | HeldUpElsewhereMessage:
+    """Raises ValueError."""
+    return msgspec.msgpack.decode(payload, type=MeetingMessage | HeldUpElsewhereMessage)

@@ -1,0 +1,51 @@
+"""Asks a frontend one question, without joining it."""
+
+from __future__ import annotations
+
+import secrets
+import time
+
+import zmq
+
+from sglang_kevlar.cluster.keys import ClusterKey
+from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, encode
+from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
+
+#: seconds within which a connection and an answer have to come
+ANSWER_TIME = 5.0
+
+
+class NoAnswer(Exception):
+    """The message says why."""
+
+
+def session() -> str:
+    """A name for the question."""
+    return f"ask-{secrets.token_hex(8)}"
+
+
+def ask(
+    context: zmq.Context[zmq.Socket[bytes]],
+    address: str,
+    key: ClusterKey | None,
+    message: AskMessage | AskWeightsMessage,
+) -> bytes:
+    """The frame with the answer. Raises NoAnswer, and KeyProblem without a key that the address needs."""
+    try:
+        dealer = Dealer(context, address, key)
+    except zmq.ZMQError as error:
+        raise NoAnswer(str(error)) from error
+    deadline = time.monotonic() + ANSWER_TIME
+    try:
+        while time.monotonic() < deadline:
+            wait(dealer.sockets, min(0.2, deadline - time.monotonic()))
+            for arrival in dealer.read()[0]:
+                if isinstance(arrival, Connected):
+                    dealer.send(encode(message))
+                elif isinstance(arrival, Closed):
+                    raise NoAnswer(arrival.reason)
+                elif isinstance(arrival, Frame):
+                    return arrival.data
+        raise NoAnswer("no answer")
+    finally:
+        dealer.close()

@@ -1,0 +1,146 @@
+"""The groups on other hosts, as one frontend knows them. `core.membership` does the same for groups of this host.
+
+The frontend cannot see the processes of such a group. All that it knows came over the session with the group's gateway.
+It gives each group an id, which stays with the group's name while the frontend lives. When a group joins again, that is
+a new epoch. So nothing of an ended session can be taken for the new one.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from sglang_kevlar.cluster.protocol import GroupState, Identity
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
+
+#: seconds after which a lost group that did not come back is forgotten
+FORGET_AFTER = 600.0
+#: How many names of groups that are gone are remembered with their ids. Then the id of the one that has been away for
+#: longest goes to another group: each has dozens of metrics.
+MAX_GONE = 32
+
+Link = Literal["up", "silent", "down"]
+
+
+class JoinedGroup(KnownGroup):
+    """A group on another host. Its own frontend counts its epochs, and uses no number twice for one id."""
+
+    def __init__(self, group: int, name: str, args: KevlarArgs) -> None:
+        super().__init__(group, "active", args)
+        self.name = name
+        self.host = ""
+        #: version of the SGLang-Kevlar that runs the group
+        self.version = ""
+        self.link: Link = "down"
+        #: None while the group is not connected
+        self.session: str | None = None
+        #: what the group said last
+        self.state: GroupState | None = None
+        self.away_since: float | None = None
+
+    def is_primary(self) -> bool:
+        """Whether this frontend may change the group, and may choose where its KV is copied."""
+        return self.state is not None and self.state.primary
+
+
+class JoinedGroups(GroupTable[JoinedGroup]):
+    """All groups on other hosts. Their ids begin with ``first``."""
+
+    def __init__(self, args: KevlarArgs, first: int) -> None:
+        super().__init__(args)
+        self._first = first
+        #: id and last epoch by name; the name heard of last comes last
+        self._ids: dict[str, tuple[int, int]] = {}
+        self._sessions: dict[str, JoinedGroup] = {}
+
+    def of_session(self, session: str) -> JoinedGroup | None:
+        return self._sessions.get(session)
+
+    # ---- what sessions say ---------------------------------------------------------------------------------------
+
+    def joined(self, session: str, identity: Identity, state: GroupState, now: float, version: str = "") -> list[Event]:
+        """A session with a group has begun. The last session of the same name must have ended."""
+        g = self._group(identity.name)
+        assert g.session is None, f"group {g.name} joined twice"
+        g.session, g.link, g.host, g.away_since = session, "up", identity.host, None
+        g.version = version
+        self._sessions[session] = g
+        g.state = None
+        return self._apply(g, state, now)
+
+    def on_state(self, session: str, state: GroupState, now: float) -> list[Event]:
+        g = self._sessions.get(session)
+        return [] if g is None else self._apply(g, state, now)
+
+    def on_silence(self, session: str, silent: bool) -> list[Event]:
+        """The session has been silent for longer than usual, or speaks again."""
+        g = self._sessions.get(session)
+        if g is None:
+            return []
+        g.link = "silent" if silent else "up"
+        return self._update_suspicions(g)
+
+    def ended(self, session: str, kind: LossKind, cause: str, since: float, now: float) -> list[Event]:
+        """A session has ended. A group that ``left`` on purpose is forgotten. A lost one still counts as missing."""
+        g = self._sessions.pop(session, None)
+        if g is None:
+            return []
+        events = self._lose(g, Loss(kind, cause, since), now, kill=False)
+        g.session, g.link, g.away_since = None, "down", now
+        g.life.watch.suspicions = ()
+        if kind == "left":
+            self._forget(g)
+        return events
+
+    def forget_missing(self, now: float) -> None:
+        for g in list(self.groups.values()):
+            if g.away_since is not None and now - g.away_since >= FORGET_AFTER:
+                self._forget(g)
+
+    # ---- one group -----------------------------------------------------------------------------------------------
+
+    def _group(self, name: str) -> JoinedGroup:
+        group, epoch = self._ids.pop(name) if name in self._ids else self._free_id()
+        self._ids[name] = (group, epoch)
+        g = self.groups.get(group)
+        if g is None:
+            g = self.groups[group] = JoinedGroup(group, name, self._args)
+            g.life.epoch = epoch
+        return g
+
+    def _free_id(self) -> tuple[int, int]:
+        """An id, and the last epoch of it."""
+        gone = [name for name, (group, _) in self._ids.items() if group not in self.groups]
+        return self._ids.pop(gone[0]) if len(gone) > MAX_GONE else (self._first + len(self._ids), 0)
+
+    def _forget(self, g: JoinedGroup) -> None:
+        assert g.session is None
+        del self.groups[g.id]
+
+    def _apply(self, g: JoinedGroup, state: GroupState, now: float) -> list[Event]:
+        events: list[Event] = []
+        if g.state is None or g.state.epoch != state.epoch:
+            events += self._lose(g, Loss("report", f"superseded by its epoch {state.epoch}", now), now, kill=False)
+            self._begin(g, g.epoch + 1, now)
+            self._ids[g.name] = (g.id, g.epoch)
+        was_primary = g.is_primary()
+        g.state, g.role = state, state.role
+        events += self._on_phase(g, state.phase, state.cause, state.kind, now)
+        if g.life.state == "starting":
+            g.life.cause = state.cause
+            if state.phase == "ready":
+                g.life.become_ready()
+                events.append(GroupReady(g.life, state.init_info or {}, state.shadow_endpoints))
+        elif g.life.is_ready and was_primary != g.is_primary():
+            events.append(GroupChanged(g.id, g.epoch))
+        return events + self._update_suspicions(g)
+
+    def _update_suspicions(self, g: JoinedGroup) -> list[Event]:
+        """Judge anew whether the group is suspect: its gateway watches the processes, and we notice a silent host."""
+        g.life.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
+        if g.link == "silent":
+            g.life.watch.suspicions += ("its host is silent",)
+        return self._tell_suspicion(g)

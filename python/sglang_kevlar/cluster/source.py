@@ -1,0 +1,270 @@
+"""Worker groups of other hosts, which are reached over sessions (`cluster.listener`).
+
+This module turns the events of sessions into events for `Failover`, opens channels to the groups, and sends them
+orders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import msgspec
+from sglang.srt.managers.load_snapshot import LoadSnapshot
+
+from sglang_kevlar.cluster import keys, wire
+from sglang_kevlar.cluster.channel import SessionChannel
+from sglang_kevlar.cluster.listener import Listener
+from sglang_kevlar.cluster.protocol import MAX_WHOLE_BYTES, Identity, OutputsMessage, Setup, StateMessage
+from sglang_kevlar.cluster.sessions.frontend_session import Sessions
+from sglang_kevlar.cluster.sessions.link import Ended, Joined, Suspect, Trusted
+from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
+from sglang_kevlar.cluster.sessions.table import JoinedGroup, JoinedGroups
+from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_messages import FOR_PROMPTS, KillGroupMessage
+from sglang_kevlar.core.group_source import CannotSend, GroupSource, processes
+from sglang_kevlar.core.membership import Event, GroupReady
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.kv.replication.status import summary
+from sglang_kevlar.router.external.table import LEAVES
+from sglang_kevlar.streams.peers.links import PeerLinks
+
+logger = logging.getLogger(__name__)
+
+#: seconds between two looks for groups that have been gone for so long that they are forgotten
+FORGET_INTERVAL = 10.0
+#: When this frontend ends, it tells its groups to connect again after this many seconds: to the one that replaces it.
+RETRY = 0.5
+PIECE = 4 << 20
+#: A piece is sent while fewer bytes than this are on their way. On a line of 100 Mbit/s they take 1.3 seconds.
+ON_THE_WAY = 16 << 20
+#: seconds between two looks whether something has arrived
+POLL = 0.02
+
+
+class InPieces:
+    """Sends payloads to one group, in the order of the calls: large ones in pieces, and no faster than they arrive.
+
+    The features of one image are larger than a frame may be. And a beat that waits behind all images of a second comes
+    too late, so that a group would be lost that only has a slow line.
+    """
+
+    def __init__(self, send: Callable[[bytes, bool], None], unread: Callable[[], int]) -> None:
+        """``send`` takes a piece, and whether more of the same payload follow. ``unread``: how many bytes have not
+        arrived yet, as far as we know."""
+        self._send = send
+        self._unread = unread
+        self._waiting: deque[tuple[bytes, bool]] = deque()
+        self._bytes = 0
+
+    def __call__(self, payload: bytes) -> None:
+        """Raises ValueError if the payload is too large for any group on another host."""
+        size = len(payload)
+        if size > MAX_WHOLE_BYTES:
+            raise ValueError(f"{size} bytes cannot be sent to another host, at most {MAX_WHOLE_BYTES}")
+        if not self._waiting and size <= PIECE:
+            self._send(payload, False)
+            return
+        waited = bool(self._waiting)
+        self._waiting.extend((payload[at : at + PIECE], at + PIECE < size) for at in range(0, size, PIECE))
+        self._bytes += size
+        if not waited:
+            self._go_on()
+
+    def _go_on(self) -> None:
+        # If the group does not read, the session's own limit ends it.
+        while self._waiting and (self._unread() < ON_THE_WAY or self._bytes > 2 * MAX_WHOLE_BYTES):
+            piece, more = self._waiting.popleft()
+            self._bytes -= len(piece)
+            self._send(piece, more)
+        if self._waiting:
+            asyncio.get_running_loop().call_later(POLL, self._go_on)
+
+
+def listener_of(
+    plan: LaunchPlan, on_event: Callable[[SessionEvent], None], identity: Identity | None = None
+) -> Listener:
+    """Listens for groups that join. Raises KeyProblem, or zmq.ZMQError.
+
+    ``identity`` is this frontend's, and is given when it has peers, which dial the same address.
+    """
+    args = plan.kevlar
+    assert args.listen is not None and plan.configuration is not None
+    setup = Setup(argv=plan.argv, kevlar=msgspec.to_builtins(args))
+    # The sessions have the name of the launch and not of this process: a frontend that replaces this one knows which
+    # weights and adapters were changed at run time, so groups may treat both as the same.
+    sessions = Sessions(plan.launch_id, plan.configuration, args.lease, setup, identity)
+    return Listener(args.listen, keys.load(args.cluster_key_file), sessions, on_event)
+
+
+class GroupSessions(GroupSource):
+    table: JoinedGroups
+
+    def __init__(self, plan: LaunchPlan, on_event: Callable[[Event], None], identity: Identity | None = None) -> None:
+        first = plan.kevlar.worker_groups + len(plan.kevlar.worker_urls)
+        super().__init__(JoinedGroups(plan.kevlar, first), on_event)
+        self._identity = identity
+        #: sessions with other frontends, which come through the same listener (--peers)
+        self.links: PeerLinks | None = None
+        self._ranks = plan.tp_size * plan.pp_size
+        self._channels: dict[int, SessionChannel] = {}
+        self._plan = plan
+        #: None before `start`
+        self._listener: Listener | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        # The listener is made here and not in `__init__`, because `server.engine_launch` uses its port until now.
+        self._listener = listener_of(self._plan, self._on_session, self._identity)
+        self._listener.start()
+        self._forget_missing()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._listener is not None:
+            self._listener.close("the frontend ends", RETRY)
+            self._listener = None
+
+    # ---- what the frontend asks ----------------------------------------------------------------------------------
+
+    def open(self, ready: GroupReady) -> SessionChannel:
+        life, current = ready.life, ready.life.known
+        assert isinstance(current, JoinedGroup) and current.session is not None and current.state is not None
+        session, theirs, listener = current.session, current.state.epoch, self.listener
+        in_pieces = InPieces(partial(listener.requests, session, theirs), partial(listener.unread, session))
+
+        def send(payload: bytes) -> None:
+            try:
+                in_pieces(payload)
+            except ValueError as too_large:
+                raise CannotSend(str(too_large)) from too_large
+
+        place = Place(
+            current.name,
+            host=current.host,
+            local=False,
+            standby=current.role == "standby",
+            for_prompts=bool(ready.init_info.get(FOR_PROMPTS)),
+            version=current.version,
+            endpoints=tuple(ready.shadow_endpoints),
+        )
+        load = partial(_load, current, life)
+        # With several frontends, none may change weights or adapters, because the others would not know of it.
+        may_change = self._plan.kevlar.peers is None
+        channel = SessionChannel(life, place, send, load, current.is_primary, may_change)
+        self._channels = {group: other for group, other in self._channels.items() if not other.closed}
+        self._channels[life.group] = channel
+        return channel
+
+    def offer_weights(self, group: int, endpoints: object) -> None:
+        """Tell groups that start where the ranks of this one offer their weights. It may be of this host or another."""
+        known = self.listener.sessions.weights
+        for gone in [g for g in known if g >= self._plan.kevlar.worker_groups and g not in self.table.groups]:
+            del known[gone]
+        known[group] = [str(each) for each in endpoints] if isinstance(endpoints, list) and any(endpoints) else []
+
+    def end(self, order: KillGroupMessage) -> None:
+        g = self.table.groups.get(order.group)
+        if g is not None and g.session is not None and g.state is not None and g.epoch == order.epoch:
+            self.listener.kill(g.session, g.state.epoch, order.cause, planned=order.planned)
+
+    def loads(self) -> Iterator[tuple[int, str, LoadSnapshot]]:
+        """See `WorkerGroups.loads`."""
+        for g in self.table.groups.values():
+            if g.session is not None and (load := _load(g, g.life)) is not None:
+                yield g.id, g.name, load
+
+    def let_go(self, group: int) -> None:
+        """See `WorkerGroups.let_go`."""
+        g = self.table.groups.get(group)
+        if g is not None and g.session is not None:
+            g.withheld = LEAVES
+            self.listener.end(g.session, "it leaves, and has no request of this frontend any more")
+
+    def describe(self, group: JoinedGroup) -> dict[str, Any]:
+        state = group.state if group.session is not None else None
+        return {
+            "pids": processes({} if state is None else state.pids, "gateway", "launcher"),
+            "name": group.name,
+            "host": group.host,
+            "version": group.version,
+            "link": group.link,
+            "shadow": None if state is None else summary(state.shadow, self._ranks),
+            "kv": None,  # which is known on its own host only
+        }
+
+    # ---- events of sessions --------------------------------------------------------------------------------------
+
+    def _on_session(self, event: SessionEvent) -> None:
+        now = time.monotonic()
+        if self.links is not None and self.links.on_session(event):
+            return
+        if isinstance(event, OutputsMessage):
+            self._outputs(event)
+        elif isinstance(event, StateMessage):
+            self.act(self.table.on_state(event.session, event.state, now))
+        elif isinstance(event, Joined):
+            identity = event.identity
+            events = self.table.joined(event.session, identity, event.state, now, event.version)
+            group = self.table.of_session(event.session)
+            assert group is not None
+            logger.info(
+                "worker group %d joined: %s on host %s, version %s",
+                group.id,
+                identity.name,
+                identity.host,
+                event.version,
+            )
+            self.act(events)
+        elif isinstance(event, Suspect | Trusted):
+            self.act(self.table.on_silence(event.session, isinstance(event, Suspect)))
+        elif isinstance(event, Ended):
+            self._ended(event, now)
+
+    def _ended(self, event: Ended, now: float) -> None:
+        g = self.table.of_session(event.session)
+        if g is None:
+            return
+        logger.info("the session with worker group %d (%s) ended: %s: %s", g.id, g.name, event.kind, event.reason)
+        kind: Any = "left" if event.kind == "left" or g.withheld == LEAVES else "network"
+        self.act(self.table.ended(event.session, kind, f"{event.kind}: {event.reason}", event.since, now))
+
+    def _outputs(self, event: OutputsMessage) -> None:
+        g = self.table.of_session(event.session)
+        if g is None or not g.life.is_ready:
+            return
+        channel = self._channels.get(g.id)
+        if channel is None or channel.life is not g.life or channel.closed:
+            return
+        try:
+            message = wire.decode_answer(event.payload)
+        except wire.NotForNetwork as problem:
+            self.listener.end(event.session, f"an output that cannot be read: {problem}")
+            return
+        if not channel.put(message):
+            self.listener.end(event.session, "this frontend does not keep up with its outputs")
+
+    @property
+    def listener(self) -> Listener:
+        assert self._listener is not None, "sessions come from it"
+        return self._listener
+
+    def _forget_missing(self) -> None:
+        self.table.forget_missing(time.monotonic())
+        self._timer = asyncio.get_running_loop().call_later(FORGET_INTERVAL, self._forget_missing)
+
+
+def _load(g: JoinedGroup, life: GroupLife) -> LoadSnapshot | None:
+    if g.life is not life or g.state is None or not g.state.loads:
+        return None
+    try:
+        return msgspec.convert(g.state.loads[0], LoadSnapshot)
+    except msgspec.ValidationError:
+        return None

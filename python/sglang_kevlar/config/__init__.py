@@ -1,0 +1,1 @@
+"""Flags, the checks of a launch, the support table, and the launch plan that every process loads."""

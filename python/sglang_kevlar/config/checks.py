@@ -1,0 +1,120 @@
+"""Refuses launches that cannot work, before anything starts."""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import os
+from pathlib import Path
+from typing import Any
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.install_engine import driver, host
+from sglang_kevlar.kv import transport
+
+logger = logging.getLogger(__name__)
+
+#: SGLang's code for these models gives each rank a share of all heads, also where attention is data-parallel. So their
+#: ranks end at the first request.
+_WHOLE_ATTENTION = """
+    LlamaForCausalLM MistralForCausalLM MixtralForCausalLM Phi3ForCausalLM InternLM3ForCausalLM IQuestCoderForCausalLM
+""".split()  # noqa: SIM905 - a list of that would be longer
+_WEIGHTS = (".safetensors", ".bin", ".pt")
+
+
+class LaunchRefused(Exception):
+    """This launch cannot work. The message is for the operator."""
+
+
+def shadow(kevlar: KevlarArgs) -> None:
+    try:
+        if kevlar.shadow_memory and (kevlar.worker_groups > 1 or kevlar.advertise is not None):
+            transport.require(kevlar.shadow_transport)
+        key = keys.load(kevlar.cluster_key_file)
+    except transport.TransportError as error:
+        raise LaunchRefused(f"--shadow-transport {kevlar.shadow_transport}: {error}") from error
+    except keys.KeyProblem as error:
+        raise LaunchRefused(str(error)) from error
+    if kevlar.advertise is not None and key is None and not keys.is_loopback(kevlar.advertise):
+        raise LaunchRefused(
+            f"--advertise {kevlar.advertise}: others reach this address, so --cluster-key-file or {keys.ENVIRONMENT} "
+            "is needed"
+        )
+
+
+def peers(kevlar: KevlarArgs, batch_notify_size: int) -> None:
+    # When a frontend continues another one's stream, it gives its endpoint the
+    # messages of an output one after the other. Below 2, upstream lets the endpoint
+    # make an event of each message. These events would differ from the first ones.
+    if kevlar.peers is not None and batch_notify_size < 2:
+        raise LaunchRefused(
+            f"--batch-notify-size {batch_notify_size}: with --peers it must be at least 2, or a frontend that goes on "
+            "with another one's streams makes other events of them"
+        )
+
+
+def weights(model_path: str, load_format: str) -> None:
+    """Fail now, and not when all processes have loaded SGLang's code."""
+    folder = Path(model_path)
+    if load_format == "auto" and folder.is_dir() and not any(file.suffix in _WEIGHTS for file in folder.rglob("*")):
+        raise LaunchRefused(f"--model-path {model_path}: there are no weights in this folder ({', '.join(_WEIGHTS)})")
+
+
+def tracing(enabled: bool) -> None:
+    """SGLang looks for these packages when the server is about to listen."""
+    try:
+        found = importlib.util.find_spec("opentelemetry.exporter.otlp.proto.grpc")
+    except ModuleNotFoundError:
+        found = None
+    if enabled and found is None:
+        raise LaunchRefused("--enable-trace: needs pip install 'sglang-kevlar[tracing]'")
+
+
+def attention_parts(parts: int, model_config: Any) -> None:
+    """``model_config``: upstream's configuration of the model; None if there is no model to load."""
+    if parts == 1 or model_config is None:
+        return
+    if found := [name for name in model_config.hf_config.architectures or () if name in _WHOLE_ATTENTION]:
+        raise LaunchRefused(
+            f"--attn-dp-size {parts}: SGLang has no data-parallel attention for {found[0]}, and its ranks would end at "
+            "the first request; leave the flag out, or use --worker-groups for more copies of the model"
+        )
+
+
+def why_no_gpu(device: str | None) -> str:
+    """Why the ranks compute on the CPU; empty if they do not, or if the operator wants that.
+
+    ``device``: the value of upstream's --device. Raises LaunchRefused where a GPU was meant to serve, and cannot.
+    """
+    import torch
+
+    if device not in (None, "cuda") or torch.accelerator.is_available():
+        return ""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return "CUDA_VISIBLE_DEVICES hides all GPUs"
+    if not driver.lists_gpu():
+        if host.installed_device() == "cuda":
+            logger.warning("SGLang is installed for a GPU, and none was found. So it computes on the CPU.")
+        return "no GPU was found"
+    if host.installed_device() == "cpu":
+        return f"SGLang is installed for that; for the GPU: {host.COMMAND} --device cuda"
+    raise LaunchRefused(
+        f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
+        "(--device cpu serves on the CPU)"
+    )
+
+
+def _why_unseen(cuda: str | None) -> str:
+    """``cuda``: the release that PyTorch is built for."""
+    if cuda is None:
+        return f"it is built for CPUs; {host.COMMAND} --device cuda installs another"
+    if problem := driver.too_old_for(cuda):
+        return problem
+    import torch
+
+    try:
+        torch.cuda.init()
+    except (RuntimeError, AssertionError) as error:
+        return str(error).partition("\n")[0]
+    return "the devices may be in use or broken"

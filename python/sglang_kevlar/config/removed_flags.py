@@ -1,0 +1,47 @@
+"""Lets a command that was written for an earlier SGLang release start on the installed one."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+
+from sglang_kevlar.config import cli, given_flags
+from sglang_kevlar.config.plan import EXIT_CONFIG
+from sglang_kevlar.upstream.releases import UpstreamMismatch, release
+from sglang_kevlar.upstream.translation import CannotTranslateError
+
+
+def translated(argv: Sequence[str]) -> list[str]:
+    """``argv`` for the installed SGLang. This also changes the environment variables that the release has removed.
+
+    Prints one warning with all changes. Exits if an option has no successor, or the release is not supported.
+    """
+    try:
+        from sglang_kevlar.upstream.adapter import flags_api
+
+        # SGLang reads the file of --config itself, so a file with a removed option has to move to the command line.
+        result = flags_api.translate([*given_flags.in_file(argv), *_without_file(argv)], os.environ)
+    except CannotTranslateError as error:
+        cli.refuse(str(error))
+    except UpstreamMismatch as mismatch:
+        print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
+        raise SystemExit(EXIT_CONFIG) from None
+    if not result.changes:
+        return list(argv)
+    changes = "; ".join(result.changes)
+    print(
+        f"sglang-kevlar: warning: translated options that SGLang {release()} lacks: {changes}",
+        file=sys.stderr,
+    )
+    for name, value in result.variables.items():
+        if value is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = value
+    return result.argv
+
+
+def _without_file(argv: Sequence[str]) -> list[str]:
+    at = argv.index("--config") if "--config" in argv else len(argv)
+    return [*argv[:at], *argv[at + 2 :]]

@@ -1,0 +1,35 @@
+"""Says whether the next epoch of a group can be made while the present one serves
+(`runtime.supervisor.warm_standby`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.upstream import contract
+
+
+def why_no_next_epoch(plan: LaunchPlan, decided: Any) -> str | None:
+    """Why it cannot, or None if it can. ``decided``: SGLang's arguments that are in effect."""
+    if plan.kevlar.worker_groups == 0:
+        return "this launch has no groups"
+    reasons = {
+        "--next-epoch off": plan.kevlar.next_epoch == "off",
+        "SGLang's transfer of KV has ports that no two processes can have": plan.transfers_kv,
+        "--kv-events-config and --enable-forward-pass-metrics have such ports, too": (
+            decided.kv_events_config is not None or decided.enable_forward_pass_metrics
+        ),
+        "--gated-launch-port holds back the start": decided.gated_launch_port is not None,
+        "on a GPU it was not shown to work (--next-epoch on)": plan.on_device and plan.kevlar.next_epoch != "on",
+        "--enable-memory-saver releases memory that both would use": decided.enable_memory_saver,
+        "--disaggregation-mode": decided.disaggregation_mode != "null",
+        "--enable-hierarchical-cache would take its memory twice": decided.enable_hierarchical_cache,
+    }
+    reason = next((reason for reason, holds in reasons.items() if holds), None)
+    if reason is None and not contract.holds_or_warn("warm-standby"):
+        return "this SGLang release has changed what a warm standby needs"
+    if reason is None and plan.on_device:  # where no second KV pool has room
+        from sglang_kevlar.kv.persistent.startup import why_not
+
+        return why_not(plan, decided)
+    return reason

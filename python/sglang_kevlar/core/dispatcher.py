@@ -1,0 +1,482 @@
+"""Where each request is: on one worker group, or in the hold queue. The journal records which.
+
+A request enters by `Requests.open` and `Requests.place`, and leaves when `Requests.close` is called for it: after its
+last output, its abort or its refusal. No method here waits. `core.failover` calls them when a group is lost or
+joins, and `core.output_processor` when a group sends something.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine, Hashable
+from functools import partial
+from typing import Any
+
+from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.group_source import CannotSend, Channel
+from sglang_kevlar.core.in_flight import Call, InFlight, TokenizedRequest
+from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.poison_cache import Culprits
+from sglang_kevlar.core.response_sink import ClientSide
+from sglang_kevlar.core.resumability import ModelFacts, why_left_behind
+from sglang_kevlar.core.weights_name import WeightsName
+from sglang_kevlar.kv.disaggregation.roles import role_for
+from sglang_kevlar.observability.events import FailoverEvents
+from sglang_kevlar.router.external import continuation
+from sglang_kevlar.server.client_sessions import ClientSessions
+from sglang_kevlar.upstream import state
+
+logger = logging.getLogger(__name__)
+
+#: seconds that a client is told to wait after a 503
+RETRY_AFTER = 5
+#: The event loop gives held requests to groups in portions, so that other streams get their tokens in between. One
+#: portion has this many context tokens, which take some milliseconds. Sending a request costs as much as
+#: ``REQUEST_COST`` tokens besides its own.
+GIVEN_AT_ONCE = 300_000
+REQUEST_COST = 8192
+#: so many requests of a batch, or of those that are held, are ended in one turn of the event loop
+ABORTED_AT_ONCE = 128
+#: an exception's text may repeat a whole prompt
+MAX_MESSAGE_LENGTH = 500
+
+NOT_SERVED = "the weights that it began with are no longer served"
+
+
+class Requests:
+    """Accepts requests, holds those that no group can take, gives them to groups, and ends them."""
+
+    def __init__(
+        self,
+        clients: ClientSide,
+        groups: ConnectedGroups,
+        args: KevlarArgs,
+        incarnation: str,
+        events: FailoverEvents,
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        mark: str = "",
+    ) -> None:
+        """``spawn`` runs a coroutine as a task whose errors end this frontend. ``mark``: see `Journal`."""
+        self._args = args
+        self._clients = clients
+        self._groups = groups
+        self._events = events
+        self._spawn = spawn
+        self.journal = Journal(args, incarnation, mark)
+        self.in_flight: dict[str, InFlight] = {}
+        self.hold = HoldQueue(args, self._likeness)
+        self.trials = SuspectTrials()
+        self.culprits = Culprits()
+        self.sessions = ClientSessions(groups)
+        self.model = ModelFacts()
+        #: ids of requests in flight that were moved; `KevlarTokenizerManager` says so in their answers
+        self.redirected: set[str] = set()
+        #: calls that have not ended, and of which at least one request was opened
+        self.calls: set[Call] = set()
+        #: whether `_pump_rest` is running
+        self._pumping = False
+        #: the way of requests that end together: those that are held, and the parts of a batch
+        self._endings = Gate(ABORTED_AT_ONCE)
+
+    # ---- requests come -------------------------------------------------------------------------------------------
+
+    def open(
+        self, message: TokenizedRequest, outcome: RequestOutcome | None, pinned_group: int | None, call: Call | None
+    ) -> InFlight:
+        """Begin the journal of a request. `place` then gives it to a group."""
+        bound_to = self.sessions.group_of(message)
+        generates = isinstance(message, TokenizedGenerateReqInput)
+        namesake = self.in_flight.get(message.rid)
+        if namesake is not None and namesake.ended:
+            self.close(namesake.entry)
+        if call is not None and call.weights is None:
+            pinned = None if pinned_group is None else self._groups.router.groups.get(pinned_group)
+            call.weights = self.journal.weights if pinned is None else pinned.life.weights
+            self.calls.add(call)
+        entry = self.journal.open(
+            message.rid,
+            prompt_tokens=len(message.input_ids or ()),
+            max_new_tokens=message.sampling_params.max_new_tokens or 0,
+            not_continuable=self._why_not_resumable(message) if generates else None,
+            weights=None if call is None else call.weights,
+        )
+        request = InFlight(entry, message, outcome, self._args.journal_interval)
+        request.call = call
+        entry.bound_to = bound_to
+        if pinned_group is None:
+            request.waits_since = time.monotonic()
+        self.in_flight[entry.rid] = request
+        if outcome is not None:
+            outcome.rids[entry.rid] = None
+        return request
+
+    def _why_not_resumable(self, message: TokenizedGenerateReqInput) -> str | None:
+        if new := state.unlisted_fields_in_use(message):
+            return f"it uses {', '.join(new)}, which is new in this SGLang release and not known to survive a failover"
+        return why_left_behind(message, self.model)
+
+    def place(self, request: InFlight, pinned_group: int | None = None) -> None:
+        """Give a new request to a group, hold it, or refuse it."""
+        entry, call = request.entry, request.call
+        if call is not None and call.refused:
+            self._refuse_soon(request, Failure(500, f"request {entry.rid}: {NOT_SERVED}", "weights"))
+        elif (told := self.culprits.find(request.message, time.monotonic())) is not None:
+            again = f"request {entry.rid} is not tried, because an equal one ended a worker group. {told}"
+            self._refuse_soon(request, Failure(500, again, "poison"))
+        elif entry.bound_to is not None:
+            self._dispatch(request, entry.bound_to)
+        elif pinned_group is not None and pinned_group in self._groups.router.groups:
+            self._dispatch(request, pinned_group)
+        elif self.is_served(entry) and not must_wait(
+            self._has_room(entry), self._is_degraded(entry), self._waiting(self.weights_for(entry))
+        ):
+            self._dispatch(request, self._choose(request))
+        elif not self.hold.hold(entry.rid, time.monotonic(), redirected=False, begun=bool(call and call.requests)):
+            full = f"request {entry.rid}: the hold queue is full ({self._args.hold_queue} requests)"
+            self._refuse_soon(request, Failure(503, full, "queue_full", RETRY_AFTER))
+        else:
+            self._events.held(entry.rid)
+
+    def place_first(self, request: InFlight) -> None:
+        """Give a request to a group before all new ones: another frontend had accepted it, and was lost."""
+        self.hold.hold(request.entry.rid, time.monotonic(), redirected=True)
+        self.pump()
+
+    def go_on_elsewhere(
+        self,
+        channel: Channel,
+        entries: list[Entry],
+        heir: int | None,
+        cause: str,
+        kind: LossKind,
+        detect_s: float = 0.0,
+    ) -> None:
+        """Queue requests that were taken off a group. ``heir`` has the shadow of their KV."""
+        rids = [entry.rid for entry in entries]
+        member = {"group": channel.group, "epoch": channel.epoch}
+        self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
+        for rid in rids:
+            self.move(self.in_flight[rid], heir)
+
+    def move(self, request: InFlight, heir: int | None) -> None:
+        """Queue a request that was taken off its group before all new ones, or end it if it must not run again.
+
+        ``heir`` is the group that has the shadow of its KV.
+        """
+        entry = request.entry
+        request.heir = heir
+        if request.abort_requested:
+            self.end_aborted(request, AbortReq(rid=entry.rid))
+            return
+        # While a group serves, `_pump_some` asks for refusals instead: asking takes time, which is cut into portions.
+        refusal = None if self.is_served(entry) else self.journal.refusal(entry)
+        if refusal is not None:
+            self.refuse(request, Failure(500, refusal.message, refusal.kind))
+            return
+        held = self.hold.hold(entry.rid, time.monotonic(), redirected=True)
+        assert held, "a redirected request always finds a place"
+        self.trials.hold(entry)
+        if not self.is_served(entry):
+            self._events.held(entry.rid)
+
+    def running(self) -> Counter[int]:
+        """How many requests each group runs, also one that the router does not know because it gets no new ones."""
+        attempts = (request.entry.attempt for request in self.in_flight.values())
+        return Counter(attempt.group for attempt in attempts if attempt is not None)
+
+    def may_move(self, request: InFlight) -> bool:
+        """Whether a request that runs may be moved now: somebody waits for it, and it can go on elsewhere."""
+        wanted = not request.ended and not request.abort_requested
+        return wanted and self.journal.may_go_on_elsewhere(request.entry)
+
+    # ---- the weights that a request needs ------------------------------------------------------------------------
+
+    def weights_for(self, entry: Entry) -> WeightsName:
+        """The name of the weights that a group must have to run this request."""
+        return entry.weights if self.journal.serves(entry.weights) else self.journal.weights
+
+    def is_served(self, entry: Entry) -> bool:
+        """Whether a group with the right weights for this request serves."""
+        return bool(self._groups.router.having(self.weights_for(entry)))
+
+    def _is_degraded(self, entry: Entry) -> bool:
+        return self._groups.are_too_few(self.weights_for(entry))
+
+    def _has_room(self, entry: Entry) -> bool:
+        return self._groups.router.has_room(entry.reserved_tokens, self.weights_for(entry), role_for(entry))
+
+    def begin_with(self, weights: WeightsName) -> None:
+        """Let requests begin with these weights from now on, also those that are held and have not begun."""
+        changed = []
+        for request in self.in_flight.values():
+            call, entry = request.call, request.entry
+            if entry.attempt is None and not entry.delivered and (call is None or not call.begun):
+                changed.append(entry.rid)
+                entry.weights = weights
+                if call is not None:
+                    call.weights = weights
+        self.hold.likeness_changed(changed)
+
+    def call_ended(self, call: Call) -> None:
+        self.calls.discard(call)
+
+    # ---- the hold queue ------------------------------------------------------------------------------------------
+
+    def _likeness(self, rid: str) -> Hashable:
+        """Held requests may go with others that need the same weights. Each suspect has its own time (`_pump_some`)."""
+        entry = self.in_flight[rid].entry
+        return entry.weights, rid if entry.suspect else None
+
+    def _waiting(self, weights: WeightsName) -> int:
+        """How many held requests a new one with these weights has to wait for.
+
+        Suspects count only while one of them is tried alone. At other times, new requests may pass them.
+        """
+        if self.trials.alone(time.monotonic()):
+            return len(self.hold) + 1
+        if self.journal.other_weights is None:
+            return len(self.hold) - len(self.trials)
+        return int(self.hold.first(lambda rid: self.weights_for(self.in_flight[rid].entry) == weights) is not None)
+
+    def pump(self) -> None:
+        """Give held requests to groups, until none is left or new ones find no room. Many are given in portions."""
+        if not self._pumping and self._pump_some():
+            self._pumping = True
+            self._spawn(self._pump_rest())
+
+    async def _pump_rest(self) -> None:
+        # This needs no turn of the actor: each portion is one step, and what is left is held like any other request.
+        more = True
+        while more:
+            await asyncio.sleep(0)
+            more = self._pump_some()
+        self._pumping = False
+
+    def _pump_some(self) -> bool:
+        """Give one portion. Returns whether more requests could be given."""
+        budget = GIVEN_AT_ONCE
+        #: names of the weights whose groups have no room
+        full: set[str] = set()
+
+        now = time.monotonic()
+        #: Whether another suspect may go. `_settled` looks at all that were moved, so it is asked once, and seldom.
+        settled: bool | None = None
+        #: whether groups with these weights serve, during one search
+        served: dict[str, bool] = {}
+
+        def can_go(rid: str) -> bool:
+            nonlocal settled
+            entry = self.in_flight[rid].entry
+            if (weights := self.weights_for(entry)) not in served:
+                served[weights] = weights not in full and self.is_served(entry)
+            if not served[weights]:
+                return False
+            if entry.suspect and settled is None:
+                settled = not self.trials.under_way(now) and self._settled()
+            return self.trials.may_go(entry, not entry.suspect or bool(settled), now)
+
+        while budget > 0:
+            served.clear()
+            held = self.hold.first(can_go) if self._groups.router.any_serves() else None
+            if held is None:
+                return False
+            request = self.in_flight[held.rid]
+            redirected = request.entry.redirects > 0
+            if not redirected and self._is_degraded(request.entry) and not self._has_room(request.entry):
+                if self.journal.other_weights is None:
+                    return False
+                full.add(self.weights_for(request.entry))
+                continue
+            self._release(held.rid)
+            if redirected and not request.entry.suspect:
+                settled = False
+            budget -= request.entry.context_tokens + REQUEST_COST
+            refusal = self.journal.refusal(request.entry) if redirected else None
+            if refusal is None:
+                self._dispatch(request, self._choose(request, spread=redirected))
+            else:
+                self.refuse(request, Failure(500, refusal.message, refusal.kind))
+        served.clear()
+        return self.hold.first(can_go) is not None
+
+    def _release(self, rid: str) -> None:
+        """Take a request out of the hold queue."""
+        self.hold.remove(rid)
+        self.trials.remove(rid)
+
+    def _settled(self) -> bool:
+        """Whether every request that was moved, except suspects, has had a token from its new group."""
+        entries = (self.in_flight[rid].entry for rid in self.redirected)
+        return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
+
+    def expire(self) -> None:
+        """Refuse the requests that were held for too long."""
+        for held in self.hold.expired(time.monotonic()):
+            self.trials.remove(held.rid)
+            waited = f"waited {self._args.hold_timeout:g} s for a worker group to serve it"
+            failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER)
+            self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
+        self.pump()
+
+    # ---- to a group ----------------------------------------------------------------------------------------------
+
+    def _choose(self, request: InFlight, spread: bool = False) -> int:
+        weights = self.weights_for(request.entry)
+        router = self._groups.router
+        heir = router.having(weights).get(-1 if request.heir is None else request.heir)
+        asked = request.doubt is not None  # its first group has room, and has failed it
+        if heir is not None and (asked or heir.requests == 0 or heir.fits(request.entry.reserved_tokens)):
+            assert request.heir is not None
+            return request.heir
+        tokens, role = request.entry.reserved_tokens, role_for(request.entry)
+        # An answer that has begun goes on in any group that has room. Prompts wait for the groups that compute them.
+        anywhere = role == "decode" and not router.has_room(tokens, weights, role)
+        exact = not continuation.goes_on_exactly(request.message)
+        group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
+        assert group is not None, "asked only while a group serves"
+        return group
+
+    def hand_over(self, request: InFlight, group: int) -> None:
+        """Let another group go on with a request, because its own one has computed the prompt."""
+        attempt = request.entry.attempt
+        assert attempt is not None
+        self.abort_attempt(request)
+        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+        self.journal.hand_over(request.entry)
+        self._dispatch(request, group)
+
+    def _dispatch(self, request: InFlight, group: int) -> None:
+        entry = request.entry
+        channel = self._groups.channels[group]
+        if request.call is not None:
+            request.call.begun = True
+        attempt = self.journal.begin_attempt(entry, group, channel.epoch, time.monotonic(), channel.life.weights)
+        self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
+        self.trials.begin(entry)
+        if entry.redirects:
+            self.redirected.add(entry.rid)
+            self._events.redirected(entry.rid, group=group, epoch=channel.epoch, delivered_tokens=len(entry.delivered))
+        elif not entry.hand_overs:
+            self._events.dispatched(entry.rid)
+        try:
+            message = request.for_attempt(attempt, channel.remote)
+            self.sessions.address(message, entry.rid)
+            self._groups.send(channel, message)
+        except CannotSend as reason:
+            why = f"request {entry.rid}: {reason}"
+            # What another group had accepted is no mistake of its client.
+            accepted = entry.redirects or entry.hand_overs
+            failure = Failure(500, why, "not_continuable") if accepted else Failure(400, why, "invalid")
+            self._refuse_soon(request, failure)
+
+    # ---- requests end --------------------------------------------------------------------------------------------
+
+    def abort(self, abort: AbortReq) -> None:
+        """Abort one request, or all. A request that is on no group ends here, the others when their group says so."""
+        if abort.abort_all:
+            for channel in [channel for channel in self._groups.channels.values() if channel.life.is_up_to_date]:
+                self._groups.send(channel, self.abort_of_all(abort))
+            targets = list(self.in_flight.values())
+        else:
+            target = self.in_flight.get(abort.rid or "")
+            targets = [] if target is None else [target]
+        for request in targets:
+            request.abort_requested = True
+            attempt = request.entry.attempt
+            if attempt is None:
+                self._release(request.entry.rid)
+                end = partial(self._end_held, request, abort)
+                asyncio.get_running_loop().call_soon(self._endings.enter, end)
+            elif not abort.abort_all:
+                wire = AbortReq(
+                    rid=attempt.wire_rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message
+                )
+                self._groups.send(self._groups.channels[attempt.group], wire)
+
+    def abort_of_all(self, abort: AbortReq) -> AbortReq:
+        """What ends all requests of this frontend in a group, also those of its earlier lives, and no other's."""
+        if not self.journal.mark:
+            return abort
+        return AbortReq(rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
+
+    def take_away(self, entry: Entry) -> None:
+        """End a request's attempt on a group that lives. The request goes on elsewhere."""
+        attempt = entry.attempt
+        assert attempt is not None
+        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+        self.journal.take_away(entry)
+
+    def abort_attempt(self, request: InFlight) -> None:
+        """Tell the group that runs a request to stop. What the group still sends of it comes under an id that is
+        unknown by then."""
+        attempt = request.entry.attempt
+        assert attempt is not None
+        self._groups.send(self._groups.channels[attempt.group], AbortReq(rid=attempt.wire_rid))
+
+    def _end_held(self, request: InFlight, abort: AbortReq) -> None:
+        self.end_aborted(request, abort)
+        self.pump()  # others may have waited for this request
+
+    def end_aborted(self, request: InFlight, abort: AbortReq) -> None:
+        """End a request that is on no group, as its client asked."""
+        if self.in_flight.get(request.entry.rid) is not request:
+            return
+        self._clients.finish_aborted(
+            AbortReq(rid=request.entry.rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
+        )
+        self.close(request.entry)
+
+    def _refuse_soon(self, request: InFlight, failure: Failure) -> None:
+        """Refuse a request after this step of the event loop, since upstream still looks the request up in it."""
+        asyncio.get_running_loop().call_soon(self.refuse, request, failure)
+
+    def refuse(self, request: InFlight, failure: Failure) -> None:
+        """End a request with an error that names it. Its client never gets a silently different answer."""
+        rid = request.entry.rid
+        if self.in_flight.get(rid) is not request:
+            return
+        self._events.refused(rid, failure.kind, failure.message)
+        self.close(request.entry)
+        if request.outcome is not None and request.outcome.fail(failure):
+            # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and nobody needs the others.
+            for sibling in list(request.outcome.rids):
+                self._endings.enter(partial(self.abort, AbortReq(rid=sibling)))
+        reason = {"type": "abort", "status_code": failure.status, "message": failure.message, "err_type": failure.kind}
+        self._clients.finish_aborted(AbortReq(rid=rid, finished_reason=reason))
+
+    def fail(self, rid: str, error: Exception) -> None:
+        """End a request because handling its output has raised ``error`` in this process."""
+        logger.error("Request %r failed in the frontend; other requests are not affected", rid, exc_info=error)
+        if (request := self.in_flight.get(rid)) is None:
+            return
+        if request.entry.attempt is not None and not request.ended:
+            self.abort_attempt(request)
+        message = f"request {rid}: its output could not be processed: {type(error).__name__}: {error}"
+        self.refuse(request, Failure(500, message[:MAX_MESSAGE_LENGTH], "internal"))
+
+    def close(self, entry: Entry) -> None:
+        """Forget a request that has ended."""
+        if self.journal.get(entry.rid) is not entry:
+            return  # it is closed already, and its id may belong to another request by now
+        attempt = entry.attempt
+        if attempt is not None:
+            self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+        self.journal.close(entry.rid)
+        self._release(entry.rid)
+        request = self.in_flight.pop(entry.rid)
+        if request.direct is not None:
+            request.direct.close()
+        if request.outcome is not None:
+            request.outcome.rids.pop(entry.rid, None)
+        self.redirected.discard(entry.rid)
+        self._events.gone(entry.rid)

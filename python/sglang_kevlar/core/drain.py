@@ -1,0 +1,106 @@
+"""Moves what runs on groups that should get empty: those that leave, are drained, or get other weights."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.dispatcher import Requests
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.router.external.table import LEAVES
+
+#: seconds between two tries to move requests that stayed, because no other group served or could continue them
+RETRY = 1.0
+
+
+class EmptiedGroups:
+    def __init__(
+        self,
+        worker_groups: WorkerGroups,
+        groups: ConnectedGroups,
+        requests: Requests,
+        turn: asyncio.Lock,
+        hang_timeout: float,
+    ) -> None:
+        """``turn``: see `core.failover`."""
+        self._worker_groups = worker_groups
+        self._groups = groups
+        self._requests = requests
+        self._turn = turn
+        self._hang_timeout = hang_timeout
+        #: these groups: when moving was last tried, how many messages had come, and when the last one did
+        self._tried: dict[Channel, tuple[float, int, float]] = {}
+
+    async def look(self) -> None:
+        """Let what runs on groups that should get empty go on elsewhere, now or as soon as another group serves."""
+        before, self._tried = self._tried, {}
+        for channel in list(self._groups.channels.values()):
+            now = time.monotonic()
+            if not _why_emptied(channel.life):
+                continue
+            tried_at, received, heard_at = before.get(channel, (-RETRY, -1, now))
+            if now - tried_at < RETRY:
+                self._tried[channel] = before[channel]
+                continue
+            if channel.received != received:
+                heard_at = now
+            self._tried[channel] = now, channel.received, heard_at
+            # What cannot be continued waits no longer than for a group that hangs.
+            hangs = channel.life.held_up and now - heard_at > self._hang_timeout
+            left = await self.move_away(channel.group, as_lost=hangs)
+            if channel.life.leaves and not left and channel.life.is_ready:
+                self._worker_groups.let_go(channel.group)
+
+    async def move_away(self, group: int, *, as_lost: bool = False) -> int:
+        """Move the requests of a group that should get empty to other groups. Returns how many stay.
+
+        A request that cannot be continued elsewhere stays and ends there, or is refused ``as_lost``. While no other
+        group serves, all stay.
+        """
+        async with self._turn:
+            channel = self._groups.channels.get(group)
+            if channel is None or not (cause := _why_emptied(channel.life)):
+                return 0
+            requests = self._requests
+            entries = requests.journal.running_on(group, channel.epoch)
+            if channel.life.serves:
+                return len(entries)  # no other group serves, so they would come back
+            going = [
+                entry
+                for entry in entries
+                if requests.is_served(entry) and (as_lost or self._continues_elsewhere(entry))
+            ]
+            if not going:
+                return len(entries)
+            # The longest go first, as after a loss.
+            going.sort(key=lambda entry: entry.context_tokens, reverse=True)
+            for entry in going:
+                requests.abort_attempt(requests.in_flight[entry.rid])
+                requests.take_away(entry)
+            kind: LossKind = "left" if channel.life.leaves else "operator"
+            requests.go_on_elsewhere(channel, going, self._groups.shadow_holder(group), cause, kind)
+            requests.pump()
+            return len(entries) - len(going)
+
+    def _continues_elsewhere(self, entry: Entry) -> bool:
+        # Such a request may report nothing before its end, and would begin from nothing elsewhere.
+        begins_anew = entry.started and entry.not_continuable is not None
+        return not begins_anew and self._requests.may_move(self._requests.in_flight[entry.rid])
+
+
+def _why_emptied(life: GroupLife) -> str:
+    """Why what the group runs should go to others now; empty if it should not."""
+    if not life.is_ready:
+        return ""  # if the group is lost, `_lost` moves its requests
+    if life.held_up:
+        return "it leaves" if life.leaves else "a debugger or a CPU limiter holds it up"
+    if life.taken:
+        return "emptied for a weight update"
+    if life.known.withheld == LEAVES:
+        return LEAVES
+    return "drained by an operator" if life.known.moves_in(time.monotonic()) == 0 else ""

@@ -1,0 +1,284 @@
+"""Failure detection for one epoch of a group: judges what was observed of its processes.
+
+A false alarm kills a healthy group. So an observation counts only for time in which *we* watched: when the frontend
+itself did not run (a starved machine, a blocked loop, a suspended host), the interval between two observations counts
+for ``MAX_TICK`` at most. Nothing here reads a clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable, Mapping, Sequence
+
+import msgspec
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL, LossKind
+from sglang_kevlar.observability.stalls import Doings
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
+
+#: seconds between two observations while a group is suspect; the monitor tries to keep to this
+OBSERVE_INTERVAL = 0.05
+#: seconds between two observations while no group is suspect.
+#: That halves the cost, and finds a stopped process 25 ms later on average.
+CALM_INTERVAL = 2 * OBSERVE_INTERVAL
+#: how many seconds the interval between two observations of a group counts at most
+MAX_TICK = CALM_INTERVAL
+#: A supervisor that has been silent for so many watched seconds makes its group suspect, but not lost:
+#: the group serves without it.
+REPORT_SILENCE = 10 * REPORT_INTERVAL
+#: A supervisor whose group does not serve hangs when it has been silent for so many watched seconds. It may wait for 20
+#: of them until the processes of a dead epoch have ended.
+SUPERVISOR_HANGS = 60.0
+#: While a process runs or waits for a CPU, its phase ages this much more slowly.
+#: So its deadline is four times as long at most.
+PROGRESS_STRETCH = 4.0
+#: A process counts as running when it uses, or waits for, at least this share of a CPU. Idle threads need less.
+PROGRESS_SHARE = 0.05
+#: A process is held up when it is stopped for much of the time but not for good: by a debugger, or by a CPU limiter,
+#: which stops and continues it. It is slow and not dead. So its requests should move, and the deadlines of its epoch
+#: are longer by so many seconds.
+HELD_UP_TIME = 240.0
+#: ends the suspicion that names such a process
+HELD_UP = "is held up by a debugger or a CPU limiter"
+#: ends the suspicion of a group on another host that ends when its requests have moved
+TOLD_TO_END = "is told to end"
+#: How many seconds beyond ``stop_grace`` are counted. They pass half as fast when the process runs again, so that a
+#: group with a CPU limiter does not get its requests back at once.
+HELD_UP_REST = 1.0
+#: While a process of the launch compiles a kernel, deadlines are longer by at most this, which is the default of
+#: SGLang's own watchdog. Any rank may be waiting for that compiler's file lock.
+COMPILE_TIME_S = 300.0
+#: seconds after which a phase counts as long, unless a quarter of its deadline is less
+LONG = 1.0
+#: seconds between two samples of the CPU time of a process that is in a long phase
+SAMPLE_INTERVAL = 0.5
+
+SUPERVISOR = "supervisor"
+_BUSY = (Phase.FORWARD, Phase.CONTROL)
+
+
+class CpuTime(msgspec.Struct, frozen=True):
+    """Seconds in which a process used a CPU, and in which its threads were ready but had none; since its start."""
+
+    run: float
+    wait: float
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """One look at all processes of an epoch."""
+
+    beats: Mapping[str, Heartbeat]
+    #: names of stopped processes (/proc state T)
+    stopped: frozenset[str] = frozenset()
+    #: new samples, for processes that have been in one phase for long
+    cpu: Mapping[str, CpuTime] = {}
+    #: names of processes that a debugger has stopped (/proc state t)
+    traced: frozenset[str] = frozenset()
+    #: for stopped processes, a number that stays the same until the process runs again
+    runs: Mapping[str, int] = {}
+    #: whether a process of the launch runs a compiler; only known once a phase `nears_deadline`
+    compiling: bool = False
+
+
+class Loss(msgspec.Struct, frozen=True):
+    kind: LossKind
+    cause: str
+    #: when the earliest evidence was seen, in monotonic seconds
+    since: float
+
+
+class PhaseWatch:
+    """How long a process has been seen in one phase of one step, or in one turn of a loop that has nothing to do."""
+
+    def __init__(self, beat: Heartbeat) -> None:
+        self._began = beat.phase, beat.since_ns, beat.steps
+        #: seconds that we watched
+        self.watched = 0.0
+        #: the same seconds, but those in which the process ran count less (`PROGRESS_STRETCH`)
+        self.age = 0.0
+        #: seconds in which its epoch was held up, and which count as neither
+        self.held_up = 0.0
+        #: seconds in which a compiler ran, and which count as neither
+        self.compiled = 0.0
+        self._sample: tuple[CpuTime, float] | None = None
+        self._running = False
+
+    def same_phase(self, beat: Heartbeat) -> bool:
+        return self._began == (beat.phase, beat.since_ns, beat.steps)
+
+    def advance(self, tick: float, cpu: CpuTime | None) -> None:
+        self.watched += tick
+        if cpu is not None:
+            # CPU time is compared with watched seconds, too: while the whole machine paused, no process got any CPU.
+            if self._sample is not None and self.watched > self._sample[1]:
+                before, at = self._sample
+                # When a thread ends, its waiting time disappears from the sum. So a negative difference proves nothing.
+                used = max(0.0, cpu.run - before.run) + max(0.0, cpu.wait - before.wait)
+                self._running = used >= PROGRESS_SHARE * (self.watched - at)
+            self._sample = (cpu, self.watched)
+        self.age += tick / PROGRESS_STRETCH if self._running else tick
+
+
+def deadline(beat: Heartbeat, args: KevlarArgs) -> float | None:
+    """Seconds that the phase of a process may last, or within which a loop with nothing to do must turn.
+
+    None for phases without a deadline. The supervisor limits how long a start may take.
+    """
+    if beat.phase is Phase.FORWARD:
+        return args.hang_timeout + args.hang_per_ktoken * beat.tokens / 1000
+    if beat.phase in (Phase.DETOKENIZE, Phase.IDLE, Phase.LISTENING):
+        return args.hang_timeout
+    if beat.phase is Phase.CONTROL:
+        # The request itself fails at control_timeout and tells its client. The group is given up only well after that.
+        return 2 * args.control_timeout
+    return None
+
+
+def lasts_long(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
+    """Whether a process has been in its phase so long that it may hang, and that others may wait for it."""
+    limit = deadline(beat, args)
+    return limit is not None and now - beat.since_ns / 1e9 > min(LONG, limit / 4)
+
+
+def nears_deadline(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
+    """Whether a process has used up half of the time for its phase."""
+    limit = deadline(beat, args)
+    return limit is not None and now - beat.since_ns / 1e9 > limit / 2
+
+
+class EpochWatch:
+    """All evidence about one epoch of a group. ``suspicions`` names what looks wrong but does not prove a loss yet."""
+
+    def __init__(self, args: KevlarArgs, now: float, max_tick: float = MAX_TICK) -> None:
+        """``max_tick``: how many seconds the interval between two observations counts at most."""
+        self._args = args
+        self._at = now
+        self._max_tick = max_tick
+        self._silence = 0.0
+        self._busy_elsewhere = False
+        self._suspicions_elsewhere: Sequence[str] = ()
+        #: by name: when the process was first seen stopped, the watched seconds since, and `Observation.runs`
+        self._stopped: dict[str, tuple[float, float, int]] = {}
+        #: by name: seconds for which the process was kept from running, less half of those in which it was not
+        self._kept: dict[str, float] = {}
+        self._held_up: set[str] = set()
+        self._phases: dict[str, PhaseWatch] = {}
+        #: times of errors, each with the likeness of its request
+        self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
+        self.suspicions: tuple[str, ...] = ()
+        self.doings = Doings()
+
+    def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
+        """The supervisor has reported. ``busy_elsewhere``: ranks of the group on other hosts are in a long step.
+        ``suspicions_elsewhere``: what may be wrong with them."""
+        self._silence = 0.0
+        self._busy_elsewhere = busy_elsewhere
+        self._suspicions_elsewhere = suspicions_elsewhere
+
+    @property
+    def held_up(self) -> list[str]:
+        """A suspicion for each process of this host that is held up."""
+        return [f"{name} {HELD_UP}" for name in sorted(self._held_up)]
+
+    def on_internal_error(self, now: float, likeness: frozenset[Hashable] = frozenset()) -> Loss | None:
+        """Count a request that this group failed with an internal error, and that another group answered.
+
+        A sick group fails requests that have nothing in common. So those that share something of their ``likeness``,
+        such as their call or their prompt, count once. Returns a loss when too many came within the window.
+        """
+        if any(now - at <= self._args.error_window and likeness & other for at, other in self._errors):
+            return None
+        self._errors.append((now, likeness))
+        first = self._errors[0][0]
+        if len(self._errors) < self._args.error_budget or now - first > self._args.error_window:
+            return None
+        failed = f"failed {len(self._errors)} requests in {now - first:.1f} s that other groups answered"
+        return Loss("errors", failed, first)
+
+    def silent_for(self, now: float) -> float:
+        """How many seconds we watched since the supervisor's last report."""
+        self._watched_until(now)
+        return self._silence
+
+    def _watched_until(self, now: float) -> float:
+        """How many seconds the time since the last call counts."""
+        tick = min(max(now - self._at, 0.0), self._max_tick)
+        self._at = max(now, self._at)
+        self._silence += tick
+        return tick
+
+    def observe(self, obs: Observation, now: float) -> Loss | None:
+        self.doings.look(now, obs)
+        tick = self._watched_until(now)
+        suspicions: list[str] = []
+        if self._silence > REPORT_SILENCE:
+            suspicions.append("supervisor silent")
+        loss = self._observe_stopped(obs, tick, now, suspicions)
+        self._observe_held_up(obs.stopped | obs.traced, tick)
+        suspicions += [*self.held_up, *self._suspicions_elsewhere]
+        hang = self._observe_phases(obs, tick, now, suspicions)
+        self.suspicions = tuple(suspicions)
+        return loss or hang
+
+    def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
+        if not obs.stopped and not self._stopped:
+            return None
+        loss = None
+        seen: dict[str, tuple[float, float, int]] = {}
+        for name in sorted(obs.stopped):
+            runs = obs.runs.get(name, 0)
+            since, watched, before = self._stopped.get(name, (now, -tick, runs))
+            if runs != before:  # it ran between two looks, so this is another stop
+                since, watched = now, -tick
+            seen[name] = (since, watched + tick, runs)
+            suspicions.append(f"{name} stopped")
+            # A group serves without its supervisor, and needs it only to restart. So a stopped supervisor is no loss.
+            if watched + tick > self._args.stop_grace and name != SUPERVISOR:
+                loss = loss or Loss("stopped", f"{name} stopped (state T) for {now - since:.2f} s", since)
+        self._stopped = seen
+        return loss
+
+    def _observe_held_up(self, kept: frozenset[str], tick: float) -> None:
+        for name in (kept | self._kept.keys()) - {SUPERVISOR}:
+            if name in kept:
+                # The first look proves no time yet.
+                total = min(self._kept.get(name, -tick) + tick, self._args.stop_grace + HELD_UP_REST)
+            else:
+                total = self._kept[name] - tick / 2
+            if name in kept or total > 0:
+                self._kept[name] = total
+            else:
+                del self._kept[name]
+                self._held_up.discard(name)
+            if total > self._args.stop_grace:
+                self._held_up.add(name)
+
+    def _observe_phases(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
+        loss = None
+        # The loops of all ranks turn together, so an idle rank may be waiting for a busy one.
+        busy = self._busy_elsewhere or any(beat.phase in _BUSY for beat in obs.beats.values())
+        held_up = any(why.endswith(HELD_UP) for why in suspicions)
+        for name, beat in obs.beats.items():
+            watch = self._phases.get(name)
+            if watch is None or not watch.same_phase(beat):
+                self._phases[name] = PhaseWatch(beat)
+                continue
+            limit = deadline(beat, self._args)
+            if limit is None or (busy and beat.phase is Phase.IDLE):
+                continue
+            if held_up and watch.held_up < HELD_UP_TIME:
+                watch.held_up += tick
+                continue
+            if obs.compiling and watch.compiled < COMPILE_TIME_S and nears_deadline(beat, self._args, now):
+                watch.compiled += tick
+                suspicions.append(f"{name} may be waiting for a kernel that is being compiled")
+                continue
+            watch.advance(tick, obs.cpu.get(name))
+            if watch.watched > limit:
+                what = f"{name} in {beat.phase.name} for {watch.watched:.1f} s (limit {limit:.1f} s)"
+                suspicions.append(what)
+                if watch.age > limit:
+                    since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
+                    loss = loss or Loss("hang", f"{what}, {beat.tokens} tokens", since)
+        return loss

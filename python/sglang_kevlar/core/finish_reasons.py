@@ -1,0 +1,47 @@
+"""Reads why a scheduler ended a request: the group may be at fault, or it may have had too little room."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.resume_state import CULPRIT, NON_FINITE_LOGITS
+
+#: Errors with status 500 that begin like this mean that the KV pool is full. The group is healthy then, and starting it
+#: anew would give it no more room.
+_CAPACITY = (
+    "Out of memory even after retracting all other requests",
+    "Beam search group aborted: KV cache pool is full",
+    "Retraction host KV pool exhausted",
+)
+
+Reason = dict[str, Any] | None
+
+
+def is_internal_error(reason: Reason) -> bool:
+    """Whether the error counts against the group, which is restarted after too many of them."""
+    return (
+        _aborted(reason, HTTPStatus.INTERNAL_SERVER_ERROR)
+        and reason is not None
+        and not str(reason.get("message", "")).startswith(_CAPACITY)
+    )
+
+
+def is_non_finite(reason: Reason) -> bool:
+    """Whether the request's logits were NaN or infinite (`upstream.sampling_guard`)."""
+    return reason is not None and reason.get("err_type") == NON_FINITE_LOGITS
+
+
+def is_refused_resume(entry: Entry, reason: Reason) -> bool:
+    """Whether the request's new group refused to continue it (`worker.resume`)."""
+    return bool(entry.redirects and entry.delivered) and _aborted(reason, HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+def is_culprit(reason: Reason) -> bool:
+    """Whether the scheduler ends of this request, as it has found out (`worker.poison_bisect`)."""
+    return reason is not None and reason.get("err_type") == CULPRIT
+
+
+def _aborted(reason: Reason, status: HTTPStatus) -> bool:
+    return bool(reason and reason.get("type") == "abort" and reason.get("status_code") == status)

@@ -1,0 +1,238 @@
+"""What every kind of worker group offers to the frontend. Whoever adds a kind implements `GroupSource` and `Channel`.
+
+A `GroupSource` has all groups of one kind, and says when one begins and ends. A `Channel` is the way to and from one
+life of a group; `QueuedChannel` has the queue that most kinds need. Both speak SGLang's messages (`io_struct`) and our
+own (`worker.messages`):
+
+* **A request** goes out as a ``TokenizedGenerateReqInput``, or as a ``ResumedGenerateReqInput`` when it goes on behind
+  the tokens that its client has. Under its id come a ``StartedReqOutput`` and then its tokens and text in
+  ``BatchStrOutput``s, the last one with a reason.
+* **An abort** goes out as an ``AbortReq`` with that id, or with a beginning that several ids have in common.
+* **What changes a group**, such as other weights, goes out as SGLang's control requests, each with one answer.
+  `Channel.refusal` says beforehand which of them the group does not take.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
+from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd
+from sglang_kevlar.kv.replication.partners import Place
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.load_snapshot import LoadSnapshot
+
+logger = logging.getLogger(__name__)
+
+
+class ChannelFull(Exception):
+    """The group does not read its input, so the message was not sent."""
+
+
+class CannotSend(Exception):
+    """This message cannot be sent to this kind of group. The text says why."""
+
+
+class TokenLine(Protocol):
+    """The short way of a request's tokens to its client."""
+
+    def give(self, text: str, tokens: Sequence[int], behind: int) -> bool:
+        """Give the client what comes behind so many tokens, in this step. False: it has to come as a message."""
+
+
+class Channel:
+    """The way to and from one life of a group."""
+
+    #: whether the group is reached over a network, and its epochs are counted by this frontend alone
+    remote = False
+
+    def __init__(self, life: GroupLife, place: Place) -> None:
+        self.life = life
+        self.group = life.group
+        self.epoch = life.epoch
+        self.place = place
+        #: what the group can do with KV of other groups
+        self.kv = KvEnd(launch="")
+        #: how many messages were handled
+        self.received = 0
+        self.closed = False
+        #: the short way of a request's tokens, by the id of its attempt; None while there is none
+        self.token_line: Callable[[str], TokenLine | None] = lambda _: None
+
+    async def connected(self) -> bool:
+        """Wait until the group can be sent to, for a limited time. Returns whether it can."""
+        raise NotImplementedError
+
+    def send(self, message: Any) -> None:
+        """Raises ChannelFull if the group does not read, or CannotSend. A closed channel sends nothing."""
+        raise NotImplementedError
+
+    def refusal(self, message: Any) -> str | None:
+        """Why the group would not accept this control request, or None. Ask this before any group gets the request."""
+        return None
+
+    def tells_plans(self) -> bool:
+        """Whether this frontend tells the group which other one keeps its shadow."""
+        return True
+
+    async def arrival(self) -> None:
+        """Wait for a message. It stays in the channel, where `drain` finds it as well.
+        So no message overtakes another."""
+        raise NotImplementedError
+
+    def take(self) -> Any:
+        """Return the message for which `arrival` waited."""
+        raise NotImplementedError
+
+    def drain(self) -> list[Any]:
+        """Return all messages that have arrived. So tokens that a group made before it died are not lost."""
+        raise NotImplementedError
+
+    def load(self) -> LoadSnapshot | None:
+        """How busy the group is, as far as it says."""
+        return None
+
+    def close(self) -> None:
+        """Cut this epoch off: none of its messages arrives any more."""
+        raise NotImplementedError
+
+
+class QueuedChannel(Channel):
+    """A channel for groups whose messages come one by one: whoever receives a message calls `put`."""
+
+    def __init__(self, life: GroupLife, place: Place) -> None:
+        super().__init__(life, place)
+        self._waiting: deque[Any] = deque()
+        self._arrived = asyncio.Event()
+
+    async def connected(self) -> bool:
+        return not self.closed
+
+    def put(self, message: Any) -> bool:
+        """Returns False if the channel takes no more."""
+        if not self.closed:
+            self._waiting.append(message)
+            self._arrived.set()
+        return not self.closed
+
+    async def arrival(self) -> None:
+        while not self._waiting and not self.closed:
+            self._arrived.clear()
+            await self._arrived.wait()
+
+    def take(self) -> Any:
+        return self._waiting.popleft()
+
+    def drain(self) -> list[Any]:
+        arrived = list(self._waiting)
+        self._waiting.clear()
+        return arrived
+
+    def close(self) -> None:
+        self.closed = True
+        self._waiting.clear()
+        self._arrived.set()
+
+
+class GroupSource:
+    """All groups of one kind. Call its methods on the event loop's thread only.
+
+    A subclass observes the groups, and tells its ``table`` what it has seen. The table decides, and `act` gives its
+    events to the frontend: one at a time and in order, even those that the frontend's own handler causes.
+    """
+
+    def __init__(self, table: GroupTable[Any], on_event: Callable[[Event], None]) -> None:
+        self.table = table
+        self._on_event = on_event
+        self._pending: deque[Event] = deque()
+        self._acting = False
+
+    # ---- what a subclass does ------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Begin to observe the groups."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Stop that. The groups go on running."""
+        raise NotImplementedError
+
+    def open(self, ready: GroupReady) -> Channel:
+        """The channel to a group that has become ready."""
+        raise NotImplementedError
+
+    def end(self, order: KillGroupMessage) -> None:
+        """See to it that an epoch ends that was given up."""
+        raise NotImplementedError
+
+    def describe(self, group: Any) -> dict[str, Any]:
+        """What /kevlar/status shows of a group of the table, beside what `snapshot` knows."""
+        raise NotImplementedError
+
+    # ---- what all have -------------------------------------------------------------------------------------------
+
+    def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
+        """Give an epoch up, so that it ends and the group starts again. Nothing happens if it is over already.
+
+        ``planned``: an operator wants this restart, so the group does not wait before it starts.
+        """
+        kind: LossKind = "operator" if planned else "unfit"
+        self.act(self.table.declare_lost(group, epoch, cause, time.monotonic(), kind=kind, planned=planned))
+
+    def on_internal_error(self, group: int, epoch: int, likeness: frozenset[Hashable] = frozenset()) -> None:
+        """Count a request that the group failed, and another group answered. Too many of them make the group lost."""
+        self.act(self.table.on_internal_error(group, epoch, time.monotonic(), likeness))
+
+    def snapshot(self) -> list[dict[str, Any]]:
+        """For each group, its part of /kevlar/status."""
+        return [
+            {
+                "id": g.id,
+                "role": g.role,
+                "state": g.shown,
+                "epoch": g.epoch,
+                "pids": processes({}),
+                "cause": g.life.cause or "; ".join(g.life.suspicions),
+                "retry_in": 0.0,
+                **self.describe(g),
+            }
+            for _, g in sorted(self.table.groups.items())
+        ]
+
+    def act(self, events: list[Event]) -> None:
+        self._pending.extend(events)
+        if self._acting:
+            return
+        self._acting = True
+        try:
+            while self._pending:
+                event = self._pending.popleft()
+                try:
+                    self._on_event(event)
+                except Exception:
+                    logger.exception(
+                        "handling %s of group %d epoch %d failed", type(event).__name__, event.group, event.epoch
+                    )
+                if isinstance(event, KillGroupMessage):
+                    self.end(event)
+        finally:
+            self._acting = False
+
+
+def processes(pids: Mapping[str, int], *others: str) -> dict[str, Any]:
+    """``pids`` of a group in /kevlar/status. ``others``: names of processes that only some kinds of groups have."""
+    ranks = sorted((name for name in pids if name.startswith("rank")), key=lambda name: int(name[4:]))
+    return {
+        "supervisor": pids.get("supervisor"),
+        "ranks": [pids[name] for name in ranks],
+        "detokenizer": pids.get("detokenizer"),
+        **{name: pids.get(name) for name in others},
+    }

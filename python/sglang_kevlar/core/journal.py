@@ -1,0 +1,372 @@
+"""The journal: it knows every request, what its client was given, and which attempt may add to that.
+
+The journal is the truth, and KV only a cache of it. A request is always in one of two places:
+
+    held        on no group, because none is ready or has room
+    attempt     on one epoch of one group, under a wire id that no other attempt has
+
+An attempt ends with the request, or by `fence` when its group is lost. After that the journal does not know the wire id
+any more. So nothing that still arrives under it can add a token, whichever way it took.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.resumability import Fate
+from sglang_kevlar.core.resume_state import MOVED, ResumeState
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+
+#: separates the request id from the attempt in a wire id.
+#: Wire ids are looked up, and nobody parses more than their end.
+WIRE_SEPARATOR = "~"
+
+
+def mark_of(frontend: int) -> str:
+    """With this all wire ids of a frontend begin, where a launch has several. SGLang can abort all that begin so."""
+    return f"{WIRE_SEPARATOR}{frontend}{WIRE_SEPARATOR}"
+
+
+def frontend_of(wire_rid: str | None) -> int:
+    """The frontend that a message for this wire id belongs to. A message without one belongs to the first."""
+    if not wire_rid or wire_rid[0] != WIRE_SEPARATOR:
+        return 0
+    number = wire_rid[1 : wire_rid.find(WIRE_SEPARATOR, 1)]
+    return int(number) if number.isascii() and number.isdigit() else 0
+
+
+#: Of the tokens that a request may still generate, at most so many count as load: most requests end before their limit.
+RESERVE_NEW_TOKENS = 512
+
+#: A group may die of taking in a request: of receiving it, before it begins to run it. A request is only suspected of
+#: that if it was sent this many seconds before the death. A death that comes sooner has another cause, for instance
+#: that several groups were killed at once.
+INTAKE_DEATH = (0.005, 2.0)
+
+RefusalKind = Literal["poison", "redirect_limit", "not_continuable", "weights"]
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One try to run a request, on one epoch of one group."""
+
+    wire_rid: str
+    group: int
+    epoch: int
+    #: how many tokens of KV the request counts for on this group
+    reserved_tokens: int
+    sent_at: float
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """Why a request cannot go on. The client gets ``message``, which names the request."""
+
+    kind: RefusalKind
+    message: str
+
+
+@dataclass
+class Entry:
+    """A request in flight. ``delivered`` holds all tokens that its client was given, in order."""
+
+    rid: str
+    prompt_tokens: int
+    #: how many tokens the request may generate, at most RESERVE_NEW_TOKENS
+    max_new_tokens: int
+    #: name of the weights with which the request began, and which it keeps to its end
+    weights: WeightsName
+    #: why the request cannot continue elsewhere once it has a token; None if it can
+    not_continuable: str | None = None
+    #: the only group that can run this request, because that one has its session; None if any can
+    bound_to: int | None = None
+    #: append-only, and written by `Journal.deliver` alone
+    delivered: array[int] = field(default_factory=lambda: array("q"))
+    attempt: Attempt | None = None
+    #: whether the group has begun to run this attempt; before that the request only waits there
+    started: bool = False
+    #: whether this attempt has delivered a token
+    had_token: bool = False
+    redirects: int = 0
+    #: How many of these moves an operator asked for. Maintenance must not use up the moves that failures may need.
+    planned_moves: int = 0
+    #: How often the request went on in another group because its prompt was computed. These are no moves.
+    hand_overs: int = 0
+    #: tokens computed again because the request was moved, as the groups that continued it reported
+    recomputed_tokens: int = 0
+    #: why the answer is not exactly the one that the client would have got without a move; empty if it is
+    approximate: str = ""
+    cached_tokens: int = 0
+    input_logprobs_sent: bool = False
+    #: see `ResumeState`
+    correct_drafts: list[int] = field(default_factory=list)
+    #: groups that died while they ran this request, since its last token
+    deaths_without_progress: list[int] = field(default_factory=list)
+    #: whether any group has begun to run this request, which shows that taking it in kills no group
+    ever_started: bool = False
+    #: groups that died shortly after they were sent this request, before they began to run it
+    intake_deaths: list[int] = field(default_factory=list)
+    #: whether the last group died before this request had a token there (`core.admission`)
+    suspect: bool = False
+    #: whether at that death no other request could have been the cause
+    alone: bool = False
+    #: whether the other frontends of this launch have said so at any death
+    only_suspect: bool = False
+
+    @property
+    def context_tokens(self) -> int:
+        return self.prompt_tokens + len(self.delivered)
+
+    @property
+    def reserved_tokens(self) -> int:
+        remaining = self.max_new_tokens - len(self.delivered)
+        return self.context_tokens + max(0, min(remaining, RESERVE_NEW_TOKENS))
+
+    def resume_state(self) -> ResumeState | None:
+        """What another group needs to continue the request;
+        None if no token was delivered, so that it simply starts again."""
+        if not self.delivered:
+            return None
+        return ResumeState(
+            output_ids=self.delivered[:],
+            cached_tokens=self.cached_tokens,
+            input_logprobs_sent=self.input_logprobs_sent,
+            correct_drafts=self.correct_drafts,
+        )
+
+
+class Journal:
+    """All requests in flight by request id, and their attempts by wire id.
+
+    A group may still produce tokens for a frontend that died. ``incarnation`` keeps its attempts apart from those of
+    this frontend.
+    """
+
+    def __init__(self, args: KevlarArgs, incarnation: str, mark: str = "") -> None:
+        """``mark``: what all wire ids begin with (`mark_of`)."""
+        self._args = args
+        self._incarnation = incarnation
+        self.mark = mark
+        self._next_attempt = 0
+        self._entries: dict[str, Entry] = {}
+        self._by_wire: dict[str, Entry] = {}
+        #: for each group the epoch that was lost last, and the requests that may have been the cause
+        self.blamed: dict[int, tuple[int, list[Entry]]] = {}
+        #: name of the weights with which requests begin
+        self.weights = CHANGING
+        #: name of the other weights that groups serve during a rolling update (`weights.rolling_plan`); None at other
+        #: times
+        self.other_weights: WeightsName | None = None
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def get(self, rid: str) -> Entry | None:
+        return self._entries.get(rid)
+
+    def open(
+        self,
+        rid: str,
+        prompt_tokens: int,
+        max_new_tokens: int,
+        not_continuable: str | None = None,
+        weights: WeightsName | None = None,
+    ) -> Entry:
+        """``weights``: those of the call that this request is a part of, if other parts have begun."""
+        assert rid not in self._entries, f"request {rid} is already open"
+        begins_with = self.weights if weights is None else weights
+        entry = Entry(rid, prompt_tokens, max_new_tokens, weights=begins_with, not_continuable=not_continuable)
+        self._entries[rid] = entry
+        return entry
+
+    def begin_attempt(
+        self, entry: Entry, group: int, epoch: int, now: float = 0.0, weights: WeightsName | None = None
+    ) -> Attempt:
+        """The request goes to an epoch of a group that has ``weights``. It must not be on any group."""
+        assert self._entries.get(entry.rid) is entry, f"request {entry.rid} is not open"
+        assert entry.attempt is None, f"request {entry.rid} already runs on group {entry.attempt}"
+        has = self.weights if weights is None else weights
+        assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
+        self._next_attempt += 1
+        # Upstream aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
+        end = MOVED if entry.redirects or entry.hand_overs else ";"
+        wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
+        entry.started = entry.had_token = False
+        entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
+        entry.weights = has
+        self._by_wire[wire_rid] = entry
+        return entry.attempt
+
+    def serves(self, weights: WeightsName) -> bool:
+        return weights in (self.weights, self.other_weights)
+
+    def accept(self, wire_rid: str, group: int, epoch: int) -> Entry | None:
+        """Find the request of a message that came from this epoch of a group; None if that attempt has ended."""
+        entry = self._by_wire.get(wire_rid)
+        if entry is None:
+            return None
+        attempt = entry.attempt
+        assert attempt is not None and attempt.wire_rid == wire_rid
+        if (attempt.group, attempt.epoch) != (group, epoch):
+            return None
+        return entry
+
+    def running(self, wire_rid: str) -> Entry | None:
+        """The request of an attempt that has not ended."""
+        return self._by_wire.get(wire_rid)
+
+    def deliver(self, entry: Entry, tokens: Sequence[int], recorded: bool = False) -> None:
+        """Append tokens that are being sent to the client. No other code writes to ``entry.delivered``.
+
+        ``recorded``: the tokens come from the record of a failed frontend (`take_over`), not from an attempt.
+        """
+        assert recorded or entry.attempt is not None, f"token for request {entry.rid}, which runs nowhere"
+        entry.delivered.extend(tokens)
+        # An attempt's first token clears the request of earlier crashes. Only `fence` adds suspicion, and it ends the
+        # attempt, so later tokens skip this: the method runs once per token.
+        if not entry.had_token and not recorded and len(tokens):
+            entry.started = True
+            entry.deaths_without_progress.clear()
+            entry.intake_deaths.clear()
+            entry.suspect = False
+            entry.had_token = True
+
+    def take_over(self, entry: Entry, tokens: list[int] | array[int], cached_tokens: int) -> None:
+        """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
+        assert self._entries.get(entry.rid) is entry and entry.attempt is None
+        if not entry.delivered:
+            entry.cached_tokens = cached_tokens
+        self.deliver(entry, tokens, recorded=True)
+        entry.input_logprobs_sent = True
+
+    def go_on(self, entry: Entry) -> None:
+        """All tokens of the other frontend are taken over. From now on this request counts as moved."""
+        assert self._entries.get(entry.rid) is entry and entry.attempt is None
+        entry.redirects += bool(entry.delivered)
+
+    def close(self, rid: str) -> Entry | None:
+        """The request has ended, for whatever reason. Returns None if it had ended before."""
+        entry = self._entries.pop(rid, None)
+        if entry is not None:
+            self._end_attempt(entry)
+        return entry
+
+    def running_on(self, group: int, epoch: int) -> list[Entry]:
+        return [
+            entry
+            for entry in self._by_wire.values()
+            if entry.attempt is not None and (entry.attempt.group, entry.attempt.epoch) == (group, epoch)
+        ]
+
+    def take_away(self, entry: Entry) -> None:
+        """End an attempt on a group that lives, because the group should be empty. The request goes on elsewhere."""
+        assert entry.attempt is not None
+        self._end_attempt(entry)
+        entry.redirects += 1
+        entry.planned_moves += 1
+        entry.ever_started |= entry.started
+
+    def hand_over(self, entry: Entry) -> None:
+        """End an attempt whose group has computed the prompt. The request goes on in another group."""
+        assert entry.attempt is not None and entry.delivered and self.may_go_on_elsewhere(entry)
+        self._end_attempt(entry)
+        entry.hand_overs += 1
+        entry.ever_started = True
+
+    def fence(
+        self,
+        group: int,
+        epoch: int,
+        planned: bool = False,
+        crashed_at: float | None = None,
+        counted: bool = True,
+    ) -> list[Entry]:
+        """The group is lost: end all its attempts. Returns their requests, those with the longest context first.
+
+        The longest contexts cost most to compute again, so they go first when there is not room for all. Requests that
+        the group had begun to run are suspected of its death. If one of its processes died by itself (at
+        ``crashed_at``), requests that had just been sent are suspected, too. After a ``planned`` end (a drain, or a
+        restart by an operator) none is. ``counted``: this move counts for `max_redirects`.
+        """
+        lost = self.running_on(group, epoch)
+        blamed: list[Entry] = []
+        for entry in lost:
+            assert entry.attempt is not None
+            sent_at = entry.attempt.sent_at
+            self._end_attempt(entry)
+            entry.redirects += 1
+            entry.planned_moves += not counted
+            entry.ever_started |= entry.started
+            if planned:
+                continue
+            entry.alone = False
+            if entry.started:
+                entry.deaths_without_progress.append(group)
+                if not entry.had_token:
+                    blamed.append(entry)
+            elif not entry.ever_started and crashed_at is not None:
+                soonest, latest = INTAKE_DEATH
+                if soonest <= crashed_at - sent_at <= latest:
+                    entry.intake_deaths.append(group)
+                    blamed.append(entry)
+        self.blamed[group] = (epoch, blamed)
+        for entry in blamed:
+            # Other frontends may have had suspects there, too. Until they are asked, this request is not to blame.
+            entry.alone = len(blamed) == 1 and (not self.mark or entry.only_suspect)
+            # Requests that only waited in the group are rarely the cause, and there may be many of them.
+            entry.suspect = bool(entry.deaths_without_progress) or len(entry.intake_deaths) > 1
+        lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
+        return lost
+
+    def refusal(self, entry: Entry) -> Refusal | None:
+        """Why a request that has just lost its group must not run again; None if it may."""
+        args = self._args
+        rid, deaths = entry.rid, entry.deaths_without_progress
+        if len(deaths) >= args.poison_deaths and entry.alone:
+            groups = ", ".join(str(group) for group in deaths)
+            return Refusal(
+                "poison",
+                f"request {rid}: worker groups {groups} died one after the other while running it, with no token "
+                f"delivered in between; it is not given to another group",
+            )
+        # This needs one death more than above. All requests that had just arrived share the suspicion, so it is weaker.
+        if len(deaths) + len(entry.intake_deaths) > args.poison_deaths and entry.alone:
+            groups = ", ".join(str(group) for group in (*entry.intake_deaths, *deaths))
+            return Refusal(
+                "poison",
+                f"request {rid}: worker groups {groups} died one after the other as soon as they were given it; it is "
+                f"not given to another group",
+            )
+        if entry.redirects - entry.planned_moves > args.max_redirects:
+            return Refusal("redirect_limit", f"request {rid}: moved {args.max_redirects} times, the limit")
+        if self.may_go_on_elsewhere(entry):
+            return None
+        if entry.bound_to is not None:
+            why = f"worker group {entry.bound_to} was lost, and with it the request's session"
+        elif entry.not_continuable is not None:
+            why = f"its worker group was lost and {entry.not_continuable}"
+        else:
+            return Refusal(
+                "weights", f"request {rid}: its worker group was lost, and its model weights are no longer served"
+            )
+        return Refusal("not_continuable", f"request {rid}: {why}")
+
+    def fate(self, entry: Entry) -> Fate:
+        """What becomes of a request if its group is lost now, although the request itself did nothing wrong."""
+        if entry.bound_to is not None:
+            return Fate.ERROR
+        if not entry.delivered:
+            return Fate.FROM_START
+        return Fate.EXACTLY if entry.not_continuable is None and self.serves(entry.weights) else Fate.ERROR
+
+    def may_go_on_elsewhere(self, entry: Entry) -> bool:
+        return self.fate(entry) is not Fate.ERROR
+
+    def _end_attempt(self, entry: Entry) -> None:
+        if entry.attempt is not None:
+            del self._by_wire[entry.attempt.wire_rid]
+            entry.attempt = None

@@ -1,0 +1,69 @@
+"""Decides when all cached KV is discarded because some of it was shown to be corrupt.
+
+Nobody knows which pages are bad or who has copied them, so a discard covers every pool and shadow. It costs every
+running request a recomputation, and so repeated discards back off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.observability.metrics import NoMetrics
+
+logger = logging.getLogger(__name__)
+
+#: Outputs that were computed before a discard may arrive this long after it.
+IN_TRANSIT_S = 1.0
+#: Corruption within this time after a discard has a cause that the discard did not remove. It is also the longest wait.
+RECURS_WITHIN_S = 300.0
+FIRST_BACKOFF_S = 1.0
+
+
+class KvDiscards:
+    def __init__(
+        self,
+        discard: Callable[[], Awaitable[str | None]],
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        metrics: NoMetrics,
+    ) -> None:
+        """``discard`` does the work, and returns why it failed or None. ``spawn`` runs a coroutine as a task."""
+        self._discard = discard
+        self._spawn = spawn
+        self._metrics = metrics
+        self._backoff = Backoff(FIRST_BACKOFF_S, RECURS_WITHIN_S)
+        self._is_pending = False
+        #: failures seen until this monotonic time were caused by KV that the last discard covered
+        self._covered_until = float("-inf")
+
+    def recurs(self, failed_at: float) -> bool:
+        """Whether a failure came so soon after a discard that stale KV cannot be its only cause."""
+        return 0 < failed_at - self._covered_until < RECURS_WITHIN_S
+
+    def request(self, failed_at: float, evidence: str) -> None:
+        """Discard the KV behind a failure at ``failed_at``, unless another discard covers it."""
+        if self._is_pending or failed_at <= self._covered_until:
+            return
+        self._is_pending = True
+        backoff_s = self._backoff.failed(failed_at - self._covered_until)
+        self._spawn(self._run(backoff_s if self.recurs(failed_at) else 0.0, evidence))
+
+    async def _run(self, delay_s: float, evidence: str) -> None:
+        if delay_s:
+            logger.error(
+                "The KV cache is corrupt again, and is discarded in %g s. Check the GPUs; with a HiCache storage "
+                "backend, also POST /hicache/storage-backend/clear",
+                delay_s,
+            )
+            await asyncio.sleep(delay_s)
+        problem = await self._discard()
+        self._is_pending, self._covered_until = False, time.monotonic() + IN_TRANSIT_S
+        self._metrics.kv_discard("failed" if problem else "done")
+        if problem:
+            logger.error("Corrupt KV could not be discarded (%s); POST /flush_cache when idle. %s", problem, evidence)
+        else:
+            logger.warning("Discarded the KV cache of all worker groups and shadows. %s", evidence)

@@ -1,0 +1,228 @@
+"""Knows the worker groups: which epoch of each is in service, and when one is given up.
+
+These are state machines. Reports, exits, observations and errors go in, each with a monotonic time. Events come out,
+and the caller acts on them in their order. An epoch that is lost stays lost: when it still reports, the answer is
+another order to kill it. `GroupTable` has what is true of every group. `GroupMembership` knows the groups of this host,
+whose processes the frontend watches, and `cluster.sessions.table` those on other hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+import msgspec
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_HANGS, EpochWatch, Loss, Observation
+from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
+
+
+@dataclass(frozen=True)
+class GroupReady:
+    """The processes of a group are ready. The other events name the life by its group and epoch."""
+
+    life: GroupLife
+    #: upstream's Scheduler.get_init_info of rank 0
+    init_info: dict[str, object]
+    #: as in `GroupReportMessage`, like ``formed`` and ``formed_s``
+    shadow_endpoints: list[str] = field(default_factory=list)
+    formed: GroupFormed | None = None
+    formed_s: float = 0.0
+
+    @property
+    def group(self) -> int:
+        return self.life.group
+
+    @property
+    def epoch(self) -> int:
+        return self.life.epoch
+
+
+class GroupLost(msgspec.Struct, frozen=True):
+    """An epoch that was ready is lost. There is exactly one such event for it."""
+
+    group: int
+    epoch: int
+    cause: str
+    kind: LossKind
+    #: seconds from the earliest evidence to this event; 0 if the evidence is the event itself
+    detect_s: float
+
+
+class GroupSuspect(msgspec.Struct, frozen=True):
+    """Something may be wrong with the group. New requests should go to others.
+
+    The event is repeated when ``held_up`` changes.
+    """
+
+    group: int
+    epoch: int
+    why: str
+    #: Whether requests that run there should move, too, because a process is held up (`core.failure_detection`).
+    held_up: bool = False
+
+
+class GroupTrusted(msgspec.Struct, frozen=True):
+    group: int
+    epoch: int
+
+
+class GroupChanged(msgspec.Struct, frozen=True):
+    """This frontend may change the group now, or may no longer."""
+
+    group: int
+    epoch: int
+
+
+#: The last one is repeated while the epoch, which may have live processes, still reports.
+Event = GroupReady | GroupLost | GroupSuspect | GroupTrusted | GroupChanged | KillGroupMessage
+
+
+G = TypeVar("G", bound=KnownGroup)
+
+
+class GroupTable(Generic[G]):
+    """What can happen to a group, wherever it runs."""
+
+    def __init__(self, args: KevlarArgs) -> None:
+        self._args = args
+        #: all groups that are known, also those that are lost and may come back
+        self.groups: dict[int, G] = {}
+
+    def begins(self, g: G, init_info: dict[str, object], now: float) -> list[Event]:
+        """The next epoch of a group has begun, and is ready. ``init_info``: see `GroupReady`."""
+        events = self.ends(g, g.epoch, Loss("report", f"superseded by epoch {g.epoch + 1}", now), now)
+        self._begin(g, g.epoch + 1, now)
+        g.life.become_ready()
+        return [*events, GroupReady(g.life, init_info)]
+
+    def ends(self, g: G, epoch: int, loss: Loss, now: float) -> list[Event]:
+        """An epoch is over by itself. Nothing happens if it was given up before."""
+        return self._lose(g, loss, now, kill=False) if g.epoch == epoch and g.life.is_ready else []
+
+    def on_internal_error(
+        self, group: int, epoch: int, now: float, likeness: frozenset[Hashable] = frozenset()
+    ) -> list[Event]:
+        """The group failed a request that another group answered (see `EpochWatch.on_internal_error`)."""
+        g = self.groups.get(group)
+        if g is None or epoch != g.epoch or not g.life.is_ready:
+            return []
+        loss = g.life.watch.on_internal_error(now, likeness)
+        return [] if loss is None else self._lose(g, loss, now)
+
+    def declare_lost(
+        self, group: int, epoch: int, cause: str, now: float, *, kind: LossKind = "operator", planned: bool = False
+    ) -> list[Event]:
+        """The frontend or the operator gives an epoch up. Nothing happens if that epoch is over already."""
+        g = self.groups.get(group)
+        if g is None or epoch != g.epoch or g.life.is_over:
+            return []
+        return self._lose(g, Loss(kind, cause, now), now, planned=planned)
+
+    def _begin(self, g: G, epoch: int, now: float, cause: str = "") -> None:
+        assert not g.life.is_ready, f"{g.life} has not ended"
+        g.life = GroupLife(g, epoch, EpochWatch(self._args, now), cause)
+
+    def _on_phase(self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float) -> list[Event]:
+        """The group itself says in which phase its current epoch is."""
+        if phase in ("down", "stopped"):
+            cause = cause or ("shut down" if phase == "stopped" else "reported down")
+            return self._lose(g, Loss(kind or "report", cause, now), now, kill=False)
+        if g.life.is_over:
+            # The order to kill this epoch may have been lost.
+            return [g.life.kill or KillGroupMessage(g.id, g.epoch, g.life.cause, "report")]
+        return []
+
+    def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
+        """``kill``: the group does not know yet that this epoch is over."""
+        events: list[Event] = []
+        if g.life.is_ready:
+            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, max(0.0, now - loss.since)))
+        g.life.end(loss.cause)
+        if kill:
+            g.life.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)
+            events.append(g.life.kill)
+        return events
+
+    def _tell_suspicion(self, g: G) -> list[Event]:
+        """Tell when a group has become suspect or held up, or is no more."""
+        life = g.life
+        if not life.is_ready or life.told == (told := (bool(life.suspicions), life.held_up)):
+            return []
+        life.told = told
+        if not life.suspicions:
+            return [GroupTrusted(g.id, g.epoch)]
+        return [GroupSuspect(g.id, g.epoch, "; ".join(life.suspicions), life.held_up)]
+
+
+class Group(KnownGroup):
+    """A group of this host."""
+
+    #: when the supervisor starts the next epoch, as far as it said
+    retry_at = 0.0
+
+    def retry_in(self, now: float) -> float:
+        """Seconds until the supervisor starts the next epoch; 0 when it does not wait."""
+        return max(0.0, self.retry_at - now) if self.life.is_over else 0.0
+
+
+class GroupMembership(GroupTable[Group]):
+    """All groups of this host, ``0 .. worker_groups - 1``; the last ``standby_groups`` of them are standbys."""
+
+    def __init__(self, args: KevlarArgs) -> None:
+        super().__init__(args)
+        active = args.worker_groups - args.standby_groups
+        for group in range(args.worker_groups):
+            self.groups[group] = Group(group, "active" if group < active else "standby", args)
+
+    def on_report(self, report: GroupReportMessage, now: float, gone: frozenset[str] = frozenset()) -> list[Event]:
+        """A supervisor reports. ``gone``: processes in the report that are dead already, for instance because the
+        report waited for a frontend that restarted. An epoch with such a process is never taken into service."""
+        g = self.groups[report.group]
+        events: list[Event] = []
+        if report.epoch < g.epoch:
+            return events
+        if report.epoch > g.epoch:
+            if g.life.is_ready:
+                # The supervisor went on to the next epoch, so the processes of this one are dead. Kill what might live.
+                events += self._lose(g, Loss("report", f"superseded by epoch {report.epoch}", now), now)
+            self._begin(g, report.epoch, now, report.cause)
+            g.retry_at = 0.0
+        g.life.watch.on_report(report.busy_elsewhere, report.suspicions_elsewhere)
+        events += self._on_phase(g, report.phase, report.cause, report.kind, now)
+        if report.phase in ("down", "stopped"):
+            g.retry_at = now + report.retry_in
+        elif not g.life.is_over and gone:
+            events += self._lose(g, Loss("exit", f"{', '.join(sorted(gone))} exited", now), now)
+        elif g.life.state == "starting" and report.phase == "ready":
+            g.life.become_ready()
+            init_info, endpoints = report.init_info or {}, report.shadow_endpoints
+            events.append(GroupReady(g.life, init_info, endpoints, report.formed, report.formed_s))
+        return events
+
+    def on_process_exit(self, group: int, epoch: int, name: str, now: float) -> list[Event]:
+        """A member, or the supervisor, of this epoch is dead."""
+        g = self.groups[group]
+        if epoch != g.epoch:
+            return []
+        if g.life.is_over:
+            if name == SUPERVISOR:
+                g.retry_at = now
+            return []
+        return self._lose(g, Loss("exit", f"{name} exited", now), now)
+
+    def on_observation(self, group: int, epoch: int, obs: Observation, now: float) -> list[Event]:
+        g = self.groups[group]
+        # The supervisor has the deadline of a start, so a group that starts is not judged here.
+        if epoch != g.epoch or not g.life.is_ready:
+            return []
+        loss = g.life.watch.observe(obs, now)
+        return self._tell_suspicion(g) if loss is None else self._lose(g, loss, now)
+
+    def needs_another_supervisor(self, group: int, now: float) -> bool:
+        """Look at a group that does not serve. Returns whether its supervisor hangs, so that nobody can start it."""
+        life = self.groups[group].life
+        return not life.is_ready and life.watch.silent_for(now) > SUPERVISOR_HANGS

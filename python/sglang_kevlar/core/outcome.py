@@ -1,0 +1,92 @@
+"""How the tokenizer manager tells the HTTP middleware what became of a request.
+
+Upstream's endpoint code is between the two, and would lose the reason of a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from sglang_kevlar.observability.metrics import FailureKind
+from sglang_kevlar.streams.resumable.progress import Progress
+
+if TYPE_CHECKING:
+    from sglang_kevlar.server.fast_path import DirectStream
+
+#: key of the `RequestOutcome` in the ASGI scope
+SCOPE_KEY = "kevlar"
+
+#: Key in the ASGI messages of a kept request's stream. The value is `Progress.offset` at the time of the message.
+OFFSET_KEY = "kevlar.offset"
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """Why a request failed. The message goes to the client. It names the request and the reason, never the content."""
+
+    status: int
+    message: str
+    kind: FailureKind
+    #: seconds for the Retry-After header, or None when the request would fail again
+    retry_after: int | None = None
+
+
+class Refused(Exception):
+    """A request is refused. ``failure`` goes to the client."""
+
+    def __init__(self, status: int, message: str, retry_after: int | None = None) -> None:
+        super().__init__(message)
+        self.failure = Failure(status, message, "queue_full" if retry_after else "invalid", retry_after)
+
+
+@dataclass(slots=True)
+class RequestOutcome:
+    """What became of one HTTP request. All its sub-requests share it, if it is a batch or has n > 1.
+
+    `core.output_processor` sets ``first_token`` just before it gives the first output of any sub-request to the
+    endpoint. Whoever ends a sub-request with an error calls ``fail`` first. `server.middleware` then tells the client.
+    """
+
+    failure: Failure | None = None
+    first_token: bool = False
+    #: lets the endpoint end as soon as its client leaves; to be called when the whole request was read
+    end_with_client: Callable[[], None] | None = None
+    #: the headers of the HTTP request
+    headers: Sequence[tuple[bytes, bytes]] = ()
+    #: whether the endpoint has returned or raised
+    has_ended: bool = False
+    #: whether the client has left
+    left: bool = False
+    #: True when the client has got the beginning of the response, so that the status code is fixed
+    delivered: bool = False
+    #: whether a sub-request was given to `Failover`
+    submitted: bool = False
+    #: whether the request was refused because it could harm a worker, so that it must not pass through to one
+    is_unsafe: bool = False
+    #: the error that upstream's code was handling when it made a response with status 500
+    cause: BaseException | None = None
+    #: ids of the sub-requests in flight, in order (`core.dispatcher` keeps them)
+    rids: dict[str, None] = field(default_factory=dict)
+    #: bytes of the features of all images, video and audio in the HTTP request (`server.media`)
+    media: int = 0
+    #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
+    kept: Progress | None = None
+    #: the way of its tokens past the endpoint, if the endpoint has nothing to do with them
+    direct: DirectStream | None = None
+
+    def fail(self, failure: Failure) -> bool:
+        """Note a failure. Only the first one counts.
+
+        Returns True if this was the first one. The caller then aborts the other sub-requests.
+        """
+        if self.failure is not None:
+            return False
+        self.failure = failure
+        return True
+
+
+def outcome_of(request: Any) -> RequestOutcome | None:
+    """The outcome of a starlette request; None for requests without HTTP (Engine, warm-up) and for WebSockets."""
+    return None if request is None else request.scope.get(SCOPE_KEY)

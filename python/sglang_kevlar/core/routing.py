@@ -1,0 +1,216 @@
+"""Chooses the group for a request, by --policy. As a rule that is the one that has its prefix cached, unless it is full
+or much busier than another.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from random import Random
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.prefix_index import PromptMemory
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.kv.disaggregation.roles import Role, fit_for
+from sglang_kevlar.worker.dp_rank_choice import much_busier
+
+#: for how many routing keys it is remembered where their requests go
+MOST_KEYS = 1 << 18
+#: as in sglang-router; otherwise one short system prompt would send all requests to one worker
+ROUTER_CACHE_THRESHOLD = 0.3
+
+
+_USUAL = KevlarArgs()
+
+
+@dataclass
+class GroupLoad:
+    """What is in flight on one group. The frontend counts it itself, so it is never out of date."""
+
+    life: GroupLife
+    #: how many tokens of KV the group can hold (upstream's max_total_num_tokens)
+    capacity_tokens: int
+    requests: int = 0
+    tokens: int = 0
+
+    @property
+    def prompts(self) -> PromptMemory:
+        return self.life.prompts
+
+    @property
+    def all_requests(self) -> int:
+        """With those of other clients."""
+        return self.requests + self.life.elsewhere
+
+    def fits(self, tokens: int) -> bool:
+        """Whether the group can hold ``tokens`` more without evicting KV that it uses."""
+        return self.tokens + tokens <= self.capacity_tokens
+
+    def takes(self, tokens: int) -> bool:
+        """An idle group takes any request: one that is larger than every group would wait for ever otherwise."""
+        return self.requests == 0 or self.fits(tokens)
+
+
+class RequestRouter:
+    """Chooses among the groups that serve. The caller adds a group when it is ready, and removes it when it is gone."""
+
+    def __init__(self, args: KevlarArgs = _USUAL, draw: Random | None = None, for_prompts: bool = False) -> None:
+        """``draw`` decides what is left to chance. ``for_prompts``: whether it chooses among the servers that only
+        compute prompts (`group_life.Half`), and not among all others."""
+        self._args = args
+        self._policy = (args.prefill_policy if for_prompts else args.decode_policy) or args.policy
+        self._for_prompts = for_prompts
+        self._draw = draw or Random()
+        self._loads: dict[int, GroupLoad] = {}
+        #: How many tokens a request of ours has. Those of other clients are taken to be like them.
+        self._usual = 1.0
+        #: the group that was chosen last in turn
+        self._last = -1
+        #: the group of each routing key; the one used last comes last
+        self._keys: OrderedDict[str, int] = OrderedDict()
+        #: see `kv.disaggregation.roles`; a group without a role does both
+        self.roles: dict[int, Role] = {}
+
+    @property
+    def groups(self) -> dict[int, GroupLoad]:
+        """The groups that serve."""
+        return {group: load for group, load in self._loads.items() if self._serves(load.life)}
+
+    def any_serves(self) -> bool:
+        return any(self._serves(load.life) for load in self._loads.values())
+
+    def _serves(self, life: GroupLife) -> bool:
+        return life.serves and (life.known.half == "prefill") == self._for_prompts
+
+    def add(self, life: GroupLife, capacity_tokens: int) -> None:
+        assert life.group not in self._loads, f"{life} is added twice"
+        self._loads[life.group] = GroupLoad(life, capacity_tokens)
+
+    def remove(self, group: int) -> None:
+        del self._loads[group]
+
+    def bequeath(self, group: int, heir: int) -> None:
+        """``heir`` keeps the shadow of a group that is lost. From now on requests with the same prefixes go there."""
+        lost = self._loads[group]
+        if (inherits := self.having(lost.life.weights).get(heir)) is not None:
+            inherits.prompts.remember(lost.prompts.blocks)
+
+    def having(self, weights: WeightsName, role: Role | None = None) -> dict[int, GroupLoad]:
+        """The groups that serve ``weights``, and do the work of ``role`` if one is given.
+        The first are all of them, except during a rolling update (`weights.rolling_plan`)."""
+        loads = self._loads.items()
+        groups = {group: load for group, load in loads if self._serves(load.life) and load.life.weights == weights}
+        return fit_for(role, groups, self.roles) if role is not None and self.roles else groups
+
+    def choose(
+        self,
+        blocks: Sequence[int],
+        tokens: int = 0,
+        spread: bool = False,
+        weights: WeightsName = CHANGING,
+        role: Role | None = None,
+        exact: bool = False,
+        among: Collection[GroupLife] | None = None,
+    ) -> int | None:
+        """The group for a prompt of these blocks (`block_hashes`), or None when no group serves ``weights``.
+
+        ``tokens``: how much KV the request may need. In a group without that much room it would wait, or push out
+        others. ``spread``: ignore prefixes and take the least busy group. Moved requests need that, or all requests of
+        a lost group would land on one other. ``exact``: not every kind of group could go on with it exactly.
+        ``among``: the only ones that can have it, if not all can.
+        """
+        groups = self.having(weights, role)
+        if among is not None:
+            groups = {group: load for group, load in groups.items() if load.life in among}
+        if exact:
+            better = {group: load for group, load in groups.items() if load.life.known.exact and load.takes(tokens)}
+            groups = better or groups
+        if not groups:
+            return None
+        if any(load.life.elsewhere for load in groups.values()):
+            ours = sum(load.requests for load in groups.values())
+            self._usual = sum(load.tokens for load in groups.values()) / ours if ours else 1.0
+        least = min(groups, key=self._busy)
+        if spread or len(groups) == 1:
+            return least
+        if (chosen := self._without_prefix(groups)) is not None:
+            return chosen
+        best, matched = least, 0
+        for group, load in groups.items():
+            if (hits := load.prompts.matched(blocks)) > matched:
+                best, matched = group, hits
+        if matched <= self._cache_threshold * len(blocks):
+            return least
+        if best != least and (self._much_busier(best, least) or self._only_fits(least, best, tokens)):
+            return least
+        return best
+
+    @property
+    def _cache_threshold(self) -> float:
+        if (given := self._args.cache_threshold) is not None:
+            return given
+        return ROUTER_CACHE_THRESHOLD if self._args.only_routes else 0.0
+
+    def _without_prefix(self, groups: Collection[int]) -> int | None:
+        """The choice of a policy that does not look at prompts; None if this one does."""
+        if self._policy == "round_robin":
+            self._last = min((group for group in groups if group > self._last), default=min(groups))
+            return self._last
+        if self._policy == "random":
+            return self._draw.choice([*groups])
+        if self._policy == "power_of_two":
+            return min(self._draw.sample([*groups], min(2, len(groups))), key=self._busy)
+        return None
+
+    def for_unread(self, key: str | None) -> int | None:
+        """The group for a request of which only the routing key is known; None: any that is little busy."""
+        if (group := self.of_key(key)) is not None:
+            return group
+        return self._without_prefix(groups) if (groups := self.groups) else None
+
+    def of_key(self, key: str | None) -> int | None:
+        """The group to which all requests with this routing key go (--policy manual), while it serves."""
+        if key is None or self._policy != "manual" or not (groups := self.groups):
+            return None
+        group = self._keys.pop(key, None)
+        self._keys[key] = group = group if group in groups else self._draw.choice([*groups])
+        if len(self._keys) > MOST_KEYS:
+            self._keys.popitem(last=False)
+        return group
+
+    def started(self, group: int, tokens: int, blocks: Sequence[int]) -> None:
+        load = self._loads[group]
+        load.requests += 1
+        load.tokens += tokens
+        if load.life.known.half != "decode":  # such a server gets the KV of all prompts from others
+            load.prompts.remember(blocks)
+
+    def finished(self, group: int, epoch: int, tokens: int) -> None:
+        """The request has left the group.
+        Nothing is counted if the group is gone, or has come back as another epoch."""
+        load = self._loads.get(group)
+        if load is None or load.life.epoch != epoch:
+            return
+        load.requests -= 1
+        load.tokens -= tokens
+        assert load.requests >= 0 and load.tokens >= 0, f"load of group {group} below zero"
+
+    def forget_prefixes(self, group: int) -> None:
+        """The group gets other weights, so its cache is empty."""
+        self._loads[group].prompts.blocks.clear()
+
+    def has_room(self, tokens: int, weights: WeightsName = CHANGING, role: Role | None = None) -> bool:
+        """Whether a group with ``weights`` can hold ``tokens`` more without evicting KV that it uses."""
+        return any(load.takes(tokens) for load in self.having(weights, role).values())
+
+    def _busy(self, group: int) -> tuple[float, int, int]:
+        load = self._loads[group]
+        return (load.tokens + load.life.elsewhere * self._usual, load.all_requests, group)
+
+    def _only_fits(self, group: int, other: int, tokens: int) -> bool:
+        return self._loads[group].fits(tokens) and not self._loads[other].fits(tokens)
+
+    def _much_busier(self, group: int, least: int) -> bool:
+        return much_busier(self._loads[group].all_requests, self._loads[least].all_requests, self._args)

@@ -1,0 +1,85 @@
+"""Decides about groups that compute prompts: whether there can be so many, and how their KV gets to the others."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from importlib.util import find_spec
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.given_flags import given
+from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.kv import transport
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import flags_api
+
+logger = logging.getLogger(__name__)
+
+FLAG = "--disaggregation-transfer-backend"
+#: the Python module that each backend needs; Mooncake has a check of its own
+_MODULES = {"nixl": "nixl", "mori": "mori"}
+
+
+def decided(
+    plan: LaunchPlan, server_args: Any, view: Any, argv: Sequence[str], *, copies: bool, few: str, others: bool
+) -> LaunchPlan:
+    """The plan, and whether SGLang's transfer takes KV from one group to the other. If not, they read it in memory,
+    where they can, or in copies from other hosts.
+
+    ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are not more groups.
+    ``others``: whether there may be groups of other launches. Raises LaunchRefused if the operator asks for what cannot
+    be.
+    """
+    kevlar = plan.kevlar
+    if not kevlar.prefill_groups and not others:
+        return plan
+    active = kevlar.worker_groups - kevlar.standby_groups
+    if kevlar.prefill_groups > active or (kevlar.prefill_groups == active and not others):
+        why = f", because {few}" if few else ""
+        raise LaunchRefused(
+            f"--prefill-groups {kevlar.prefill_groups}: leaves no group for the answers, because {active} of "
+            f"--worker-groups serve{why}; give more --worker-groups"
+        )
+    backend = server_args.disaggregation_transfer_backend
+    default = type(server_args)(model_path=server_args.model_path).disaggregation_transfer_backend
+    asked = backend != default or FLAG in given(argv)
+    if not asked and not (plan.on_device and kevlar.prefill_groups):
+        return plan
+    reason = _why_not(plan, view) if copies else "these flags or this model spread KV over the ranks, or keep it there"
+    if reason is None:
+        logger.info("KV goes from groups that compute prompts to the others by SGLang's transfer (%s).", backend)
+        return msgspec.structs.replace(plan, transfers_kv=True)
+    if asked and kevlar.prefill_groups:
+        raise LaunchRefused(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
+    logger.warning("KV cannot go from groups that compute prompts to the others: %s.", reason)
+    return plan
+
+
+def _why_not(plan: LaunchPlan, view: Any) -> str | None:
+    from sglang_kevlar.kv.persistent import speculation  # SGLang is loaded by now
+
+    backend = view.disaggregation_transfer_backend
+    reasons = {
+        "it needs SGLang 0.5.23 or later": not flags_api.TRANSFERS_KV,
+        "this SGLang release has changed it": not contract.holds_or_warn("kv-transfer"),
+        "it sends nothing": backend == "fake",
+        "--pp-size": plan.pp_size > 1,
+        "--spare-ranks": plan.kevlar.spare_ranks > 0,
+        "data-parallel attention": plan.attention_parts > 1,
+        "--disable-radix-cache": view.disable_radix_cache,
+        f"--speculative-algorithm {view.speculative_algorithm}": not speculation.is_known(view),
+        "--enable-hierarchical-cache": view.enable_hierarchical_cache,
+        "--enable-memory-saver": view.enable_memory_saver,
+        f"the Python package {backend} is missing": backend in _MODULES and find_spec(_MODULES[backend]) is None,
+    }
+    if reason := next((reason for reason, holds in reasons.items() if holds), None):
+        return reason
+    if backend == "mooncake":
+        try:
+            transport.require("mooncake")
+        except transport.TransportError as error:
+            return str(error)
+    return None

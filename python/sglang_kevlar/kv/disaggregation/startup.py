@@ -1,0 +1,159 @@
+"""Starts SGLang's transfer in a rank whose scheduler computes prompts and goes on with answers.
+
+SGLang has one end of it in servers for prompts, and the other one in servers for answers. Here a group has the end that
+its role needs, and can do the work of the other role all the same.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from sglang.srt.disaggregation.decode import DecodePreallocQueue
+from sglang.srt.disaggregation.prefill import PrefillBootstrapQueue
+from sglang.srt.disaggregation.utils import KVClassType, TransferBackend, get_kv_class, is_mla_backend
+from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import init_mooncake_transfer_engine
+from sglang.srt.environ import envs
+from sglang.srt.runtime_context import get_device, get_disagg, get_parallel, get_serving
+
+from sglang_kevlar.kv.disaggregation.incoming import Incoming
+from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
+from sglang_kevlar.kv.disaggregation.rank import TransferRank
+from sglang_kevlar.kv.persistent.startup import least
+from sglang_kevlar.kv.transport import mooncake
+from sglang_kevlar.runtime.processes.port_probe import reach
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
+
+logger = logging.getLogger(__name__)
+
+#: SGLang asks every two seconds whether the other group lives, and one silence is enough.
+_ENVIRONMENT = {
+    "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "2",
+    "SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE": "1",
+}
+#: seconds in which the first rank has to listen
+_LISTENS = 30.0
+#: Mooncake refuses a write over TCP with more pieces than twice this.
+_TCP_PIECES = 1000
+#: seconds that Mooncake gives a write, unless MC_TRANSFER_TIMEOUT says otherwise
+_WRITE_TIMEOUT = 30
+
+
+def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int]) -> Outgoing | Incoming | None:
+    """All ranks of a group call this in the same step.
+
+    ``host``: the address at which other groups reach this one. ``port`` finds a free one. None: the KV of this model is
+    not in pages alone.
+    """
+    for name, value in {"SGLANG_HOST_IP": host, **_ENVIRONMENT}.items():
+        os.environ.setdefault(name, value)
+    disagg = get_disagg()
+    backend = TransferBackend(disagg.disaggregation_transfer_backend)
+    if backend == TransferBackend.MOONCAKE:
+        _start_mooncake(host, scheduler.server_args.disaggregation_transfer_backend == "mooncake_tcp")
+    if sends:
+        number = _listen(backend, host, port)
+        address = f"[{host}]:{number}" if ":" in host else f"{host}:{number}"
+        with disagg.override(disaggregation_bootstrap_port=number), get_serving().override(host=host):
+            rank = _rank(scheduler, PrefillBootstrapQueue, backend)
+    else:
+        rank = _rank(scheduler, DecodePreallocQueue, backend)
+    if rank.manager.kv_args.state_types:
+        logger.info("KV is not sent to other groups, because this model has %s", rank.manager.kv_args.state_types)
+        return None
+    if not sends:
+        release_after = envs.SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT.get()
+        return Incoming(rank, get_kv_class(backend, KVClassType.RECEIVER), release_after)
+
+    def running(rid: str) -> Req | None:
+        # A pass with drafts may move KV of an answer that it goes on with.
+        reqs = scheduler.running_batch.reqs if scheduler.spec_algorithm.is_none() else ()
+        return next((req for req in reqs if req.rid == rid), None)
+
+    return Outgoing(rank, get_kv_class(backend, KVClassType.SENDER), address, running)
+
+
+def _start_mooncake(host: str, tcp: bool) -> None:
+    if tcp:
+        os.environ["MC_FORCE_TCP"] = "1"
+    # Otherwise a group that comes back at the port of a dead one is never written to. The library reads this when it is
+    # loaded.
+    os.environ.setdefault("MC_DISABLE_METACACHE", "1")
+    mooncake.load(host)
+    os.environ.setdefault("SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT", str(_longest_write()))
+    init_mooncake_transfer_engine(
+        hostname=os.environ["SGLANG_HOST_IP"],
+        gpu_id=get_device().gpu_id,
+        ib_device=get_disagg().disaggregation_ib_device,
+    )
+
+
+def _longest_write() -> int:
+    """Seconds for which a sender that says nothing may go on writing."""
+    try:
+        given = int(os.environ["MC_TRANSFER_TIMEOUT"])
+    except (KeyError, ValueError):
+        given = _WRITE_TIMEOUT
+    # Mooncake adds a second for each gigabyte, and what it has sent off by then may still arrive.
+    return 2 * max(given, _WRITE_TIMEOUT)
+
+
+def _listen(backend: TransferBackend, host: str, port: Callable[[], int]) -> int:
+    """Let other groups ask which of our ranks has their part of the KV.
+
+    Each life of a group has a port of its own, so that nobody asks a rank that is gone.
+    """
+    number = 0
+    if get_parallel().tp_rank == 0:
+        number = port()
+        get_kv_class(backend, KVClassType.BOOTSTRAP_SERVER)(host, number)
+        deadline = time.monotonic() + _LISTENS
+        while True:
+            try:
+                reach(host, number, 1)
+                break
+            except OSError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.02)
+    return -int(least(np.array([-number]))[0])
+
+
+def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> TransferRank:
+    def passes_end() -> Callable[[], bool]:
+        if scheduler.device == "cpu":
+            return lambda: True  # a pass ends before the next step begins
+        event = torch.cuda.Event()
+        event.record(scheduler.forward_stream)
+        query: Callable[[], bool] = event.query
+        return query
+
+    allocator = scheduler.token_to_kv_pool_allocator
+    rank = TransferRank(None, scheduler.tree_cache, allocator, scheduler.page_size, passes_end, least)
+    # SGLang's queue of a role says where in memory which part of the KV is, and makes the manager.
+    queue = object.__new__(queue_class)
+    queue.scheduler = scheduler
+    queue.token_to_kv_pool = allocator.get_kvcache()
+    drafts = scheduler.draft_worker
+    queue.draft_token_to_kv_pool = None if drafts is None else drafts.primary_draft_kv_pool
+    queue.is_mla_backend = is_mla_backend(queue.token_to_kv_pool)
+    queue.metadata_buffers = rank.notes
+    queue.transfer_backend = backend
+    queue.tp_rank, queue.pp_rank = get_parallel().tp_rank, get_parallel().pp_rank
+    queue.enable_staging = False
+    queue.draft_kv_ring, queue.token_to_kv_pool_allocator = None, allocator
+    queue.req_to_token_pool = scheduler.req_to_token_pool
+    queue.corrector_context, queue.corrector_on_wire = None, False
+    manager = queue._init_kv_manager()
+    if os.environ.get("MC_FORCE_TCP") == "1":
+        manager.max_transfer_batch_indices = max(1, _TCP_PIECES // len(manager.kv_args.kv_data_ptrs))
+    return dataclasses.replace(rank, manager=manager)

@@ -1,0 +1,224 @@
+"""Keeps KV of other weights apart in HiCache's storage (``--hicache-storage-backend``).
+
+SGLang's keys there are hashes of tokens, of the LoRA adapter and of the salt. The storage outlives an update of the
+weights and the server, and other servers may use it. So each key gets the name of the weights, too, which is a digest
+of what the ranks have in memory: equal weights have one name, however they came.
+
+While weights change, and while the cache may still have KV of earlier ones, the name is a random one, under which
+nobody finds anything.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from hashlib import blake2b
+from typing import Any
+
+import numpy as np
+import torch
+from sglang.srt.constants import GPU_MEMORY_TYPE_WEIGHTS
+from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
+from sglang.srt.managers.mm_utils import tensor_hash
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolTransfer
+from sglang.srt.runtime_context import get_memory, get_parallel
+
+from sglang_kevlar.kv.persistent.startup import least
+from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq
+from sglang_kevlar.worker.messages import ShadowPlanReq
+from sglang_kevlar.worker.pipeline_stages import StageScheduler
+
+logger = logging.getLogger(__name__)
+
+#: SGLang's keys begin with so many hexadecimal digits. Some backends read them as a number, or what is behind them.
+_DIGITS = 64
+#: Each rank has a number of so many bits for its weights. `_UNKNOWN`: they have none, or the cache has KV of others.
+_BITS, _UNKNOWN = 62, -1
+_NAME_BYTES = 16
+#: how often, and after how many seconds each, a flush looks for KV that is on its way
+_ARRIVAL_STEPS, _ARRIVAL_STEP = 1000, 0.01
+
+
+class NamedStorage:
+    """SGLang's backend, with the name of the weights in each key."""
+
+    def __init__(self, backend: Any) -> None:
+        self.backend = backend
+        self.name = os.urandom(_NAME_BYTES)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:  # SGLang asks whether it is one of Mooncake's
+        return type(self.backend)
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self.backend, name)
+        # Upstream's controllers use only these with keys. They call each other by way of the backend itself.
+        return partial(self._call, value) if name.startswith("batch_") else value
+
+    def _call(self, method: Any, *args: Any, **kwargs: Any) -> Any:
+        name = self.name
+        return method(*(_named(name, arg) for arg in args), **{key: _named(name, arg) for key, arg in kwargs.items()})
+
+
+def _named(name: bytes, value: Any) -> Any:
+    """The argument of a backend with other keys, if it has some."""
+    if isinstance(value, str):
+        return blake2b(value[:_DIGITS].encode(), digest_size=_DIGITS // 2, key=name).hexdigest() + value[_DIGITS:]
+    if isinstance(value, list):
+        return [_named(name, each) for each in value] if value and not isinstance(value[0], torch.Tensor) else value
+    if isinstance(value, PoolTransfer) and value.keys is not None:
+        return replace(value, keys=_named(name, value.keys))
+    if isinstance(value, HiCacheStorageExtraInfo) and value.prefix_keys is not None:
+        return replace(value, prefix_keys=_named(name, value.prefix_keys))
+    return value
+
+
+class StoredKvScheduler(StageScheduler):
+    #: All ranks follow these at the same time, because the name is made of the weights of all.
+    NAMES_STORED_KV = (*MAY_CHANGE_WEIGHTS, ShadowPlanReq, AttachHiCacheStorageReqInput)
+
+    #: whether there is a storage, or was one
+    _has_storage = False
+    #: whether its keys name the weights
+    _is_named = False
+    #: whether a request may have changed the weights since they had a name
+    _changing = False
+    #: whether a thread writes to the weights, until the frontend tells their name
+    _fetching = False
+    #: of the adapters that were there at the start
+    _adapters = ""
+    #: this rank's number for the weights that the cached KV is of; None if nothing is cached, or of the start
+    _cached_of: int | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._has_storage = bool(get_memory().hicache_storage_backend)
+        if self.enable_hierarchical_cache:
+            try:
+                self._adapters = _weights_of_adapters(self.tp_worker.model_runner.lora_manager)
+            except Exception as error:
+                logger.warning("KV in the storage of HiCache is for this rank alone: %r", error)
+                self._adapters = os.urandom(_NAME_BYTES).hex()
+        self._storage()
+
+    def _storage(self) -> NamedStorage | None:
+        controller = self.tree_cache.cache_controller
+        backend = None if controller is None else controller.storage_backend
+        if backend is None or type(backend) is NamedStorage:
+            return backend
+        controller.storage_backend = storage = NamedStorage(backend)
+        self._is_named = False
+        return storage
+
+    def process_input_requests(self, recv_reqs: list[Any]) -> None:
+        self._has_storage |= any(isinstance(recv_req, AttachHiCacheStorageReqInput) for recv_req in recv_reqs)
+        told = self._has_storage and any(isinstance(recv_req, self.NAMES_STORED_KV) for recv_req in recv_reqs)
+        if told:
+            self._forget_name(recv_reqs)
+        super().process_input_requests(recv_reqs)
+        if told and self._storage() is not None and not self._is_named and not self._writes_go_on():
+            self._name_storage()
+
+    def _forget_name(self, recv_reqs: Sequence[Any]) -> None:
+        for recv_req in recv_reqs:
+            if isinstance(recv_req, ShadowPlanReq):
+                self._fetching &= not recv_req.content
+            elif isinstance(recv_req, MAY_CHANGE_WEIGHTS):
+                self._is_named, self._changing = False, True
+                self._fetching |= isinstance(recv_req, FetchWeightsReq)
+                if (storage := self._storage()) is not None:
+                    storage.name = os.urandom(_NAME_BYTES)
+
+    def _writes_go_on(self) -> bool:
+        updater = self.weight_updater
+        return self._fetching or updater._session is not None or GPU_MEMORY_TYPE_WEIGHTS in updater.offload_tags
+
+    def run_batch(self, *args: Any, **kwargs: Any) -> Any:
+        if self._changing:
+            self._cached_of = _UNKNOWN
+        return super().run_batch(*args, **kwargs)
+
+    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
+        self._let_kv_arrive()
+        flushed = bool(super().flush_cache(empty_cache, **options))
+        if flushed and self._changing:
+            self._cached_of = None
+        return flushed
+
+    def _let_kv_arrive(self) -> None:
+        """Upstream does not flush while KV of ended requests is on its way to the host's memory or the storage.
+
+        An update of weights that comes then would fail.
+        """
+        if not self.enable_hierarchical_cache or get_parallel().pp_size > 1:
+            return
+        tree: Any = self.tree_cache
+        # All ranks count the same steps, because each step has them agree on what has arrived.
+        for _ in range(_ARRIVAL_STEPS):
+            ways = [tree.ongoing_write_through, tree.ongoing_load_back]
+            if tree.enable_storage:
+                ways.append(tree.ongoing_backup)
+            paused = scheduler_api.is_paused(self)
+            if not any(ways) or not self.is_fully_idle(for_health_check=True, ignore_waiting=paused):
+                return
+            time.sleep(_ARRIVAL_STEP)
+            tree.check_hicache_events()
+
+    def _name_storage(self) -> None:
+        parallel = get_parallel()
+        number = self._number()
+        if self._cached_of in (None, number):
+            self._cached_of, self._changing = number, False
+        else:
+            number = _UNKNOWN  # until the cache is flushed
+        numbers = np.full(parallel.tp_size * parallel.pp_size, np.iinfo(np.int64).max)
+        numbers[parallel.pp_rank * parallel.tp_size + parallel.tp_rank] = number
+        numbers = least(numbers)
+        storage = self._storage()
+        if storage is not None and numbers.min() != _UNKNOWN:
+            storage.name = blake2b(numbers.tobytes(), digest_size=_NAME_BYTES).digest()
+            self._is_named = True
+
+    def _number(self) -> int:
+        """Equal for equal weights with an equal configuration."""
+        try:
+            digest = blake2b(_configuration(self.model_config.hf_config.to_dict()).encode())
+            digest.update(str(self.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
+            digest.update(self._adapters.encode())
+            for role, runner in self.weight_updater._select_runners():
+                for name, tensor in runner.model.state_dict().items():
+                    digest.update(f"{role} {name} {tensor.dtype} {[*tensor.shape]} {tensor_hash(tensor)}\n".encode())
+        except Exception as error:
+            logger.warning("KV in the storage of HiCache is not used, because its weights have no name: %r", error)
+            return _UNKNOWN
+        return int.from_bytes(digest.digest()[:8], "little") >> (64 - _BITS)
+
+
+def _weights_of_adapters(manager: Any) -> str:
+    """A digest. In the keys of its KV, SGLang names an adapter of ``--lora-paths`` after its name and path alone.
+
+    An adapter that is loaded later has an id that never comes again.
+    """
+    digest = blake2b()
+    for lora_id, adapter in sorted(manager.loras.items()) if manager is not None else ():
+        parts = [layer.weights for layer in adapter.layers]
+        for number, tensors in enumerate([*parts, adapter.embedding_layers, adapter.added_tokens_embeddings]):
+            for name, tensor in sorted(tensors.items()):
+                digest.update(f"{lora_id} {adapter.scaling} {number} {name} {tensor_hash(tensor)}\n".encode())
+    return digest.hexdigest()
+
+
+def _configuration(config: Any) -> str:
+    """What changes KV beside the weights, such as the scaling of positions."""
+    said = json.loads(json.dumps(config, default=str), object_hook=_without_origin)
+    return json.dumps(said, sort_keys=True)
+
+
+def _without_origin(config: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in config.items() if name not in ("_name_or_path", "transformers_version")}

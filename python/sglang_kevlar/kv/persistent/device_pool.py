@@ -1,0 +1,146 @@
+"""The KV pool of a rank on a GPU.
+
+The host does not know which slots a pass writes to before the pass has ended, so it cannot take their hashes away in
+time. Instead, each allocation writes its number beside the slots that it gives out, in the stream in which the passes
+wait for it. A hash has the number with which the first slot of its page was given out, and counts only as long as that
+number stands there. So whenever the rank is killed, the hashes that count are those of pages that are whole.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+
+from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
+from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
+from sglang_kevlar.kv.persistent.device_reader import DeviceReader
+from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
+from sglang_kevlar.kv.persistent.namespaces import Namespace
+from sglang_kevlar.kv.persistent.page_hashes import Written
+from sglang_kevlar.kv.persistent.page_hashing import goes_on
+from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.upstream.adapter import scheduler_api
+
+logger = logging.getLogger(__name__)
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
+
+
+class _Begun(NamedTuple):
+    """A pass that runs."""
+
+    #: On their way to the host: slots, and the number with which the first slot of the page of each was given out. They
+    #: are those of each request's tokens, one request behind the other. After a decode step it is one for each.
+    slots: torch.Tensor
+    arrived: Any
+
+
+class DevicePool(KeptPool):
+    def __init__(
+        self, scheduler: Scheduler, memory: PoolMemory, tensors: DeviceTensors, owner: str, least: Least
+    ) -> None:
+        """``tensors`` has made the pool. ``owner``, ``least``: as for `LastingPool`. Raises OSError."""
+        super().__init__(scheduler, memory, least)
+        buffers = buffers_of(self.auxiliary.kv)
+        #: All KV, with a row for each page. In some of SGLang's layouts it has that already.
+        self.kv = [buffer[: len(buffer) // self._pages * self._pages].view(self._pages, -1) for buffer in buffers]
+        self._rows: torch.Tensor = scheduler.req_to_token_pool.req_to_token
+        #: beside each slot
+        numbers = tensors.take((self._pages * self.page,), torch.int64)
+        if numbers is None:
+            raise OSError(tensors.problem)
+        self._numbers = numbers
+        # Who still reads memory that was there before this must not find the same numbers in it.
+        self._given_out = int(self._numbers.max()) or time.time_ns()
+        self._tensors = tensors
+        self._stream = scheduler.forward_stream if scheduler_api.overlaps(scheduler) else None
+        #: Whose KV this is, and how it lies there. Pools of other groups may have more room, or less.
+        self.owner = f"{owner} {[(rows.shape[1], rows.dtype) for rows in self.kv]}"
+        self._begin(self.owner)
+        memory.prove(True)  # there was room for the weights beside the pool
+        self._watch_allocations()
+
+    def reader(self, path: str, own: Description) -> PoolReader:
+        return DeviceReader(path, own, self._numbers.view(self._pages, self.page), self._tensors, self._stream)
+
+    # -- when it takes over what an earlier rank has left
+
+    def _take_over(self) -> None:
+        # The free slots lie in memory of the stream in which the allocator was made. It must not be used for something
+        # else before this stream has read them.
+        free = self.allocator.free_pages
+        super()._take_over()
+        torch.cuda.current_stream().synchronize()
+        del free
+
+    def _agree(self) -> None:
+        first = self._numbers.view(self._pages, self.page)[:, 0]
+        self._hashes.compare(first.cpu().numpy().view(np.uint64))
+        super()._agree()
+        # Ranks may have been killed at different steps. From here on they count alike.
+        self._given_out = -int(self._least(np.array([-self._given_out]))[0])
+        first.copy_(torch.from_numpy(self._hashes.given_out.astype(np.int64)))
+
+    def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
+        return super()._slots_of(pages).to(self._numbers.device)
+
+    # -- what is written
+
+    def _give_out(self, slots: torch.Tensor) -> None:
+        self._given_out += 1
+        self._numbers.index_fill_(0, slots.long(), self._given_out)
+
+    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
+        self._hashes.begin(copies.pages, np.array(self._given_out, np.uint64))
+        super().add_copies(namespace, copies, hashes)
+
+    def begin_pass(self, batch: ScheduleBatch) -> _Begun | None:
+        if not self.content or not batch.reqs or batch.forward_mode.is_idle():
+            return None
+        if batch.forward_mode.is_decode():
+            slots = batch.out_cache_loc.long()
+        else:
+            ends = zip(batch.reqs, batch.prefix_lens, batch.extend_lens, strict=True)
+            slots = torch.cat(
+                [self._rows[req.kv.req_pool_idx, : prefix + extend] for req, prefix, extend in ends]
+            ).long()
+        both = torch.stack([slots, self._numbers[slots - slots % self.page]])
+        host = torch.empty(both.shape, dtype=both.dtype, pin_memory=True)
+        host.copy_(both, non_blocking=True)
+        arrived = torch.cuda.Event()
+        arrived.record()
+        return _Begun(host, arrived)
+
+    def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: _Begun | None) -> None:
+        if begun is None:
+            return
+        begun.arrived.synchronize()
+        slots, numbers = begun.slots.numpy()
+        pages, numbers, ended = slots // self.page, numbers.view(np.uint64), self._ended(self._given_out)
+        again = self._hashes.given_out[pages] != numbers
+        self._hashes.begin(pages[again], numbers[again])
+        if batch.forward_mode.is_decode():
+            self._hasher.hash_next_pages(ended, batch.reqs, pages)
+            return
+        begin = 0
+        for req, prefix, extend in zip(batch.reqs, batch.prefix_lens, batch.extend_lens, strict=True):
+            if goes_on(req):
+                full = slice(begin, begin + (prefix + extend) // self.page * self.page, self.page)
+                self._hasher.hash_context(ended, req, pages[full], prefix // self.page)
+            begin += prefix + extend
+
+    # -- what is no longer true
+
+    def after_exception(self) -> None:
+        try:
+            torch.cuda.synchronize()
+        except Exception as error:  # what wrote where nothing is may also have written to KV
+            logger.warning("The next rank begins without KV, because the GPU has failed: %s", error)
+            self._memory.disown()

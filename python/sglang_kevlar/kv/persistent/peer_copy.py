@@ -1,0 +1,216 @@
+"""Copies KV from the pools of other groups of the launch, whether their ranks live or not.
+
+The first rank looks for KV that an arriving request lacks. It sends the hashes of the pages to all ranks, before the
+request. Each rank copies these pages from the rank of the other group that has the same part of the model.
+"""
+
+from __future__ import annotations
+
+import logging
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from sglang.srt.managers.io_struct import FlushCacheReqInput
+from sglang.srt.mem_cache.radix_cache import RadixKey
+
+from sglang_kevlar.kv.persistent.allocation import Least
+from sglang_kevlar.kv.persistent.device_pool import DevicePool
+from sglang_kevlar.kv.persistent.host_pool import LastingPool
+from sglang_kevlar.kv.persistent.insertion import insert_copies
+from sglang_kevlar.kv.persistent.memory import Description
+from sglang_kevlar.kv.persistent.namespaces import Namespace
+from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, rows_of, words_of
+from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context, EarlyCopies
+from sglang_kevlar.kv.persistent.request_context import context_of, is_moved
+from sglang_kevlar.kv.replication.index import Origin
+from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
+
+logger = logging.getLogger(__name__)
+
+#: A new request that lacks fewer tokens computes them: that takes no longer than to look for them.
+LEAST_TOKENS = 64
+#: The hashes of about so many tokens take as long as one token of a model.
+_HASHED_MEANWHILE = 256
+
+
+@dataclass(frozen=True)
+class CopyKvReq:
+    """In the requests' broadcast, before the request that it is for: copy KV from the pool of another group."""
+
+    #: the number of the pool
+    group: int
+    namespace: Namespace
+    #: up to the end of the last page that is there, and those ahead of it that its hash covers
+    tokens: array[int]
+    #: the tree had so many pages
+    first: int
+    #: hash of the page before the first one that is copied, or of the namespace
+    before: bytes
+    #: uint64 (pages, 2)
+    hashes: np.ndarray
+    #: where they probably are in that pool, if that is known
+    pages: np.ndarray | None = None
+
+
+class Neighbours:
+    """The scheduler calls all methods, on its thread."""
+
+    def __init__(
+        self, pool: LastingPool | DevicePool, own: Description, paths: dict[int, str], tree: Any, least: Least
+    ) -> None:
+        """``own`` describes our pool. ``paths``: the memory of each other rank that has the same part of the model as
+        this one, by a number that it has at all ranks of the group."""
+        self._pool = pool
+        self._tree = tree
+        self._least = least
+        #: Whether KV of other groups can be copied for sure. Between GPUs the driver may refuse that.
+        self.are_readable = pool.is_readable
+        self._views = {group: pool.reader(path, own) for group, path in paths.items()}
+        #: on the first rank: what is copied before its request comes
+        self.early = EarlyCopies(self)
+        #: whether other groups may still have KV from before a flush
+        self._flushing = False
+
+    # -- the first rank
+
+    def until_plan(self, messages: list[Any]) -> tuple[list[Any], list[Any]]:
+        """``messages`` up to the one that names the weights, and the rest. Before that no KV can be looked for, and
+        requests that were moved often come at once behind it."""
+        if self._pool.content:
+            return messages, []
+        end = next((at + 1 for at, message in enumerate(messages) if isinstance(message, ShadowPlanReq)), len(messages))
+        return messages[:end], messages[end:]
+
+    def with_copies(self, messages: Sequence[Any]) -> list[Any]:
+        """The messages of this step, each that can use KV of another group behind a `CopyKvReq`."""
+        result: list[Any] = []
+        flushed = self._flushing
+        for message in messages:
+            if isinstance(message, ShadowPlanReq):
+                self._flushing = message.flushing
+            # What came behind a flush must not find what other groups have not flushed yet.
+            flushed = flushed or self._flushing or isinstance(message, FlushCacheReqInput)
+            if isinstance(message, CopyKvEarlyReq) and not message.arrives:
+                self.early.add(Context.of(message))
+                continue
+            if not flushed and (copy := self._find(message)) is not None:
+                result.append(copy)
+            result.append(message)
+        if flushed:
+            self.early.stop()
+        elif (copy := self.early.next()) is not None:
+            result.append(copy)
+        return result
+
+    def _find(self, message: Any) -> CopyKvReq | None:
+        if not self._pool.content or (context := context_of(message)) is None:
+            return None
+        return self._lacking(*context, is_moved(message))
+
+    def _lacking(self, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
+        """What can be copied of a context. ``moved``: another group has begun the request."""
+        namespace = Namespace(self._pool.content, *origin)
+        page, ahead = self._pool.page, self._pool.ahead
+        # The last token is computed in any case, for its logits.
+        usable = (len(tokens) - 1 - ahead) // page
+        # This changes nothing in the tree, because only this rank asks.
+        key = RadixKey(tokens, namespace.extra_key, cache_salt=namespace.cache_salt)
+        first = int(self._tree.tree_core.match_full_device_prefix(key)[0]) // page
+        # The hashes of what the tree has take longer than a few tokens behind it.
+        least = 1 + first * page // _HASHED_MEANWHILE if moved else LEAST_TOKENS
+        if (usable - first) * page < least:
+            return None
+        pages = rows_of(np.frombuffer(tokens, np.int64, usable * page + ahead), page, ahead)
+        if moved and (copy := self._of_request(namespace, tokens, pages, first)) is not None:
+            return copy
+        known = [namespace.hash, *hashes_behind(namespace.hash, pages[: first + 1])]
+        having = [group for group, view in self._views.items() if view.has(known[-1])]
+        if not having:
+            return None
+        hashes = words_of([known[-1], *hashes_behind(known[-1], pages[first + 1 :])])
+        found = {group: self._views[group].count(hashes) for group in having}
+        group = max(having, key=lambda group: found[group])
+        if not found[group]:
+            return None
+        end = (first + found[group]) * page + ahead
+        return CopyKvReq(group, namespace, tokens[:end], first, known[-2], hashes[: found[group]])
+
+    def _of_request(self, namespace: Namespace, tokens: array[int], pages: np.ndarray, first: int) -> CopyKvReq | None:
+        """What the group that ran the request has of it, if that is nearly all."""
+        page, ahead = self._pool.page, self._pool.ahead
+        for group, view in self._views.items():
+            there, hashes = view.of_request(namespace.hash, pages)
+            end = len(there) * page
+            if len(there) > first and len(pages) * page - end <= 1 + end // _HASHED_MEANWHILE:
+                end += ahead
+                before = hashes[first - 1].tobytes() if first else namespace.hash
+                return CopyKvReq(group, namespace, tokens[:end], first, before, hashes[first:], there[first:])
+        return None
+
+    def next_piece(self, context: Context) -> CopyKvReq | None:
+        """What to copy next of this context. None: there is no more."""
+        page, ahead, tokens = self._pool.page, self._pool.ahead, context.tokens
+        usable = np.frombuffer(tokens, np.int64, self._usable_pages(context) * page + ahead)
+        pages = rows_of(usable, page, ahead)
+        if context.namespace is None:
+            context.namespace = Namespace(self._pool.content, *context.origin)
+            context.done = self._pages_here(context)
+            context.last_hash = [
+                context.namespace.hash,
+                *hashes_behind(context.namespace.hash, pages[: context.done]),
+            ][-1]
+        if not self._pool.content or context.namespace.content != self._pool.content:
+            return None  # the weights have changed since
+        first = context.done
+        size = sum(rows.shape[1] for rows in self._pool.kv) * page
+        hashes = hashes_behind(context.last_hash, pages[first : first + max(1, PIECE_BYTES // size)])
+        words = words_of(hashes)
+        found = {group: view.count(words) for group, view in self._views.items() if hashes and view.has(hashes[0])}
+        group = max(found, key=lambda group: found[group], default=None)
+        if group is None or not found[group]:
+            return None
+        before, count = context.last_hash, found[group]
+        context.done, context.last_hash = first + count, hashes[count - 1]
+        return CopyKvReq(group, context.namespace, tokens[: context.done * page + ahead], first, before, words[:count])
+
+    def missing(self, context: Context) -> int:
+        """How many tokens of this context have no KV here, without those of a page that is not full."""
+        return (self._usable_pages(context) - self._pages_here(context)) * self._pool.page
+
+    def _usable_pages(self, context: Context) -> int:
+        # The last token is computed in any case, for its logits.
+        return (len(context.tokens) - 1 - self._pool.ahead) // self._pool.page
+
+    def _pages_here(self, context: Context) -> int:
+        extra_key, cache_salt = context.origin
+        key = RadixKey(context.tokens, extra_key, cache_salt=cache_salt)
+        matched = int(self._tree.tree_core.match_full_device_prefix(key)[0]) // self._pool.page
+        return min(matched, self._usable_pages(context))
+
+    # -- all ranks
+
+    def copy(self, order: CopyKvReq) -> None:
+        page, ahead, view = self._pool.page, self._pool.ahead, self._views[order.group]
+
+        def write(have: int, slots: torch.Tensor) -> int:
+            skip = have // page - order.first
+            hashes = order.hashes[skip:]
+            there = None if order.pages is None else order.pages[skip:]
+            pages = slots.cpu().numpy()[::page] // page
+            whole = view.copy(hashes, self._pool.kv, pages, there)
+            whole = int(self._least(np.array([whole]))[0])
+            if whole:
+                before = order.before if skip == 0 else order.hashes[skip - 1].tobytes()
+                tokens = np.frombuffer(order.tokens, np.int64)[have : have + whole * page + ahead]
+                copies = Written(before, pages[:whole], rows_of(tokens, page, ahead))
+                self._pool.add_copies(order.namespace, copies, hashes[:whole])
+            return whole * page
+
+        tree, allocator = self._tree, self._pool.allocator
+        key = self._pool.key_of(order.tokens, order.namespace)
+        copied = insert_copies(tree, allocator, key, order.first * page, page, write)
+        logger.debug("KV of %d tokens was copied from group %d", copied, order.group)

@@ -1,0 +1,282 @@
+"""What a rank does with a KV pool that outlives it, on a CPU and on a GPU: it takes over what is there."""
+
+from __future__ import annotations
+
+import logging
+import time
+from array import array
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixParams
+from sglang.srt.mem_cache.radix_cache import RadixKey
+
+from sglang_kevlar.kv.persistent.allocation import Least
+from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
+from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, UnplacedPages
+from sglang_kevlar.kv.persistent.memory import Counts, PoolMemory
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
+from sglang_kevlar.kv.persistent.page_hashing import EndedPass, PageHasher
+from sglang_kevlar.kv.persistent.page_paths import PagePaths
+from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
+from sglang_kevlar.upstream.adapter import kv_api
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
+
+logger = logging.getLogger(__name__)
+
+_ALLOCATIONS = ("alloc", "alloc_extend", "alloc_decode")
+
+
+class KeptPool:
+    """The scheduler calls all methods, on its thread."""
+
+    #: whether other processes of this host can read the KV
+    is_readable = False
+
+    def __init__(
+        self, scheduler: Scheduler, memory: PoolMemory, least: Least, auxiliary: type[AuxiliaryStates] = AuxiliaryStates
+    ) -> None:
+        """``least``: the least of each number, over all ranks."""
+        #: how many tokens one has
+        self.page = int(scheduler.page_size)
+        self._tree = scheduler.tree_cache
+        #: With EAGLE's drafts, upstream's tree has pairs of tokens as keys, because the draft model's KV of a token
+        #: depends on the next one, too. So a hash covers one token more.
+        self.ahead = int(kv_api.has_bigram_keys(self._tree))
+        self._memory = memory
+        #: what prefixes need beside the KV of their pages
+        self.auxiliary: AuxiliaryStates = auxiliary(scheduler, memory, lambda pages: self._hashes.proof(pages)[:, :2])
+        self.allocator = self.auxiliary.allocator
+        #: with the first page, which upstream gives to nobody
+        self._pages = int(self.allocator.size) // self.page + 1
+        self._hashes = PageHashTable(memory.take, self._pages, self.page, self.ahead)
+        self._namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "roots"))
+        self._hasher = PageHasher(self._hashes, self._namespaces, self.page, self.ahead)
+        self._least = least
+        #: name of the weights; empty while they change, and before the frontend has said it
+        self.content = ""
+        #: The weights that all cached KV is of. None if nothing is cached, and empty if it is of several.
+        self._cached_of: str | None = None
+        self._taken_over = False
+        #: what an earlier rank has left, until it is taken over or written over
+        self._left: PagePaths | None = None
+        #: what of it the tree does not have yet
+        self._rest: UnplacedPages | None = None
+        #: by hash: those of the paths in it
+        self._rest_namespaces: dict[bytes, Namespace] = {}
+        self._counted: CountedAsEvictable | None = None
+        self._proven = False
+        self._counts = Counts(kept=0, copied=0)
+        self._allocate = self.allocator.alloc
+
+    def _begin(self, owner: str) -> None:
+        """All memory is taken. ``owner`` says whose KV this is."""
+        self._memory.count(self._counts)
+        if not self._memory.recognise(owner):
+            self._forget_all()
+            self._memory.sign(owner)
+        if self.auxiliary.plain:  # others need the free slots for this
+            self._left = self._find_left()  # while the frontend connects to this rank
+
+    @property
+    def path(self) -> str:
+        """Where other processes find the memory."""
+        return self._memory.path
+
+    def follow(self, content: str, at_once: bool = True) -> None:
+        """The frontend has told the name of the weights.
+
+        ``at_once``: others look into the radix tree soon. Otherwise the scheduler has to call `place_for` and
+        `place_some`, by which it gets what was left.
+        """
+        self._place_rest()
+        if content and not self._memory.is_signed:
+            logger.info("KV that was there already is not used, because the cache was flushed since")
+            self._forget_all()
+            self._memory.sign_again()
+        self.content = content
+        if content:
+            self._cached_of = content if self._cached_of in (None, content) else ""
+        if content and not self._taken_over:
+            self._taken_over = True
+            self._take_over()
+            if at_once or not self.auxiliary.plain:
+                self._place_rest()
+            elif self._rest is not None:
+                self._counted = CountedAsEvictable(self._tree, self._rest, self.page, self.place_some)
+
+    def _take_over(self) -> None:
+        """Use the KV that an earlier rank has left. All ranks use the same."""
+        began = time.monotonic()
+        slots = (self._pages - 1) * self.page
+        if self.allocator.available_size() < slots:
+            logger.info("KV that was there already is not used, because requests came before its weights had a name")
+            return
+        found_by_all = bool(self._least(np.array([self._left is not None], np.int64))[0])
+        left, self._left = self._left, None
+        if left is None or not found_by_all:
+            self.auxiliary.begin_takeover(self._least)
+            left = self._find_left()
+        every_slot = self._allocate(slots)
+        assert every_slot is not None
+        namespaces = self._rest_namespaces = {
+            its_hash: namespace
+            for its_hash, namespace in self._namespaces.read().items()
+            if namespace.content == self.content
+        }
+        self._rest = UnplacedPages(left, namespaces, self._pages, self._hashes.age, self._place)
+        free = ~self._rest.unplaced
+        free[0] = False
+        self._give_back(free)
+        kept = slots - self.allocator.available_size()
+        self._counts = self._counts._replace(kept=kept)
+        self._memory.count(self._counts)
+        if kept:
+            self._memory.prove(False)
+            logger.info("KV of %d tokens was there already, found in %.2f s", kept, time.monotonic() - began)
+
+    def _find_left(self) -> PagePaths:
+        self._agree()
+        return self._hashes.paths(sorted(self._namespaces.read()), self.auxiliary.better_pages())
+
+    def _give_back(self, free: np.ndarray) -> None:
+        """``free``: by page."""
+        pages = np.flatnonzero(free)
+        self.allocator.free(self._slots_of(pages))
+        self._hashes.forget(pages)
+
+    def place_for(self, req: Req) -> None:
+        """A request comes. What was left of its context gets into the tree."""
+        if self._rest is None or not is_found_by_tokens(req):
+            return
+        namespace = Namespace(self.content, req.extra_key, req.cache_salt).hash
+        tokens = np.array(tokens_of(req, 0, len(req.origin_input_ids) + len(req.output_ids)), np.int64)
+        self._rest.place_for(namespace, rows_of(tokens, self.page, self.ahead))
+
+    def place_some(self) -> None:
+        """In each step, a part of what was left gets into the tree."""
+        if self._rest is None:
+            return
+        try:
+            self._rest.place_some()
+        except Exception:
+            self._memory.disown()  # or each rank to come would end of it, too
+            raise
+        if not len(self._rest):
+            self._place_rest()
+
+    def _place_rest(self) -> None:
+        if (rest := self._rest) is None:
+            return
+        while len(rest):
+            rest.place_some()
+        self._end_takeover()
+        self._give_back(rest.unplaced)  # nothing can go on from these
+        self.auxiliary.end_takeover()
+
+    def _end_takeover(self) -> None:
+        self._rest = None
+        if self._counted is not None:
+            self._counted.end()
+            self._counted = None
+
+    def _place(self, namespace: bytes, pages: np.ndarray, had: int) -> int:
+        key = self.key_of(array("q", self._hashes.tokens_of(pages).tobytes()), self._rest_namespaces[namespace])
+        if had and self._counted is not None:
+            found = self._tree.match_prefix(MatchPrefixParams(key=key[: had * self.page]))
+            if len(kv_api.matched_slots(self._tree, found)) < had * self.page:
+                return had  # the tree has evicted the beginning since, so nobody finds the rest
+        return self.auxiliary.insert(pages, had, partial(self._insert, key, pages))
+
+    def _agree(self) -> None:
+        """Forget the hashes that not all ranks have."""
+        self._hashes.agree(self._least)
+
+    def key_of(self, tokens: array[int], namespace: Namespace) -> RadixKey:
+        """It stands for so many slots as ``tokens`` has without those `ahead`."""
+        return RadixKey(tokens, namespace.extra_key, is_bigram=bool(self.ahead), cache_salt=namespace.cache_salt)
+
+    def _insert(self, key: RadixKey, pages: np.ndarray, had: int, end: int, **more: Any) -> Any:
+        value = self._slots_of(pages[:end])
+        key = key[: end * self.page]
+        return self._tree.insert(InsertParams(key=key, value=value, prev_prefix_len=had * self.page, **more))
+
+    def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
+        return self.auxiliary.slots_of(pages)
+
+    # -- what is written
+
+    def _watch_allocations(self) -> None:
+        """Whatever writes KV has been given its slots by one of these methods."""
+
+        def watched(allocate: Callable[..., Any]) -> Callable[..., Any]:
+            def allocate_and_tell(*args: Any, **kwargs: Any) -> Any:
+                slots = allocate(*args, **kwargs)
+                if slots is not None:
+                    self._left = None
+                    self._give_out(slots)
+                return slots
+
+            return allocate_and_tell
+
+        for name in _ALLOCATIONS:
+            setattr(self.allocator, name, watched(getattr(self.allocator, name)))
+
+    def _give_out(self, slots: torch.Tensor) -> None:
+        """What these slots hold will be written over."""
+        raise NotImplementedError
+
+    def begin_pass(self, batch: ScheduleBatch) -> Any:
+        """Returns what `end_pass` needs when the pass has ended."""
+        raise NotImplementedError
+
+    def end_pass(self, batch: ScheduleBatch, result: Any, begun: Any) -> None:
+        """A pass has ended with this ``result``, and its requests still have their slots."""
+        if not self._proven:
+            self._proven = True
+            self._memory.prove(True)
+        if self.content:
+            self._namespaces.make_room(self._hashes.begun)
+            self._hash_pages(batch, result, begun)
+        else:
+            self._cached_of = ""
+
+    def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: Any) -> None:
+        """Give what the pass has filled its hashes."""
+        raise NotImplementedError
+
+    def _ended(self, allocations: int) -> EndedPass:
+        """``allocations``: how many there had been when the pass began."""
+        return EndedPass(self.content, self._cached_of == self.content, allocations)
+
+    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
+        """Pages were copied from another pool, where they had these hashes."""
+        if self._namespaces.add(namespace) is not None:
+            self._hashes.keep_copies(copies, hashes)
+        self._counts = self._counts._replace(copied=self._counts.copied + copies.tokens.size)
+        self._memory.count(self._counts)
+
+    # -- what is no longer true
+
+    def after_exception(self) -> None:
+        """The scheduler ends of one."""
+
+    def clear(self) -> None:
+        """The cache was flushed. Before the takeover that is done for weights that are replayed, and the KV stays."""
+        self._cached_of = self.content or None
+        if self._taken_over:
+            self._forget_all()
+
+    def _forget_all(self) -> None:
+        self._left = None
+        self._end_takeover()
+        self._hashes.clear()
+        self._namespaces.clear()
+        self.auxiliary.clear()

@@ -1,0 +1,170 @@
+"""Models with recurrent states: KV alone is of no use to them, it needs the state at the same position.
+
+Each token overwrites the state of its request. So the rank copies it every few tokens into the memory that outlives the
+rank. A request has two copies, which take turns, so one is whole at any moment. A copy has the hash of the last page
+that its state has seen. It loses the hash before it is overwritten, and gets the new one after its pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+
+from sglang_kevlar.kv.persistent.allocation import Least
+from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates, Insert, Source
+from sglang_kevlar.kv.persistent.page_hashes import same_everywhere
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
+
+    from sglang_kevlar.kv.persistent.memory import PoolMemory
+
+#: A request's state is copied after so many tokens. That is how many it computes again at most.
+INTERVAL = 16
+#: purposes of the memory, which are part of its format
+_HASHES = "names of states"
+
+
+class _Copy(NamedTuple):
+    """A copy that has no hash so far."""
+
+    row: int
+    #: the last one that the state has seen
+    page: int
+    #: how many copies this row had before
+    number: int
+
+
+class RecurrentStates(AuxiliaryStates):
+    plain = False
+
+    def __init__(self, scheduler: Scheduler, memory: PoolMemory, hashes: Callable[[np.ndarray], np.ndarray]) -> None:
+        super().__init__(scheduler, memory, hashes)
+        self.kv = self.kv.full_kv_pool
+        self._page_hashes = hashes
+        requests = scheduler.req_to_token_pool
+        self._slots: np.ndarray = requests.req_to_token.numpy()
+        self._allocator = requests.mamba_allocator
+        cache = requests.mamba_pool.mamba_cache
+        #: each (layers, slots, ...)
+        self._states = [state for state in (*cache.conv, cache.temporal) if state.numel()]
+        rows = 2 * len(self._slots)
+        #: for each row its hash, and how many copies it has had
+        self._hashes = np.frombuffer(memory.take(rows * 24, _HASHES), np.uint64).reshape(rows, 3)
+        self._copies = [
+            np.frombuffer(memory.take(rows * state[:, 0].nbytes, _piece(number)), np.uint8).reshape(rows, -1)
+            for number, state in enumerate(self._states)
+        ]
+        #: for each row of `_slots`: the request, the position of its last copy, and which of the two that was
+        self._last: dict[int, tuple[str, int, int]] = {}
+        self._left: dict[bytes, int] = {}
+
+    def clear(self) -> None:
+        self._hashes[:, 0] = 0
+
+    # -- while the rank serves
+
+    def begin_pass(self, batch: ScheduleBatch) -> list[_Copy]:
+        """Copy states as the passes before this one have left them."""
+        if not batch.forward_mode.is_decode():
+            return []
+        copies = []
+        for req, length in zip(batch.reqs, batch.seq_lens_cpu.tolist(), strict=True):
+            row, seen = req.kv.req_pool_idx, length - 1
+            request, last, turn = self._last.get(row, ("", 0, 1))
+            if seen % self.page or (request == req.rid and seen - last < INTERVAL):
+                continue
+            self._last[row] = req.rid, seen, 1 - turn
+            page = int(self._slots[row, seen - 1]) // self.page
+            copies.append(self._copy(2 * row + 1 - turn, int(req.kv.mamba_pool_idx), page))
+        return copies
+
+    def _copy(self, row: int, slot: int, page: int) -> _Copy:
+        self._hashes[row, 0] = 0
+        self._hashes[row, 2] += 1
+        for copies, state in zip(self._copies, self._states, strict=True):
+            copies[row] = state[:, slot].contiguous().view(-1).view(torch.uint8).numpy()
+        return _Copy(row, page, int(self._hashes[row, 2]))
+
+    def end_pass(self, begun: list[_Copy], hash_of: Callable[[int], bytes | None]) -> None:
+        for copy in begun:
+            page_hash = hash_of(copy.page)
+            if page_hash is not None and self._hashes[copy.row, 2] == copy.number:
+                first, second = np.frombuffer(page_hash, np.uint64)
+                self._hashes[copy.row, 1] = second
+                self._hashes[copy.row, 0] = first
+
+    # -- when it takes over what an earlier one has left
+
+    def begin_takeover(self, least: Least) -> None:
+        self._hashes[~same_everywhere(self._hashes[:, :2], least).all(axis=1), 0] = 0
+        self._left = dict(_with_hash(self._hashes))
+
+    def insert(self, pages: np.ndarray, had: int, insert: Insert) -> int:
+        for index, page_hash in enumerate(self._page_hashes(pages)):
+            row = self._left.get(page_hash.tobytes())
+            if row is None or index < had:
+                continue
+            slot = self._allocator.alloc(1)
+            if slot is None:
+                break
+            self._restore([copies[row] for copies in self._copies], slot)
+            if insert(had, index + 1, mamba_value=slot).mamba_exist:
+                self._allocator.free(slot)
+            had = index + 1
+        return had
+
+    def _restore(self, copies: list[np.ndarray], slot: torch.Tensor) -> None:
+        for copy, state in zip(copies, self._states, strict=True):
+            value = torch.from_numpy(copy.copy()).view(state.dtype)
+            state[:, int(slot)] = value.view(state[:, 0].shape)
+
+    # -- when it copies from another group
+
+    def usable(self, source: Source) -> int:
+        theirs = {page_hash for page_hash, _ in _with_hash(_hashes_in(source))}
+        return next((end for end in range(len(source.hashes), 0, -1) if source.hashes[end - 1].tobytes() in theirs), 0)
+
+    def shortfall(self, have: int, end: int) -> dict[str, int]:
+        missing = max(0, 1 - int(self._allocator.available_size()))
+        return super().shortfall(have, end) | {"states": missing}
+
+    def fetch(self, source: Source, have: int, slots: torch.Tensor) -> dict[str, Any] | None:
+        wanted = source.hashes[-1].tobytes()
+        hashes = _hashes_in(source)
+        row = dict(_with_hash(hashes)).get(wanted)
+        if row is None:
+            return None
+        before = hashes[row].copy()
+        pieces = source.view.pieces
+        copies = [np.frombuffer(pieces[_piece(number)], np.uint8) for number in range(len(self._states))]
+        copied = [copy.reshape(len(hashes), -1)[row].copy() for copy in copies]
+        # The other rank may have begun to overwrite it.
+        if (hashes[row] != before).any() or before[:2].tobytes() != wanted:
+            return None
+        slot = self._allocator.alloc(1)
+        if slot is None:
+            return None
+        self._restore(copied, slot)
+        return {"mamba_value": slot}
+
+    def discard(self, slots: torch.Tensor, more: dict[str, Any] | None) -> None:
+        if more is not None:
+            self._allocator.free(more["mamba_value"])
+
+
+def _piece(number: int) -> str:
+    return f"states {number}"
+
+
+def _hashes_in(source: Source) -> np.ndarray:
+    return np.frombuffer(source.view.pieces[_HASHES], np.uint64).reshape(-1, 3)
+
+
+def _with_hash(hashes: np.ndarray) -> Iterator[tuple[bytes, int]]:
+    """Each hash with its row."""
+    return ((hashes[row, :2].tobytes(), row) for row in np.flatnonzero(hashes[:, 0]).tolist())

@@ -1,0 +1,1 @@
+"""KV cache replication (the shadow): each worker group keeps a copy of another group's KV."""

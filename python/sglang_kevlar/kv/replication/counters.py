@@ -1,0 +1,37 @@
+"""Lets other processes read what this one has counted."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+import msgspec
+
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
+
+logger = logging.getLogger(__name__)
+
+INTERVAL = 0.5
+
+
+class CountersFile:
+    def __init__(self, path: str, counters: ShadowCounters) -> None:
+        self.path = path
+        self._counters = counters
+        self._written = b""
+        self._next = 0.0
+
+    def write(self) -> None:
+        """Write the counters if it is time, and they have changed."""
+        if time.monotonic() < self._next:
+            return
+        self._next = time.monotonic() + INTERVAL
+        data = msgspec.json.encode(self._counters)
+        if data == self._written:
+            return
+        self._written = data
+        try:
+            write_whole(self.path, data)
+        except OSError as error:
+            logger.warning("the shadow's counters cannot be written: %s", error)

@@ -1,0 +1,264 @@
+"""The source's side in the scheduler: which KV has become valid and is missing at the target, and copying it.
+
+All of it runs on the scheduler's thread, between the steps. It never waits: when the sender has no room, a request's
+KV stays where it is, in the pool, and is copied when there is; that of a finished request as long as the tree keeps it.
+"""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections import deque
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from sglang.srt.mem_cache.radix_cache import RadixKey
+
+from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
+from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.kv.replication.sender import ShadowSender
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
+
+#: decode steps between two copies: one copy of many tokens costs the loop less than many of a few
+DECODE_INTERVAL = 8
+#: finished sequences remembered, to be sent to a new target
+FINISHED_KEPT = 1024
+#: seconds without copies when there was no memory for one
+NO_MEMORY_PAUSE = 5.0
+
+
+class _Copy(NamedTuple):
+    """Blocks of a sequence from ``first`` on, to be copied from ``slots``."""
+
+    sequence: SentSequence
+    first: int
+    slots: torch.Tensor
+
+
+class Exporter:
+    def __init__(
+        self,
+        rows: PoolRows,
+        block: int,
+        req_to_token: torch.Tensor,
+        tree: Any,
+        sender: ShadowSender,
+        min_context: int,
+        counters: ShadowCounters,
+    ) -> None:
+        """``block``: tokens of a block. ``req_to_token``: slots by (row of the request, position)."""
+        self._rows = rows
+        self._block = block
+        self._req_to_token = req_to_token
+        self._tree = tree
+        self._sender = sender
+        self._min_context = max(min_context, block)
+        self._counters = counters
+        #: names the weights; empty while they change
+        self.content = ""
+        #: decode passes since the last copies of all that runs
+        self._decode_steps = 0
+        #: something that runs had no room
+        self._short_of_room = False
+        #: no copies before, monotonic seconds
+        self._not_before = 0.0
+        #: requests that are gone; some were aborted where no result is processed (in the queue, between two chunks)
+        self._vanished: deque[bytes] = deque()
+        #: finished sequences, oldest first
+        self._finished: deque[SentSequence] = deque()
+        self._finished_tokens = 0
+        self._finished_limit = rows.capacity_tokens
+        self._link: ShadowLink | None = None
+        #: those of them that may miss something at the target, most valuable last
+        self._behind: deque[SentSequence] = deque()
+
+    # -- called by the scheduler
+
+    def begin(self, req: Req) -> None:
+        """The request runs for the first time. Its KV is of these weights, and of others once they change."""
+        if self.content and is_found_by_tokens(req):
+            origin = (req.extra_key, req.cache_salt)
+            sequence = req.kevlar_sequence = SentSequence(req.rid.encode(), self.content, origin, self._block)
+            weakref.finalize(sequence, self._vanished.append, sequence.request).atexit = False
+
+    def set_content(self, content: str) -> None:
+        """The weights have another name. What runs now mixes the KV of both and is not sent any more."""
+        if content != self.content:
+            self.content = content
+            self.forget()
+
+    def forget(self) -> None:
+        """What was cached is not any more, or not to be found under its old name."""
+        self._finished.clear()
+        self._finished_tokens = 0
+        self._behind.clear()
+
+    def before_result(self, batch: ScheduleBatch) -> None:
+        """A forward pass is done, and upstream has not processed its result: no slot of it is freed yet."""
+        started = time.thread_time()
+        if (link := self._current_link()) is not None:
+            if batch.forward_mode.is_decode():
+                self._decode_steps += 1
+                behind = self._short_of_room and self._room() >= self._sender.least_room
+                if behind or self._decode_steps >= DECODE_INTERVAL:
+                    self._decode_steps = 0
+                    self._short_of_room = self._export(batch, link)
+                    self._catch_up(link)
+            elif batch.forward_mode.is_extend():
+                self._short_of_room |= self._export(batch, link)
+        self._counters.scheduler_cpu_s += time.thread_time() - started
+
+    def after_result(self, batch: ScheduleBatch) -> None:
+        """What finished is in the tree now, and what of it was not sent yet is copied from there."""
+        started = time.thread_time()
+        for req in batch.reqs:
+            if req.finished() and (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
+                self._finish(req, sequence)
+        self._counters.scheduler_cpu_s += time.thread_time() - started
+
+    def idle(self) -> None:
+        started = time.thread_time()
+        if (link := self._current_link()) is not None:
+            self._catch_up(link)
+            self._counters.lag_tokens = self._sender.waiting_tokens
+        self._counters.scheduler_cpu_s += time.thread_time() - started
+
+    # -- running requests
+
+    def _with_kv(self, batch: ScheduleBatch) -> list[tuple[Req, int]]:
+        """The requests that go on, and how many tokens of each have KV."""
+        if batch.forward_mode.is_decode():
+            # All but the one just sampled, which is not appended yet.
+            counts = [len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs]
+        else:
+            counts = [prefix + extend for prefix, extend in zip(batch.prefix_lens, batch.extend_lens, strict=True)]
+        each = zip(batch.reqs, counts, strict=True)
+        return [(req, count) for req, count in each if not (req.finished() or req.is_retracted)]
+
+    def _export(self, batch: ScheduleBatch, link: ShadowLink) -> bool:
+        """Whether something is left over."""
+        copies: list[_Copy] = []
+        #: What a request shares with one before it in this batch is on its way.
+        coming: set[bytes] = set()
+        room, wanted = self._room(), 0
+        # The longest would cost most to compute again.
+        for req, tokens in sorted(self._with_kv(batch), key=lambda each: each[1], reverse=True):
+            sequence = req.__dict__.get("kevlar_sequence")
+            if sequence is None or tokens < self._min_context or not req.kv.holds_kv:
+                continue
+            if sequence.content != self.content:
+                continue
+            blocks = tokens // self._block
+            sequence.follow(link)
+            self._read_tokens(sequence, req, blocks)
+            sequence.chain.grow_to(sequence.tokens)
+            if not sequence.is_whole_at_target():
+                continue
+            first = link.missing(sequence.chain.keys[:blocks], sequence.sent, coming)
+            last = min(blocks, first + room)
+            slots = self._req_to_token[req.kv.req_pool_idx, first * self._block : last * self._block]
+            copies.append(_Copy(sequence, first, slots))
+            coming.update(sequence.chain.keys[first:last])
+            room -= last - first
+            wanted += blocks
+        self._copy(copies)
+        lag = (wanted - sum(copy.sequence.sent for copy in copies)) * self._block
+        self._counters.lag_tokens = lag + self._sender.waiting_tokens
+        return lag > 0
+
+    def _read_tokens(self, sequence: SentSequence, req: Req, blocks: int) -> None:
+        """Those of the first so many blocks, as far as the sequence lacks them."""
+        had = len(sequence.tokens)
+        sequence.tokens += tokens_of(req, had, max(had, blocks * self._block))
+
+    def _room(self) -> int:
+        """Blocks that may be copied now."""
+        return 0 if time.monotonic() < self._not_before else self._sender.room()
+
+    def _copy(self, copies: list[_Copy]) -> bool:
+        """All of them in one go. False: not now, for want of memory."""
+        if not any(len(copy.slots) for copy in copies):
+            rows = None
+        elif (rows := self._rows.read(torch.cat([copy.slots for copy in copies]))) is None:
+            self._not_before = time.monotonic() + NO_MEMORY_PAUSE
+            return False
+        at = 0
+        for sequence, first, slots in copies:
+            self._counters.saved_tokens += (first - sequence.sent) * self._block
+            sequence.sent = first
+            if rows is not None and len(slots):
+                self._sender.queue(sequence, first + len(slots) // self._block, rows, at)
+            at += len(slots)
+        return True
+
+    # -- finished requests
+
+    def _finish(self, req: Req, sequence: SentSequence) -> None:
+        self._sender.ended(sequence.request)
+        sequence.runs = False
+        # The last token was sampled and never an input: it has no KV.
+        total = len(req.origin_input_ids) + len(req.output_ids) - 1
+        if total < self._min_context or sequence.content != self.content:
+            return
+        self._read_tokens(sequence, req, total // self._block)
+        self._finished.append(sequence)
+        self._finished_tokens += len(sequence.tokens)
+        while len(self._finished) > FINISHED_KEPT or self._finished_tokens > self._finished_limit:
+            oldest = self._finished.popleft()
+            self._finished_tokens -= len(oldest.tokens)
+            if self._behind and self._behind[0] is oldest:
+                self._behind.popleft()
+                self._counters.dropped_tokens += len(oldest.tokens)
+        if self._link is not None:
+            self._behind.append(sequence)
+            self._catch_up(self._link)
+
+    def _current_link(self) -> ShadowLink | None:
+        link = self._sender.link
+        if link is not self._link:
+            self._link = link
+            self._behind = deque() if link is None else self._finished.copy()
+        while self._vanished:
+            self._sender.ended(self._vanished.popleft())
+        return link
+
+    def _catch_up(self, link: ShadowLink) -> None:
+        """Send what finished requests left in the tree, the most recent first, as far as there is room."""
+        while self._behind:
+            room = self._room()
+            sequence = self._behind[-1]
+            sequence.chain.grow_to(sequence.tokens)
+            keys = sequence.chain.keys
+            first = end = link.missing(keys, 0)
+            sequence.follow(link)
+            # A store full of what runs loses it each time, and would be sent it for ever.
+            if first < len(keys) and sequence.is_whole_at_target():
+                if room < min(len(keys) - first, self._sender.least_room):
+                    return
+                slots = self._cached(sequence)
+                end = max(first, len(slots) // self._block)
+                last = min(end, first + room)
+                sequence.sent = first
+                part = slots[first * self._block : last * self._block]
+                if len(part) and not self._copy([_Copy(sequence, first, part)]):
+                    return
+                if last < end:
+                    continue
+            self._counters.dropped_tokens += (len(keys) - end) * self._block
+            self._behind.pop()
+
+    def _cached(self, sequence: SentSequence) -> torch.Tensor:
+        """Slots of as many of its tokens as the tree has. Changes nothing: ranks do not do this in the same step."""
+        core = self._tree.tree_core
+        extra_key, cache_salt = sequence.origin
+        key = RadixKey(sequence.tokens, extra_key, cache_salt=cache_salt)
+        matched, node, _ = core.match_full_device_prefix(key)
+        if not matched:
+            return torch.empty(0, dtype=torch.int64)
+        root = self._tree.root_node_handle(extra_key)
+        slots: torch.Tensor = core.collect_full_device_indices(node, root)
+        return slots[:matched]

@@ -1,0 +1,80 @@
+"""Names blocks of KV by everything that their content depends on.
+
+The KV of a token depends on all tokens before it, on the weights and on the LoRA adapter, and it may be shared within
+one tenant only. The key of a block is a hash over all of that. So equal keys mean equal KV, and requests with a common
+prefix have common keys. KV of other weights or tenants is never found, and need not be deleted for that. The hashes of
+pages (`kv.persistent.page_hashes`) are made in the same way.
+
+Each key is made from the key of the block before, so the keys form a radix tree.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from hashlib import blake2b
+
+KEY_BYTES = 16
+#: least number of tokens in a block; larger pages make larger blocks
+MIN_BLOCK_TOKENS = 16
+
+
+def block_tokens(page_size: int) -> int:
+    """How many tokens a block has: whole pages, and enough tokens that the bookkeeping costs little."""
+    return page_size * max(1, -(-MIN_BLOCK_TOKENS // page_size))
+
+
+def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> bytes:
+    """The key before the first block. ``content`` names the weights.
+    Upstream has a radix tree for each pair of the others."""
+    digest = blake2b(digest_size=KEY_BYTES)
+    for part in (content, extra_key, cache_salt):
+        # Upstream makes no difference between a missing part and an empty one.
+        data = (part or "").encode("utf-8", "surrogatepass")
+        digest.update(len(data).to_bytes(8, "little"))
+        digest.update(data)
+    return digest.digest()
+
+
+def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
+    """The keys of blocks that follow the one with this ``key``, with ``width`` bytes of ``tokens`` each."""
+    keys = []
+    for start in range(0, len(tokens), width):
+        key = blake2b(key + tokens[start : start + width], digest_size=KEY_BYTES).digest()
+        keys.append(key)
+    return keys
+
+
+def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
+    """Whether ``keys`` belong to ``tokens`` (int64, the same number for each key), behind the block ``parent``.
+
+    For the first block of a sequence, which has no parent here, this cannot be checked.
+    """
+    width = len(tokens) // len(keys)
+    if parent is None:
+        parent, keys, tokens = keys[0], keys[1:], tokens[width:]
+    return keys_behind(parent, tokens, width) == list(keys)
+
+
+class KeyChain:
+    """The keys of one sequence of tokens, computed as far as they were needed."""
+
+    __slots__ = ("_block", "keys", "root")
+
+    def __init__(self, root: bytes, block: int) -> None:
+        self.root = root
+        self.keys: list[bytes] = []
+        self._block = block
+
+    def grow(self, tokens: array[int]) -> None:
+        """Append the keys of further blocks. ``tokens`` (int64) are the tokens of these blocks only."""
+        assert tokens.typecode == "q" and len(tokens) % self._block == 0
+        parent = self.keys[-1] if self.keys else self.root
+        self.keys += keys_behind(parent, tokens.tobytes(), self._block * tokens.itemsize)
+
+    def grow_to(self, tokens: array[int]) -> None:
+        """Append the keys of all blocks that have none. ``tokens`` are those of the whole sequence."""
+        self.grow(tokens[len(self.keys) * self._block :])
+
+    def parent_of(self, block: int) -> bytes | None:
+        return self.keys[block - 1] if block else None

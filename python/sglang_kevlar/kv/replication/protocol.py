@@ -1,0 +1,213 @@
+"""Messages between ranks that copy KV to each other (msgpack over ZMQ).
+
+The KV itself goes through the window beside the socket, or in a second frame behind the `ParcelMessage` that names it
+(see `transport`). The source is the rank that sends KV; it has a DEALER. The store is the same rank of another group,
+the target; it has a ROUTER. A session begins with `HelloMessage`, which the store answers with `AcceptMessage` or
+`RefuseMessage`. Then the source sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `StillMessage`, numbered in
+one order. The store answers with `AckMessage`, or with `ResyncMessage` when something did not arrive as it was sent, or
+when the store was emptied. Every message names its session, so messages of an older one are dropped.
+
+If all tensor-parallel ranks have the same KV (MLA), only the first rank of each pipeline stage sends and keeps it, and
+the others read it there.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+SHADOW_VERSION = 8
+
+
+class Layout(msgspec.Struct, frozen=True, kw_only=True):
+    """What must be equal on both sides if one rank is to use the KV of another."""
+
+    version: int
+    upstream: str
+    #: path or name of the model, and how its weights were loaded
+    model: str
+    #: position among the tensor-parallel and pipeline-parallel ranks, such as "tp0/2 pp0/1"
+    shard: str
+    kv_dtype: str
+    page_size: int
+    block_tokens: int
+    #: bytes of one token in each buffer of the KV pool, in order
+    rows: list[int]
+
+    @property
+    def token_bytes(self) -> int:
+        return sum(self.rows)
+
+    @property
+    def block_bytes(self) -> int:
+        return self.token_bytes * self.block_tokens
+
+
+class ShadowTarget(msgspec.Struct, frozen=True):
+    """The epoch of a group that keeps the shadow of another one, and where its ranks are."""
+
+    #: name of the group
+    name: str
+    epoch: int
+    #: addresses of its shadow stores, in the order of the ranks; empty for a rank that has none
+    endpoints: list[str]
+    #: whether both groups belong to one launch
+    same_launch: bool = False
+
+
+class StoreAddress(msgspec.Struct, frozen=True):
+    """The shadow store of one rank of a group."""
+
+    #: name of the group
+    name: str
+    epoch: int
+    endpoint: str
+
+
+class CopyOrder(msgspec.Struct, frozen=True, kw_only=True):
+    """What a rank tells the process that copies its KV (`kv.replication.copier`), in a file."""
+
+    #: file with the memory of the rank's pool
+    pool: str
+    layout: Layout
+    #: how many ranks have the same KV
+    ranks: int
+    #: name of the weights; empty while they change
+    content: str = ""
+    #: where the KV is to go, if anywhere
+    store: StoreAddress | None = None
+
+
+class HelloMessage(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
+    session: str
+    #: launch of the source; two launches may both have a group 0
+    launch: str
+    group: str
+    epoch: int
+    layout: Layout
+    #: how the KV will travel (`transport.Transport.name`)
+    transport: str
+    #: the source's description of the window (`transport.Outgoing`)
+    window: str
+    window_bytes: int
+
+
+class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
+    """Blocks of one sequence that follow each other. Their KV lies at ``offset`` in the window, without gaps."""
+
+    session: str
+    sequence: int
+    offset: int
+    #: key of the block before these; None if they begin the sequence
+    parent: bytes | None
+    keys: list[bytes]
+    #: of each block (`transport.checksum`)
+    checksums: list[int]
+    #: Tokens of all blocks, as int64. With them, whoever keeps the KV can put it into a radix tree.
+    tokens: bytes
+    #: ``extra_key`` (LoRA adapter) and ``cache_salt`` of the sequence
+    origin: tuple[str | None, str | None]
+    #: the running request that the blocks belong to; None if the request has ended
+    request: bytes | None = None
+    #: cryptographic digest of each block (`transport.digest`); empty if the transport needs none
+    digests: list[bytes] = []
+
+
+class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
+    """A running request has ended, so its blocks are kept no longer than others."""
+
+    session: str
+    sequence: int
+    request: bytes
+
+
+class ForgetMessage(msgspec.Struct, frozen=True, kw_only=True, tag="forget"):
+    """The source has flushed its cache, so the store drops everything that came from there."""
+
+    session: str
+    sequence: int
+
+
+class StillMessage(msgspec.Struct, frozen=True, kw_only=True, tag="still"):
+    """Nothing is new. The store answers this, too, and so tells a source with nothing to send that the link works."""
+
+    session: str
+    sequence: int
+
+
+class AcceptMessage(msgspec.Struct, frozen=True, kw_only=True, tag="accept"):
+    """The session is open.
+    ``held``: keys of blocks that the store has already, from earlier sessions or other sources."""
+
+    session: str
+    held: list[bytes]
+    #: the store's description of the window (`transport.Incoming`)
+    window: str
+
+
+class RefuseMessage(msgspec.Struct, frozen=True, kw_only=True, tag="refuse"):
+    session: str
+    reason: str
+
+
+class AckMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ack"):
+    """Everything up to ``sequence`` has arrived.
+    ``gone``: keys of blocks that the store does not hold, or no longer."""
+
+    session: str
+    #: number of this acknowledgement in the session; each key is reported as gone only once
+    number: int
+    sequence: int
+    gone: list[bytes]
+
+
+class ResyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="resync"):
+    """Something did not arrive as it was sent, or is no longer held. The source begins a new session."""
+
+    session: str
+    reason: str
+
+
+ToStore = HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | StillMessage
+FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
+
+
+class ShadowCounters(msgspec.Struct, kw_only=True):
+    """Counters of one rank, as source and as store. The rank writes them to a file about twice a second."""
+
+    #: for how many ranks these counters are; ranks with the same KV keep one shadow together
+    ranks: int = 1
+    #: name and epoch of the group that keeps this rank's shadow
+    to: tuple[str, int] | None = None
+    #: whether that group has accepted
+    linked: bool = False
+    #: tokens of running requests whose KV the other group has not acknowledged
+    lag_tokens: int = 0
+    #: age of the oldest of them that has been copied
+    lag_ms: float = 0.0
+    token_bytes: int = 0
+    sent_tokens: int = 0
+    sent_bytes: int = 0
+    #: tokens that the other group has acknowledged; it may have evicted them since
+    shadowed_tokens: int = 0
+    #: tokens that were not sent because the other group had them already
+    saved_tokens: int = 0
+    #: tokens that were no longer cached here when it was their turn to be sent
+    dropped_tokens: int = 0
+    resyncs: int = 0
+    #: from here on: counters of this rank as a store
+    store_tokens: int = 0
+    store_capacity_tokens: int = 0
+    evicted_tokens: int = 0
+    rejected_frames: int = 0
+    #: how often a prefix was looked up that the radix tree did not have; the first rank counts for all
+    lookups: int = 0
+    hits: int = 0
+    promoted_tokens: int = 0
+    #: of these: tokens that were copied while their request still ran on its own group
+    promoted_ahead_tokens: int = 0
+    #: blocks of a shadow that were compared with what the model computes
+    audited_blocks: int = 0
+    #: those of them that differed
+    wrong_blocks: int = 0
+    #: CPU seconds of the scheduler's thread in shadow code
+    scheduler_cpu_s: float = 0.0

@@ -1,0 +1,367 @@
+"""A rank's whole part in shadowing: source of its own KV, store of another group's, and what it takes from there."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import numpy as np
+from sglang.srt.managers.io_struct import FlushCacheReqInput
+from sglang.srt.runtime_context import get_parallel
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.kv.persistent.prefetch import Context, EarlyCopies
+from sglang_kevlar.kv.persistent.startup import least
+from sglang_kevlar.kv.replication import common_blocks
+from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
+from sglang_kevlar.kv.replication.counters import CountersFile
+from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.keys import block_tokens
+from sglang_kevlar.kv.replication.links import LOOPBACK, Lines
+from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.protocol import (
+    SHADOW_VERSION,
+    CopyOrder,
+    Layout,
+    ShadowCounters,
+    ShadowTarget,
+    StoreAddress,
+)
+from sglang_kevlar.kv.replication.sender import Harm, ShadowSender
+from sglang_kevlar.kv.replication.server import Port, ShadowServer
+from sglang_kevlar.kv.replication.sockets import Network, listen
+from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
+from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.scheduler import Scheduler
+
+logger = logging.getLogger(__name__)
+
+#: seconds within which the KV of a request that is handed over has to arrive; the frontend waits for a little longer
+ARRIVAL_TIMEOUT = 8.0
+#: seconds between two looks for what can be promoted ahead
+AHEAD_INTERVAL = 0.1
+
+
+@dataclass(frozen=True)
+class Place:
+    """Which rank of which group this is, and what it has in common with the others."""
+
+    plan: LaunchPlan
+    paths: Paths
+    group: int
+    epoch: int
+    rank: int
+    rows: PoolRows
+    layout: Layout
+
+    @property
+    def stage(self) -> int:
+        return self.rank // self.plan.tp_size
+
+    @property
+    def keeper(self) -> int:
+        """The rank that sends and keeps what this one has: the first of its stage if all of them have the same."""
+        return self.stage * self.plan.tp_size if self.rows.replicated else self.rank
+
+    @property
+    def sharers(self) -> int:
+        """How many ranks have the same KV as this one, itself included."""
+        return self.plan.tp_size if self.rows.replicated else 1
+
+
+class CopierOrders:
+    """What this rank tells the process that copies its KV (`kv.replication.copier`)."""
+
+    def __init__(self, path: str, order: CopyOrder) -> None:
+        self._path = path
+        self._order = order
+        self._written = True
+        write_whole(path, msgspec.json.encode(order))
+
+    def follow(self, content: str, store: StoreAddress | None) -> None:
+        order = msgspec.structs.replace(self._order, content=content, store=store)
+        if order == self._order and self._written:
+            return
+        self._order = order
+        try:
+            write_whole(self._path, msgspec.json.encode(order))
+            self._written = True
+        except OSError as error:  # the disk is full, and the requests of this rank have to go on
+            logger.warning("the KV of this rank is not copied before the next order: %s", error)
+            self._written = False
+            # The copier ends without an order. By the last one it might take KV of new weights for that of old ones.
+            with contextlib.suppress(OSError):
+                os.unlink(self._path)
+
+
+class RankShadow:
+    """Everything but the threads' inner life is called by the scheduler, on its thread."""
+
+    def __init__(self, scheduler: Scheduler, place: Place, harm: Harm | None = None) -> None:
+        args, paths, layout = place.plan.kevlar, place.paths, place.layout
+        at = group, epoch, rank = place.group, place.epoch, place.rank
+        capacity = min(
+            int(args.shadow_memory * 2**30) // layout.block_bytes, place.rows.capacity_tokens // layout.block_tokens
+        )
+        if capacity < 1:
+            raise ValueError("--shadow-memory has no room for a single block")
+        self._rank = rank
+        self._only_other_launches = _reads_neighbours(scheduler, place.plan)
+        self.counters = ShadowCounters(
+            ranks=place.sharers, token_bytes=layout.token_bytes, store_capacity_tokens=capacity * layout.block_tokens
+        )
+        network = self._network = Network(keys.load(args.cluster_key_file))
+        #: where ranks of other hosts reach the store; empty: nowhere
+        self.endpoint = ""
+        ports: list[Port] = []
+        try:
+            lines = Lines(args, network)
+            if args.advertise is not None or args.shadow_transport == "tcp":
+                largest = max(layout.block_bytes, lines.tcp.push_bytes)
+                socket, self.endpoint = network.listen(args.advertise or LOOPBACK, largest)
+                ports.append(Port(socket, {lines.far, lines.tcp}))
+        except TransportError:
+            network.close()  # this process goes on without a shadow
+            raise
+        self._store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1)
+        ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [lines.near]))
+        #: name of the weights; empty while they change
+        self.content = ""
+        #: whether other groups may still have KV from before a flush, and whether this one was flushed since the plan
+        self._flushing = self._flushed = False
+        #: if a process of its own copies the KV of this rank
+        self._copier: CopierOrders | None = None
+        #: these do it if there is none
+        self._sender: ShadowSender | None = None
+        self.exporter: Exporter | None = None
+        # Orders to damage what is sent come to this process.
+        if scheduler.pool is not None and scheduler.pool.is_readable and harm is None:
+            order = CopyOrder(pool=scheduler.pool.path, layout=layout, ranks=place.sharers)
+            self._copier = CopierOrders(paths.copy_order(group, epoch, rank), order)
+        else:
+            bandwidth = args.shadow_bandwidth * 1e6
+            self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, lines, self.counters, harm)
+            self.exporter = Exporter(
+                place.rows,
+                layout.block_tokens,
+                scheduler.req_to_token_pool.req_to_token,
+                scheduler.tree_cache,
+                self._sender,
+                args.shadow_min_context,
+                self.counters,
+            )
+        report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
+        self._server = ShadowServer(ports, layout, self._store, self.counters, report)
+        self.promoter = _promoter(scheduler, place, self._store, self.counters)
+        self._lookups = Lookups(
+            self._store,
+            layout.block_tokens,
+            layout.block_bytes,
+            scheduler.tree_cache,
+            lambda: self.promoter.auditor.choose(args.shadow_audit),
+            self.counters,
+        )
+        #: what is promoted for requests that are handed over to this group
+        self.awaited = EarlyCopies(self._lookups)
+        #: when KV may be promoted ahead again, monotonic seconds
+        self._ahead_at = math.inf if args.shadow_audit else 0.0
+        self._server.start()
+        if self._sender is not None:
+            self._sender.start()
+
+    def stop(self) -> None:
+        """What it keeps for others is lost, as with a process that dies. Its threads end in the background."""
+        # Not a method: the scheduler's pools and groups, which this object holds, are not to wait for that.
+        parts = (self._sender, self._server, self._store, self._network)
+        threading.Thread(target=_end, args=parts, name="kevlar-shadow-end", daemon=True).start()
+
+    def follow(self, plan: ShadowPlanReq) -> None:
+        if plan.content != self.content or (self._flushed and not plan.flushing):
+            # What it holds is of other weights, and would only be found if a name came back. Or it came from a group
+            # that was flushed later than this one.
+            self._store.clear()
+            self._flushed = False
+        self.content, self._flushing = plan.content, plan.flushing
+        store = None if plan.target is None else self._store_of(plan.target)
+        if self._copier is not None:
+            self._copier.follow(plan.content, store)
+        if self.exporter is not None and self._sender is not None:
+            self.exporter.set_content(plan.content)
+            self._sender.retarget(store)
+
+    def _store_of(self, told: ShadowTarget) -> StoreAddress | None:
+        """None when the rank that corresponds to this one has no store, or needs no copy."""
+        if self._only_other_launches and told.same_launch:
+            return None
+        endpoint = told.endpoints[self._rank] if self._rank < len(told.endpoints) else ""
+        return StoreAddress(told.name, told.epoch, endpoint) if endpoint else None
+
+    def flushed(self) -> None:
+        """The cache was flushed: neither this rank nor the one that keeps its shadow remembers anything."""
+        self._flushed = True
+        self._store.clear()
+        if self.exporter is not None and self._sender is not None:
+            self.exporter.forget()
+            self._sender.flushed()
+
+    def with_promotions(self, messages: list[Any]) -> list[Any]:
+        """First rank only: the messages of this step, each that can use it behind a `PromoteReq`."""
+        result: list[Any] = []
+        content = "" if self._flushing else self.content
+        for message in messages:
+            if isinstance(message, CopyKvEarlyReq):
+                # The last token is computed in any case, for its logits.
+                names = self._lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
+                deadline = time.monotonic() + ARRIVAL_TIMEOUT if content else 0.0
+                self.awaited.add(Context.of(message, names, deadline))
+                continue
+            if self._forgets(message):
+                # It has not been acted on yet. What came behind it must not find what is there before it.
+                content = ""
+                self.awaited.stop()
+            if (promote := self._lookups.find(message, content)) is not None:
+                result.append(promote)
+            result.append(message)
+        if self.awaited and (promote := self.awaited.next()) is not None:
+            result.append(promote)
+        return result
+
+    def promotions_ahead(self) -> list[PromoteReq]:
+        """First rank only, when the group has nothing else to do."""
+        if time.monotonic() < self._ahead_at or not len(self._store) or not self.content or self._flushing:
+            return []
+        promotions = self._lookups.ahead(self.content, self.promoter.spare_tokens())
+        self._ahead_at = time.monotonic() + AHEAD_INTERVAL
+        return promotions
+
+    def _forgets(self, message: Any) -> bool:
+        """Whether KV that was cached before ``message`` must not be used behind it."""
+        if isinstance(message, ShadowPlanReq):
+            # One that only names another target comes right before the requests of a lost group.
+            return message.flushing or message.content != self.content
+        return isinstance(message, FlushCacheReqInput)
+
+
+def _end(sender: ShadowSender | None, server: ShadowServer, store: ShadowStore, network: Network) -> None:
+    if sender is not None:
+        sender.stop()
+    server.stop()
+    store.close()
+    network.close()
+
+
+def start(
+    scheduler: Scheduler,
+    plan: LaunchPlan,
+    paths: Paths,
+    group: int,
+    epoch: int,
+    rank: int,
+    harm: Harm | None = None,
+) -> tuple[RankShadow | None, Promoter | None]:
+    """The second alone at a rank whose KV another one keeps for it. ``harm``: what damages KV on its way.
+
+    None of both when there cannot be a shadow: requests are then computed again at a failover, and the log says why.
+    """
+    alone = plan.kevlar.worker_groups == 1 or _reads_neighbours(scheduler, plan)
+    if plan.kevlar.shadow_memory == 0 or (alone and plan.kevlar.advertise is None):
+        return None, None
+    shadow = promoter = None
+    try:
+        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, harm)
+    except (ValueError, TransportError, keys.KeyProblem) as reason:
+        logger.warning("KV is not shadowed: %s. A request of a lost worker group is computed again.", reason)
+    # Ranks promote KV together.
+    if least(np.array([promoter is not None], np.int64))[0]:
+        return shadow, promoter
+    if shadow is not None:
+        shadow.stop()
+    return None, None
+
+
+def _make(
+    scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: Harm | None
+) -> tuple[RankShadow | None, Promoter]:
+    """Raises ValueError, TransportError or KeyProblem with the reason why there cannot be a shadow."""
+    if not kv_api.has_radix_core(scheduler):
+        raise ValueError("it needs SGLang's unified radix cache")
+    if not scheduler.is_generation:
+        raise ValueError("the model does not generate")
+    if not scheduler.spec_algorithm.is_none():
+        raise ValueError("KV of draft models is not supported")
+    if scheduler.model_config.is_encoder_decoder:
+        raise ValueError("the KV of an encoder has no tokens")
+    if plan.attention_parts > 1:
+        raise ValueError("the parts of data-parallel attention have KV of their own")
+    rows = PoolRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size))
+    place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan))
+    if place.sharers > 1:
+        if plan.node is not None and len(plan.ranks) < plan.tp_size:
+            raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")
+        common_blocks.check()
+    if place.keeper != rank:
+        return None, _promoter(scheduler, place, None, ShadowCounters())
+    shadow = RankShadow(scheduler, place, harm)
+    return shadow, shadow.promoter
+
+
+def _reads_neighbours(scheduler: Scheduler, plan: LaunchPlan) -> bool:
+    """Whether groups of one launch need no shadows of each other, because they read KV in each other's pools."""
+    # A standby has KV in its pool before it is needed, and knows of it from its shadow store. Faults that are injected
+    # into a shadow need one, too.
+    args, neighbours = plan.kevlar, scheduler.neighbours
+    readable = neighbours is not None and neighbours.are_readable
+    return readable and not args.standby_groups and not args.allow_chaos
+
+
+def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
+    """None on a CPU."""
+    if scheduler.device != "cuda":
+        return None
+    return scheduler.forward_stream if scheduler_api.overlaps(scheduler) or pp_size > 1 else scheduler.schedule_stream
+
+
+def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:
+    args, plan = place.plan.kevlar, place.plan
+    return Promoter(
+        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, least),
+        place.rows,
+        place.layout.block_tokens,
+        scheduler.req_to_token_pool.req_to_token,
+        scheduler.tree_cache,
+        scheduler.token_to_kv_pool_allocator,
+        standby=place.group >= args.worker_groups - args.standby_groups,
+        counters=counters,
+    )
+
+
+def _layout(scheduler: Scheduler, rows: PoolRows, plan: LaunchPlan) -> Layout:
+    parallel = get_parallel()
+    args = scheduler.server_args
+    # On other hosts the same model may lie elsewhere.
+    model = args.model_path if plan.configuration is None else plan.configuration.model_digest
+    return Layout(
+        version=SHADOW_VERSION,
+        upstream=plan.upstream,
+        model=f"{model} {args.revision} {args.load_format} {args.quantization}",
+        shard=f"tp{parallel.tp_rank}/{parallel.tp_size} pp{parallel.pp_rank}/{parallel.pp_size}",
+        kv_dtype=rows.dtype,
+        page_size=scheduler.page_size,
+        block_tokens=block_tokens(scheduler.page_size),
+        rows=rows.row_bytes,
+    )

@@ -1,0 +1,87 @@
+"""What the ranks report about their shadows, for /kevlar/status and for the metrics."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
+
+
+class ShadowReader:
+    """Reads the counters that ranks write into the run directory."""
+
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._ranks = plan.tp_size * plan.pp_size
+        self._paths = paths
+
+    def read(self, group: int, epoch: int) -> list[ShadowCounters]:
+        """The counters of each rank that keeps a shadow; empty if there are none yet."""
+        return list(self.by_rank(group, epoch).values())
+
+    def by_rank(self, group: int, epoch: int) -> dict[int, ShadowCounters]:
+        found = {}
+        for rank in range(self._ranks):
+            if (counters := _read(self._paths.shadow_counters(group, epoch, rank))) is not None:
+                sent = _read(self._paths.copier_counters(group, epoch, rank))
+                found[rank] = counters if sent is None else _together(counters, sent)
+        return found
+
+    def status(self, group: int, epoch: int) -> dict[str, Any] | None:
+        return summary(self.read(group, epoch), self._ranks)
+
+
+def _read(path: str) -> ShadowCounters | None:
+    try:
+        return read_json(path, ShadowCounters)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def _together(rank: ShadowCounters, copier: ShadowCounters) -> ShadowCounters:
+    """Each of the two leaves at zero what only the other one counts."""
+    counted = {name: getattr(copier, name) or getattr(rank, name) for name in ShadowCounters.__struct_fields__}
+    return ShadowCounters(**counted)
+
+
+def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
+    """``shadow`` of a group in /kevlar/status. ``count``: how many ranks the group has.
+
+    Tokens are those of the rank that is furthest behind, bytes those of all ranks together.
+    """
+    if not ranks:
+        return None
+    linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+    return {
+        "to": _shown(ranks[0].to) if linked else None,
+        "lag_tokens": max(rank.lag_tokens for rank in ranks),
+        "lag_ms": max(rank.lag_ms for rank in ranks),
+        "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in ranks),
+        "shadowed_tokens": min(rank.shadowed_tokens for rank in ranks),
+        "sent_tokens": min(rank.sent_tokens for rank in ranks),
+        "sent_bytes": sum(rank.sent_bytes for rank in ranks),
+        "saved_tokens": min(rank.saved_tokens for rank in ranks),
+        "dropped_tokens": max(rank.dropped_tokens for rank in ranks),
+        "resyncs": sum(rank.resyncs for rank in ranks),
+        "scheduler_cpu_s": round(max(rank.scheduler_cpu_s for rank in ranks), 3),
+        "store": {
+            "tokens": min(rank.store_tokens for rank in ranks),
+            "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
+            "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
+            "rejected_frames": sum(rank.rejected_frames for rank in ranks),
+            "lookups": ranks[0].lookups,
+            "hits": ranks[0].hits,
+            "promoted_tokens": ranks[0].promoted_tokens,
+            "audited_blocks": sum(rank.audited_blocks for rank in ranks),
+            "wrong_blocks": sum(rank.wrong_blocks for rank in ranks),
+            "promoted_ahead_tokens": ranks[0].promoted_ahead_tokens,
+        },
+    }
+
+
+def _shown(to: tuple[str, int] | None) -> int | str | None:
+    """A group of this launch is shown by its number, any other by its name."""
+    return None if to is None else int(to[0]) if to[0].isdecimal() else to[0]

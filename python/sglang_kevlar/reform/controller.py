@@ -1,0 +1,255 @@
+"""The life cycle of a group whose ranks may outlive an epoch, and take part in the next one.
+
+`reform.policy` decides who may. This class asks ranks to leave, keeps those that have left, and keeps spares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.core.group_messages import GroupFormed
+from sglang_kevlar.reform.policy import ASK_AGAIN, DEATH_SHOWS_WITHIN, HEALTHY_AFTER, LEAVE_WITHIN, Reforming
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd, GroupLifeCycle, Occupant
+
+#: shortest pause before an epoch in which ranks of the last one take part, in seconds
+_REFORM_BACKOFF = 0.02
+#: seconds before a spare that died is replaced
+_SPARE_PAUSE = 5.0
+
+
+class LeavingOccupant(Occupant, Protocol):
+    #: whether the process could leave its epoch and take part in the next
+    can_leave: bool
+    #: whether it was asked to leave
+    leaving: bool
+
+    def ask_to_leave(self) -> None: ...
+
+
+L = TypeVar("L", bound=LeavingOccupant)
+
+
+@dataclass(frozen=True)
+class BlamedEnd(EpochEnd):
+    """An end for which some members are to blame."""
+
+    #: names of members that may not take part in the next epoch
+    guilty: Collection[str] = ()
+
+
+class ReformingGroup(GroupLifeCycle[L]):
+    """A subclass has real processes, as for the base class. No epoch is made ahead where ranks outlive one."""
+
+    def _prepare(self) -> None:
+        longest = self._kevlar.restart_backoff_max
+        self._reform_backoff = Backoff(min(_REFORM_BACKOFF, longest), longest, HEALTHY_AFTER)
+        ranks = [seat for seat in self._seats if seat.startswith("rank")]
+        self._reforming = Reforming(ranks[: self._kevlar.spare_ranks], self._kevlar.start_timeout)
+        #: ranks that have left the last epoch and wait for the next one
+        self._left: dict[str, L] = {}
+        #: processes that wait to take the place of one that dies
+        self._spares: dict[str, L] = {}
+        #: when the next spare may be started
+        self._spare_at = 0.0
+        #: ranks whose loop failed, with their errors
+        self._failed_loops: dict[str, str] = {}
+        #: names of the ranks that are to leave the epoch that ends
+        self._survivors: frozenset[str] = frozenset()
+        #: when ranks that were asked to leave are asked again, and when they are killed
+        self._ask_at = self._leave_deadline = float("inf")
+
+    def _all(self) -> list[L]:
+        return [*super()._all(), *self._left.values(), *self._spares.values()]
+
+    # -- deadlines
+
+    def _start_at(self) -> float:
+        at = super()._start_at()
+        if at < float("inf") and any(m.process.ending() for m in [*self._left.values(), *self._spares.values()]):
+            return float("inf")  # a dying process would get a seat; we are called again when it has ended
+        return at
+
+    def _next_deadline(self) -> float:
+        spare_at = self._spare_at if self._missing_spare() is not None else float("inf")
+        return min(super()._next_deadline(), self._ask_at, self._leave_deadline, spare_at)
+
+    def _check_deadlines(self) -> None:
+        super()._check_deadlines()
+        now = self._clock()
+        self._check_leavers(now)
+        if now >= self._spare_at and (seat := self._missing_spare()) is not None:
+            try:
+                self._spares[seat] = self._new_member(seat)
+            except OSError as error:  # the machine is full, and the group serves without
+                self._log(f"{seat}, a spare, cannot be started: {error}")
+                self._spare_at = now + _SPARE_PAUSE
+
+    def _check_leavers(self, now: float) -> None:
+        leaving = [member for member in self._members.values() if member.leaving]
+        if now >= self._ask_at:
+            self._ask_at = now + ASK_AGAIN
+            for member in leaving:
+                member.ask_to_leave()
+        if now >= self._leave_deadline:
+            self._leave_deadline = float("inf")
+            for member in leaving:
+                self._log(f"{member.name} (pid {member.process.pid}) does not leave epoch {self._epoch}: killed")
+                member.process.kill()
+
+    def _missing_spare(self) -> str | None:
+        if self._phase != "ready" or self._warmth.importing:
+            return None
+        return next(iter(self._reforming.missing_spares(self._spares)), None)
+
+    # -- an epoch begins
+
+    def _start_anew(self, now: float) -> None:
+        self._epoch = self._begin_epoch()
+        left, self._left = self._left, {}
+        missing = sorted(set(self._seats) - left.keys())
+        spares = [seat for seat in missing if seat in self._spares]
+        self._reforming.form([*left, *spares], now)
+        self._warmth.begin(cold=self._reforming.loads_first_again)
+        self._start_deadline = self._reforming.deadline()
+        if self._reforming.reformed:
+            around, after = ", ".join(sorted(left)) or "nobody", now - self._ended_at
+            self._log(
+                f"epoch {self._epoch} is re-formed around {around}, {after:.2f} s after the last one ended; "
+                f"new: {', '.join(missing)}" + (f", of which {', '.join(spares)} from the spares" if spares else "")
+            )
+        if again := self._reforming.tried_again():
+            self._log(f"epoch {self._epoch}: {again}")
+        for seat in self._seats:
+            self._members[seat] = left.get(seat) or self._spares.pop(seat, None) or self._new_member(seat)
+            self._join(self._members[seat])
+
+    def _in_place(self, seat: str) -> bool:
+        """Whether a new process for this seat loads its weights only after it has joined an epoch."""
+        return self._reforming.loads_in_place and seat.startswith("rank")
+
+    def _become_ready(self, now: float) -> None:
+        blamed = self._reforming.suspect
+        self._reforming.succeeded(now)
+        if blamed:
+            self._log("; ".join(self._reforming.set_aside(now)))
+        if self._reforming.reformed:
+            self._log(f"epoch {self._epoch} is ready, {now - self._started_at:.2f} s after it was begun")
+        super()._become_ready(now)
+
+    def _how_formed(self) -> GroupFormed:
+        return "reformed" if self._reforming.reformed else super()._how_formed()
+
+    # -- members leave, and end
+
+    def _on_said(self, member: L, message: dict[str, object]) -> None:
+        if message.get("status") == "left" and self._members.get(member.name) is member:
+            self._on_left(member, str(message.get("error", "")))
+        else:
+            super()._on_said(member, message)
+
+    def _on_left(self, member: L, error: str) -> None:
+        if self._phase == "ready":
+            # The loop of this rank failed, either by itself or because another rank is dead.
+            # Without an error, it has left as if we had asked for that.
+            self._failed_loops[member.name] = error or "somebody sent it SIGUSR2"
+            self._end_soon("loop", DEATH_SHOWS_WITHIN, self._failed)
+        elif not self._ending:
+            self._end_epoch(EpochEnd(f"{member.name}'s scheduler failed: {error}"))
+        elif member.leaving:
+            self._keep_member(member)
+
+    def _keep_member(self, member: L) -> None:
+        """A process has left the epoch, and waits for the next one."""
+        member.leaving = False
+        self._left[member.name] = self._members.pop(member.name)
+        self._gone_if_empty()
+
+    def _remove(self, member: L, how: str) -> None:
+        if self._left.get(member.name) is member:
+            self._log(f"{how}: it waited for the next epoch")
+            del self._left[member.name]
+        elif self._spares.get(member.name) is member:
+            self._log(f"{how}: it was a spare")
+            del self._spares[member.name]
+            self._spare_at = self._clock() + _SPARE_PAUSE
+        else:
+            super()._remove(member, how)
+
+    def _gone_if_empty(self) -> None:
+        super()._gone_if_empty()
+        if not self._members:
+            self._ask_at = self._leave_deadline = float("inf")
+            if self._exit_status or self._stop_deadline is not None:
+                for member in self._all():
+                    member.process.kill()
+
+    # -- an epoch ends
+
+    def _end_epoch(self, end: EpochEnd) -> None:
+        failed = self._failed_loops.keys()
+        super()._end_epoch(end)
+        for name in failed & self._survivors:
+            self._keep_member(self._members[name])
+        self._failed_loops = {}
+
+    def _learn(self, end: EpochEnd, now: float) -> list[str]:
+        self._reforming.ended(self._served_for(), end.by_itself, now)
+        news = super()._learn(end, now)
+        if not end.planned:
+            news += self._reforming.set_aside(now)
+            # While re-forms are set aside, no spares are kept.
+            self._spare_at = max(self._spare_at, self._reforming.rests_until)
+        self._choose_who_stays(end, now)
+        return news
+
+    def _choose_who_stays(self, end: EpochEnd, now: float) -> None:
+        guilty = end.guilty if isinstance(end, BlamedEnd) else ()
+        members = self._members.values()
+        fit = [m.name for m in members if m.can_leave and m.name not in guilty and not m.process.ending()]
+        served = self._served_for() is not None
+        self._survivors = self._reforming.survivors(served, end.planned, fit, now)
+        if not self._reforming.keeps_spares(served, now):
+            self._doomed += [*self._left.values(), *self._spares.values()]
+            self._left, self._spares = {}, {}
+            for member in self._doomed:
+                member.process.kill()
+
+    def _forget_failures(self, now: float) -> bool:
+        self._spare_at = now
+        return any([self._reforming.forget(now), super()._forget_failures(now)])
+
+    def _delay(self) -> float:
+        if not self._survivors and not self._spares:
+            return super()._delay()
+        return self._reform_backoff.failed(self._served_for() or 0.0)
+
+    def _has_another_way(self, end: EpochEnd) -> bool:
+        return self._reforming.suspect or super()._has_another_way(end)
+
+    def _dismiss(self, now: float) -> None:
+        """Ask survivors to leave the epoch, and kill the other members. Those whose loop failed have left already."""
+        self._leave_deadline, self._ask_at = now + LEAVE_WITHIN, now + ASK_AGAIN
+        for member in self._members.values():
+            if member.name not in self._survivors:
+                member.process.kill()
+            elif member.name not in self._failed_loops:
+                member.leaving = True
+                member.ask_to_leave()
+
+    def _given_up(self, cause: str) -> EpochEnd:
+        # When several members hang, no one knows which is the cause.
+        # But it shows which are stopped or about to end.
+        guilty = [m.name for m in self._members.values() if m.process.stopped() or m.process.ending()]
+        return BlamedEnd(cause, by_itself=False, guilty=guilty or list(self._members))
+
+    def _failed(self) -> EpochEnd:
+        cause = "; ".join(f"{name}'s scheduler failed: {error}" for name, error in self._failed_loops.items())
+        # If no other process is dying, the loops failed by themselves. A large process may take longer to end.
+        dying = [m.name for m in self._members.values() if m.process.ending()]
+        if dying:
+            cause = f"{', '.join(dying)} ended; {cause}"
+        # Somebody may have killed the dying process, so this does not count as a failure of the group.
+        return BlamedEnd(cause, by_itself=not dying, guilty=dying or list(self._failed_loops))

@@ -1,0 +1,207 @@
+"""Keeps the weights of a rank in memory from one epoch to the next, so that a restart need not load them again.
+
+The weights are loaded before the rank belongs to an epoch. For that, upstream's own constructor of a scheduler runs
+until it has loaded the weights, with communicators that cannot send anything (`communicators.unbound`). Later, when the
+scheduler of an epoch wants to load a model, it gets the one that is there. KV pools are not kept: they are freed, and
+each epoch makes new ones, whose size upstream computes.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from typing import TYPE_CHECKING, Any
+
+import sglang.srt.managers.scheduler as upstream
+import torch
+from sglang.srt.distributed import bootstrap
+from sglang.srt.model_executor import model_runner
+from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
+
+from sglang_kevlar.reform import communicators
+from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS
+from sglang_kevlar.weights.rank import cache_daemon
+
+if TYPE_CHECKING:
+    from sglang.srt.server_args import ServerArgs
+
+logger = logging.getLogger(__name__)
+
+_GB = 1 << 30
+
+
+class _Loaded(Exception):
+    """Ends upstream's constructor once the weights are there."""
+
+
+class _AsFarAsWeights(upstream.Scheduler):  # type: ignore[misc]
+    """Upstream's scheduler, without the steps of its constructor that belong to an epoch."""
+
+    def init_soft_watchdog(self) -> None: ...
+
+    def init_metrics_collector(self) -> None: ...
+
+    def init_ipc_channels(self, port_args: Any) -> None: ...
+
+    def init_idle_sleeper(self) -> None: ...
+
+    def init_tokenizer(self) -> None: ...
+
+
+class _NoPorts:
+    nccl_port = 0
+
+
+class KeptModel:
+    """Stands in for the function by which upstream's model runner loads a model."""
+
+    def __init__(self) -> None:
+        self._load = model_runner.load_model_with_memory_saver
+        self._kept: Any = None
+        #: the communicators that the kept model refers to
+        self._groups: dict[str, communicators.Group] = {}
+        self._preloading = False
+        #: seconds that the weights took, until the next epoch has reported them
+        self._loaded_in = 0.0
+        self._free = bootstrap.get_available_gpu_memory
+        model_runner.load_model_with_memory_saver = self._take
+        bootstrap.get_available_gpu_memory = self._free_before_load
+
+    def load(self, server_args: ServerArgs, gpu_id: int, tp_rank: int, pp_rank: int) -> None:
+        """Load the weights, before the rank belongs to an epoch."""
+        began = time.monotonic()
+        world_rank = spawn_world_rank(server_args, tp_rank=tp_rank, pp_rank=pp_rank)
+        publish(server_args, role="scheduler", ranks=SpawnRanks(world_rank=world_rank, dp_rank=None, gpu_id=gpu_id))
+        upstream.configure_scheduler_process(server_args, gpu_id)
+        self._preloading = True
+        try:
+            with communicators.unbound(world_rank, server_args.tp_size * server_args.pp_size):
+                _AsFarAsWeights(server_args, _NoPorts())
+        except _Loaded:
+            pass
+        finally:
+            self._preloading = False
+        assert self._kept is not None
+        self.unbind()
+        communicators.release()
+        communicators.finish()
+        self._loaded_in = time.monotonic() - began
+        logger.info("Weights are loaded, %.2f s; waiting for the other ranks.", self._loaded_in)
+
+    def seconds_for(self, startup_time: dict[str, Any]) -> dict[str, Any]:
+        """Upstream's account of the start of an epoch, with the weights that were loaded for it before."""
+        before, self._loaded_in = self._loaded_in, 0.0
+        return {**startup_time, "load_weight": startup_time.get("load_weight", 0.0) + before}
+
+    def unbind(self) -> None:
+        """Remove the epoch's communicators from the model. They are closed when nothing refers to them."""
+        if self._kept is not None:
+            self._groups = communicators.unbind(self._kept.model, self._groups)
+
+    def observe(self, messages: list[Any]) -> None:
+        """Called with everything that the scheduler receives, before it acts on it."""
+        if self._kept is not None and any(isinstance(message, MAY_CHANGE_WEIGHTS) for message in messages):
+            logger.info("The weights may change now, so the next epoch loads them again.")
+            self._kept = None
+
+    def _free_before_load(
+        self, device: str, gpu_id: int, distributed: bool = False, empty_cache: bool = True, cpu_group: Any = None
+    ) -> float:
+        """How many GB would be free if the weights were not loaded yet.
+
+        Upstream measures this before it loads a model, and computes the size of the KV pool from it. So the kept
+        weights have to count as free. (Upstream itself adds the weights of a weight cache daemon.) With
+        ``distributed``, the result is the least of all ranks, some of which may have kept no weights.
+        """
+        own = self._kept is not None and not cache_daemon.holds(self._kept)
+        kept = size(self._kept.model) if own else 0
+        here = torch.tensor(self._free(device, gpu_id, empty_cache=empty_cache) * _GB + kept, dtype=torch.float32)
+        if distributed:
+            torch.distributed.all_reduce(here, op=torch.distributed.ReduceOp.MIN, group=cpu_group)
+        return here.item() / _GB
+
+    def _take(self, **how: Any) -> Any:
+        """Stands in for upstream's function that loads a model. It loads only if no model was kept."""
+        if how["is_draft_worker"]:
+            return self._load(**how)
+        if self._kept is None:
+            self._kept = self._load(**how)
+        else:
+            communicators.rebind(self._kept.model, self._groups, communicators.groups())
+        self._groups = communicators.groups()
+        if self._preloading:
+            raise _Loaded
+        return self._kept
+
+
+def size(model: torch.nn.Module) -> int:
+    """How many bytes the model's weights take. Tied weights count once."""
+    storages = [tensor.untyped_storage() for tensor in (*model.parameters(), *model.buffers())]
+    return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
+
+
+def why_not(server_args: ServerArgs) -> str | None:
+    """Why ranks with these arguments cannot go on from one epoch to the next, or None if they can."""
+    from sglang.srt.arg_groups.overrides import resolving_view
+
+    args = resolving_view(server_args)
+    reasons = {
+        "data-parallel attention": flags_api.attention_parts(args) > 1,
+        "--dp-size": args.dp_size > 1,
+        "--ep-size": args.ep_size > 1,
+        "--enable-lora changes the model's modules": bool(args.enable_lora),
+        "a draft model": args.speculative_algorithm is not None,
+        "--enable-hierarchical-cache": args.enable_hierarchical_cache,
+        "--enable-memory-saver": args.enable_memory_saver,
+        "--cpu-offload-gb": args.cpu_offload_gb > 0,
+        "--enable-torch-compile": args.enable_torch_compile,
+        "--disaggregation-mode": args.disaggregation_mode != "null",
+        "--enable-pdmux": flags_api.multiplexes(args),
+        "an elastic EP backend": args.elastic_ep_backend is not None,
+        "--kv-events-config and --enable-forward-pass-metrics have sockets that only end with the process": (
+            args.kv_events_config is not None or args.enable_forward_pass_metrics
+        ),
+        "--gated-launch-port holds back the loading of weights": args.gated_launch_port is not None,
+        "--debug-tensor-dump-output-folder": args.debug_tensor_dump_output_folder is not None,
+        "--load-format does not read files": args.load_format not in ("auto", "safetensors", "pt", "dummy"),
+    }
+    return next((reason for reason, holds in (reasons | _why_not_with_nccl(args)).items() if holds), None)
+
+
+def _why_not_with_nccl(args: Any) -> dict[str, bool]:
+    """Only NCCL can abort a collective operation, so whatever bypasses NCCL has to be off."""
+    from sglang.srt.environ import envs
+
+    alone = args.tp_size * args.pp_size == 1
+    between_ranks = {
+        "kernels of custom all-reduce wait for a dead rank for ever (--disable-custom-all-reduce)": (
+            not args.disable_custom_all_reduce
+        ),
+        "fused all-reduces wait for a dead rank for ever (--enforce-disable-flashinfer-allreduce-fusion)": (
+            args.flashinfer_allreduce_fusion_backend is not None
+        ),
+        "--enable-mscclpp": args.enable_mscclpp,
+        "--enable-torch-symm-mem": args.enable_torch_symm_mem,
+        "--enable-symm-mem registers memory with communicators for the life of a process": args.enable_symm_mem,
+        "--pre-warm-nccl": args.pre_warm_nccl,
+        "with TORCH_DISTRIBUTED_DEBUG=DETAIL, torch ends a process that has lost another rank": (
+            os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
+        ),
+        "with SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM, nobody knows when a forward pass has ended": (
+            envs.SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM.get()
+        ),
+        "--enable-tp-lm-head-all-to-all": args.enable_tp_lm_head_all_to_all,
+        "SGLANG_ENABLE_PCIE_IPC_ALLREDUCE": envs.SGLANG_ENABLE_PCIE_IPC_ALLREDUCE.get(),
+    }
+    return {
+        "the device is not a CUDA device": args.device != "cuda",
+        "graphs of torch.compile stay in the model (--cuda-graph-backend-prefill, --cuda-graph-backend-decode)": (
+            "tc_piecewise" in (args.cuda_graph_config.prefill.backend, args.cuda_graph_config.decode.backend)
+        ),
+        "with SGLANG_ENABLE_POST_CAPTURE_KV_SIZING, the memory of a KV pool is freed only when its process ends": (
+            flags_api.sizes_pool_after_capture()
+        ),
+        **({} if alone else between_ranks),
+    }

@@ -1,0 +1,79 @@
+"""Ends a scheduler whose process goes on: stops its threads, and closes its sockets and communicators."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from typing import TYPE_CHECKING, Any
+
+import prometheus_client
+import sglang.srt.managers.scheduler as upstream
+
+from sglang_kevlar.reform import communicators
+from sglang_kevlar.upstream.adapter import scheduler_api
+
+if TYPE_CHECKING:
+    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+
+class _Watched:
+    """Gives upstream's watchdog thread access to a scheduler, without a reference that would keep it in memory."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = weakref.ref(scheduler)
+
+    def _current(self, name: str) -> Any:
+        scheduler = self._scheduler()
+        if scheduler is None:
+            raise SystemExit  # ends the watchdog's thread, and logs nothing
+        return getattr(scheduler, name)
+
+    def __getattr__(self, name: str) -> Any:
+        value = self._current(name)
+        if inspect.ismethod(value):  # the watchdog keeps a callback, and a bound method would keep the scheduler
+            return lambda *args, **options: self._current(name)(*args, **options)
+        return value
+
+
+def prepare() -> None:
+    """To be called once, before the first scheduler is created."""
+    create = upstream.create_scheduler_watchdog
+    upstream.create_scheduler_watchdog = lambda scheduler, **how: create(_Watched(scheduler), **how)
+
+
+class Names:
+    """Remembers which metrics existed before a scheduler, so that its own can be removed.
+
+    The next scheduler registers metrics with the same names, which would fail otherwise.
+    """
+
+    def __init__(self) -> None:
+        self._before = set(prometheus_client.REGISTRY._collector_to_names)
+
+    def free(self) -> None:
+        for collector in set(prometheus_client.REGISTRY._collector_to_names) - self._before:
+            prometheus_client.REGISTRY.unregister(collector)
+
+
+def retire(scheduler: KevlarScheduler, chaos: OrderTaker | None) -> None:
+    """Close everything that keeps the scheduler alive, so that it can be garbage-collected."""
+    communicators.release()
+    if chaos is not None:
+        chaos.stop()
+    if scheduler.shadow is not None:
+        scheduler.shadow.stop()
+    if scheduler.weights is not None:
+        scheduler.weights.stop()
+    scheduler.is_initializing, scheduler.cur_batch_for_debug = False, None
+    if scheduler.load_snapshot_writer is not None:
+        scheduler.load_snapshot_writer.close()
+    channels = scheduler.ipc_channels
+    sockets = [
+        *scheduler_api.input_sockets(scheduler),
+        channels.send_to_tokenizer.socket,
+        channels.send_to_detokenizer.socket,
+        channels.send_metrics_from_scheduler,
+    ]
+    for context in {socket.context for socket in sockets if socket is not None}:
+        context.destroy(linger=0)

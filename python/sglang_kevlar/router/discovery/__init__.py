@@ -1,0 +1,1 @@
+"""How external workers join and leave a running router: the ``/workers`` routes and Kubernetes service discovery."""

@@ -1,0 +1,72 @@
+"""Plain servers come and go while a router runs: by calls (`router.discovery.routes`), and with the pods of a
+cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+import msgspec
+
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.router.external.source import PlainServers
+from sglang_kevlar.router.external.table import LEAVES, NamedServer, PlainServer
+
+logger = logging.getLogger(__name__)
+
+
+class ComingServers:
+    #: name of their model for clients, as far as it is known
+    model = "unknown"
+
+    def __init__(self, plain: PlainServers, file: str, key: str | None) -> None:
+        """``file``: where the next frontend finds who serves. ``key``: what clients send, and servers get that came
+        without a key of their own."""
+        self.plain, self.key = plain, key
+        self._file = file
+
+    def staying(self) -> Iterable[PlainServer]:
+        """All but those that leave."""
+        return (g for g in self.plain.table.groups.values() if g.withheld != LEAVES)
+
+    def come(self, named: NamedServer) -> None:
+        """A server has come, or one that was about to leave stays. Raises TooMany."""
+        known = next((each for each in self.plain.table.groups.values() if each.url == named.url), None)
+        if known is None:
+            self.plain.add(named)
+            logger.info("%s was added", named.url)
+        elif known.withheld == LEAVES:
+            known.named = named
+            self.withhold(known, "")
+        elif named.key != self.key:
+            known.named = named  # it was given a key of its own
+        else:
+            return
+        self._save()
+
+    def leave(self, server: PlainServer) -> None:
+        logger.info("%s was removed", server.url)
+        self.withhold(server, LEAVES)
+        self._save()
+        self.empty(server)
+
+    def withhold(self, server: PlainServer, why: str) -> None:
+        """Give it no new requests while ``why`` is not empty."""
+        server.withheld = why
+        self.route()
+
+    def _save(self) -> None:
+        write_whole(self._file, msgspec.json.encode([server.named for server in self.staying()]))
+
+    # ---- what a frontend does, which has requests ----------------------------------------------------------------
+
+    def load(self, server: PlainServer) -> int:
+        """How many requests it has from here."""
+        return 0
+
+    def route(self) -> None:
+        """Decide anew which servers get requests."""
+
+    def empty(self, server: PlainServer) -> None:
+        """Move its requests away, and forget it then."""
+        self.plain.forget(server)

@@ -1,0 +1,130 @@
+"""Which of a worker's settings decide how requests are parsed and responses are written.
+
+A router takes every setting in these namespaces of SGLang's ``ServerArgs``, except those that concern only the worker's
+own process. So it takes a setting that a later SGLang adds there without anybody listing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from operator import attrgetter
+from typing import Any
+
+from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.config.support_matrix import option
+
+_NAMESPACES = ("serving", "model", "mm", "lora", "exec.features")
+#: settings of other namespaces
+_ALSO = frozenset(
+    {
+        "enable_deterministic_inference",
+        "enable_priority_scheduling",
+        "default_priority_value",
+        "tokenizer_metrics_allowed_custom_labels",
+        "tokenizer_metrics_custom_labels_header",
+    }
+)
+#: patterns of the settings in `_NAMESPACES` that are not taken, by the reason
+_NOT_TAKEN = {
+    "how the worker listens and starts": """
+        host port *api_key ssl_* enable_ssl_refresh *http2* *grpc* enable_http_worker_reuseport fastapi_root_path
+        sidecar* *warmup* checkpoint_* file_storage_path *tokenizer_worker_num""",
+    "no worker decides which code runs in the router, or where the router connects": "trust_remote_code tool_server",
+    "how fast the worker tokenizes and preprocesses": """
+        batch_notify_size *dynamic_batch_tokenizer* *tokenizer_batch_* mm_*_worker_num mm_preprocess_cache_size_mb
+        mm_feature_transport""",
+    "how the worker loads weights": """
+        load_format model_loader_* *weight_load* modelopt_* modelexpress_* download_dir model_checksum decrypted_*
+        delete_ckpt_* weight_cache_* engine_info_* *_cpu_backup enable_memory_saver""",
+    "the worker's scheduler applies the setting by itself": """
+        *dtype *quant* training_free_loop inkling2_loop_* disable_normalize_embedding stream_interval constrained_json_*
+        strip_thinking_cache enable_streaming_session mm_attention_backend mm_enable_dp_encoder *mm*_cache* *mm_inputs*
+        enable_fp32_lm_head enable_tf32_matmul *watermark* *swa_bounded_replay disable_outlines_disk_cache
+        lora_backend lora_use_* lora_strict_* lora_drain_* *lora_eviction_policy *_loras max_loras_per_batch
+        max_lora_chunk_size enable_lora_overlap_loading""",
+}
+_PATTERNS = [pattern for patterns in _NOT_TAKEN.values() for pattern in patterns.split()]
+
+#: settings that only chats need, and only chats with tools
+OF_CHAT = frozenset(
+    {
+        "chat_template",
+        "hf_chat_template_name",
+        "reasoning_parser",
+        "default_chat_template_kwargs",
+        "enable_strict_thinking",
+        "trust_request_chat_template",
+    }
+)
+OF_TOOLS = frozenset({"tool_call_parser"})
+#: An operator who gives one of these to the router wants its refusals to hold, whatever a worker would accept.
+LIMITS = frozenset(
+    {
+        "context_length",
+        "allowed_media_domains",
+        "allowed_local_media_paths",
+        "media_url_max_file_size_mb",
+        "limit_mm_data_per_request",
+    }
+)
+#: These may differ between workers of one model. `facts.ServerFacts.difference` compares the model itself.
+_MAY_DIFFER = frozenset({"model_path", "tokenizer_path", "revision", "weight_version", "lora_paths"})
+#: what ``/server_info`` reports beside settings
+_NO_SETTINGS = frozenset(
+    """
+    status version frontend launch_command internal_states kv_events startup_time max_total_num_tokens max_req_len
+    max_req_input_len prefill_answers_alone supports_inline_system supports_mistral_common_thinking
+    """.split()  # noqa: SIM905 - as a literal it would take a line for each name
+)
+
+
+def taken(namespaces: Mapping[str, str]) -> list[str]:
+    """The settings that a router takes from its workers. ``namespaces``: the namespace of each setting."""
+    return [
+        name
+        for name, namespace in namespaces.items()
+        if name in _ALSO or (namespace in _NAMESPACES and not any(fnmatchcase(name, each) for each in _PATTERNS))
+    ]
+
+
+def needs_restart(names: Iterable[str], namespaces: Mapping[str, str]) -> list[str]:
+    """Those of ``names`` with which the model's configuration, tokenizer or media processor are loaded at startup."""
+    loads = ("tokenizer_mode", "tokenizer_backend", "skip_tokenizer_init")
+    return [name for name in names if name in loads or namespaces[name] in ("model", "mm")]
+
+
+def scope_of(name: str) -> str:
+    """The field of `Unread` for the requests that depend on this setting."""
+    return "tools" if name in OF_TOOLS else "chat" if name in OF_CHAT else "all"
+
+
+def to_compare(info: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """A worker's values of those settings in ``names`` in which other workers should agree with it."""
+    return {name: info[name] for name in names if name in info and name not in _MAY_DIFFER}
+
+
+def changed(used: Mapping[str, Any], info: Mapping[str, Any]) -> list[str]:
+    """The settings in which a worker differs from the ``used`` values. One that its release lacks is no difference."""
+    names = [name for name, value in used.items() if name in info and info[name] != value]
+    # Without the flag the name is the model's path, which may differ between hosts.
+    return [name for name in names if name != "served_model_name" or info[name] != info.get("model_path")]
+
+
+def outdated(used: Mapping[str, Any], info: Mapping[str, Any]) -> Unread:
+    """Which requests a router with the ``used`` settings would parse differently from this worker."""
+    why: dict[str, str] = {}
+    for name in changed(used, info):
+        why.setdefault(scope_of(name), f"a worker's {option(name)} is {info[name]}, and the router's is {used[name]}")
+    return Unread(**why)
+
+
+def outdated_for_any(workers: Sequence[Unread]) -> Unread:
+    """The requests that at least one of the ``workers`` parses differently from the router."""
+    scopes = Unread.__struct_fields__
+    return Unread(**{scope: next(filter(None, map(attrgetter(scope), workers)), "") for scope in scopes})
+
+
+def unknown(info: Mapping[str, Any], known: Iterable[str]) -> list[str]:
+    """The settings that a worker has set, and that are not among the ``known`` ones of the router's SGLang."""
+    return sorted(name for name in info.keys() - _NO_SETTINGS - {*known} if info[name] and not name.startswith("_"))

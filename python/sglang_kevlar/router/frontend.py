@@ -1,0 +1,114 @@
+"""Plain SGLang servers (--worker-urls, /workers) as worker groups of this frontend."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from sglang.srt.parser.reasoning_parser import ReasoningParser
+from sglang.srt.runtime_context import get_serving
+
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.drain import RETRY
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.membership import Event
+from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.router.discovery.registry import ComingServers
+from sglang_kevlar.router.external.client_request import ClientRequest
+from sglang_kevlar.router.external.model import Model
+from sglang_kevlar.router.external.source import PlainServers
+from sglang_kevlar.router.external.table import LEAVES, NamedServer, PlainServer, named_by_flags
+from sglang_kevlar.router.relay.targets import RelayTargets
+
+if TYPE_CHECKING:
+    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+
+
+def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]) -> PlainServers | None:
+    """None if there are no such servers, and none can come."""
+    args = manager.plan.kevlar
+    if not (args.worker_urls or args.only_routes):
+        return None
+
+    def original(wire_rid: str) -> ClientRequest:
+        """The client's request behind an attempt."""
+        requests = manager.failover.requests
+        entry = requests.journal.running(wire_rid)
+        if entry is None or (state := manager.rid_to_state.get(entry.rid)) is None:
+            return ClientRequest()
+        request = requests.in_flight[entry.rid]
+        is_named = request.call is not None and entry.rid in request.call.names
+        headers = () if request.outcome is None else request.outcome.headers
+        return ClientRequest(state.obj, entry.rid if is_named else None, headers)
+
+    if os.path.exists(manager.paths.servers):
+        named = read_json(manager.paths.servers, list[NamedServer])
+    else:
+        named = named_by_flags(args, manager.server_args.api_key)
+    servers = PlainServers(args, args.worker_groups, named, on_event, lambda: _model(manager), original)
+    if not args.only_routes:
+        ours = manager.server_args
+        servers.own_model = {"model_path": ours.model_path, "served_model_name": ours.served_model_name}
+    return servers
+
+
+async def take_over(manager: KevlarTokenizerManager, app: Any, server: NamedServer, differs: str) -> None:
+    """A server comes when all others are gone. ``differs``: why it cannot go on with their answers; empty if it can.
+
+    What waits ends with an error if it has begun there, or if this server would read it in another way.
+    """
+    side, groups = manager.plain, manager.failover.groups
+    assert side is not None
+    known = side.unread
+    await side.compare_with(app, server)
+
+    def is_lost(entry: Entry) -> bool:
+        channel = None if entry.attempt is None else groups.channels.get(entry.attempt.group)
+        waits = channel is None or channel.life.is_over
+        return waits and (side.unread != known or bool(differs and entry.delivered))
+
+    why = f"its servers are gone, and {server.url}, which took their place, cannot go on with it"
+    failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER)
+    await manager.failover.refuse_running(is_lost, failure)
+
+
+class ServersOfFrontend(ComingServers):
+    """Gives the requests of servers that leave to the others."""
+
+    def __init__(self, manager: KevlarTokenizerManager, plain: PlainServers, relayed: RelayTargets) -> None:
+        super().__init__(plain, manager.paths.servers, manager.server_args.api_key)
+        self.model = manager.served_model_name
+        self._manager, self._relayed = manager, relayed
+
+    def load(self, server: PlainServer) -> int:
+        return self._manager.load(server.id) + self._relayed.running(server)
+
+    def route(self) -> None:
+        self._manager.failover.route()
+
+    def empty(self, server: PlainServer) -> None:
+        self._manager.failover.spawn(self._empty(server))
+
+    async def _empty(self, server: PlainServer) -> None:
+        """What cannot go on elsewhere ends there."""
+        while self.plain.table.groups.get(server.id) is server and server.withheld == LEAVES:
+            if not await self._manager.failover.emptied.move_away(server.id) and not self._relayed.running(server):
+                self.plain.forget(server)
+                return
+            await asyncio.sleep(RETRY)
+
+
+def _model(manager: KevlarTokenizerManager) -> Model:
+    tokenizer, name = manager.tokenizer, get_serving().reasoning_parser
+    ends = set(manager.model_config.hf_eos_token_id or ())
+    ends |= set(getattr(tokenizer, "additional_stop_token_ids", None) or ())
+    if getattr(tokenizer, "eos_token_id", None) is not None:
+        ends.add(tokenizer.eos_token_id)
+    think_end: tuple[int, ...] = ()
+    if name and tokenizer is not None:
+        parser = ReasoningParser(model_type=name, stream_reasoning=False, tokenizer=tokenizer)
+        think_end = tuple(parser.detector.get_think_end_token_ids(tokenizer) or ())
+    return Model(tokenizer, frozenset(ends), think_end)

@@ -1,0 +1,178 @@
+"""Passes requests on to plain servers, and their answers back, byte for byte.
+
+The client gets nothing before the first piece of an answer. If its server dies until then, another one answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+
+import aiohttp
+from starlette.types import Receive, Scope, Send
+
+from sglang_kevlar.core.failover import routing_key
+from sglang_kevlar.core.outcome import Failure, Refused
+from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
+from sglang_kevlar.router.external.http import BAD_GATEWAY
+from sglang_kevlar.router.relay.targets import Died, NotReached, RelayTarget, RelayTargets, headers_of
+from sglang_kevlar.server.middleware import BUSY_RETRY_AFTER
+from sglang_kevlar.server.midstream_errors import BegunAnswer, PassedAnswers
+from sglang_kevlar.streams.peers.forward import until_left
+
+#: the header of an answer that would not have gone on elsewhere; its value says why
+UNPROTECTED = b"x-kevlar-unprotected"
+#: seconds between two looks for a server when none can be reached
+RETRY = 0.5
+#: seconds that each server has for what all of them are asked
+ALL_TIMEOUT = 30.0
+_ERROR_EVENT = b'data: {"error"'
+
+
+class Relay:
+    def __init__(
+        self, servers: RelayTargets, hold_timeout: float, hold_queue: int, deaths: int, metrics: NoMetrics
+    ) -> None:
+        """``hold_timeout``, ``hold_queue``: for how many seconds, and how many, requests wait while no server lives.
+
+        ``deaths``: after so many servers that died under it, a request is not tried again.
+        """
+        self.servers = servers
+        self.under_way = PassedAnswers()
+        self._hold_timeout = hold_timeout
+        self._hold_queue = hold_queue
+        self._deaths = deaths
+        self._metrics = metrics
+        #: how many requests passed through unprotected, by reason
+        self.passed: Counter[Unprotected] = Counter()
+        self._waiting = 0
+
+    async def to_one(
+        self,
+        scope: Scope,
+        body: bytes,
+        receive: Receive,
+        send: Send,
+        why: Unprotected | None,
+        chosen: Sequence[RelayTarget] = (),
+    ) -> None:
+        """Let one server answer. ``why``: the answer is unprotected. None: it only describes the server.
+
+        ``chosen``: the result of `RelayTargets.in_order`, if the caller has asked already.
+        """
+        if why is not None and why != "refused":
+            self._count(why)
+
+        def pass_on(answer: BegunAnswer) -> Awaitable[None]:
+            return until_left(self._answer(scope, body, answer, why, chosen), receive)
+
+        await self.under_way.run(scope, receive, send, pass_on)
+
+    def _count(self, why: Unprotected) -> None:
+        self.passed[why] += 1
+        self._metrics.unprotected(why)
+
+    async def _answer(
+        self, scope: Scope, body: bytes, answer: BegunAnswer, why: Unprotected | None, chosen: Sequence[RelayTarget]
+    ) -> None:
+        deaths, loop = 0, asyncio.get_running_loop()
+        until = loop.time() + (0.0 if why is None else self._hold_timeout)
+        while True:
+            servers, chosen = chosen or self.servers.in_order(routing_key.get()), ()
+            for server in servers:
+                passed_over = () if server is servers[-1] else _ask_next_after(scope, why)
+                try:
+                    return await self._from(server, scope, body, answer, why, passed_over)
+                except NotReached:
+                    continue
+                except Refused as refused:
+                    return await answer.fail(refused.failure)
+                except Died as died:
+                    deaths += 1
+                    if deaths >= self._deaths or (why == "route" and scope["method"] not in ("GET", "HEAD")):
+                        # Nobody knows what an unknown request does, so it is not sent twice.
+                        text = f"{deaths} server(s) died or broke the connection under this request: {died}"
+                        return await answer.fail(Failure(502, text, "poison"))
+            if loop.time() >= until or self._waiting >= self._hold_queue:
+                return await answer.fail(Failure(503, "no server can be reached", "no_group", BUSY_RETRY_AFTER))
+            self._waiting += 1
+            try:
+                await asyncio.sleep(RETRY)
+            finally:
+                self._waiting -= 1
+
+    async def _from(
+        self,
+        server: RelayTarget,
+        scope: Scope,
+        body: bytes,
+        answer: BegunAnswer,
+        why: Unprotected | None,
+        passed_over: Collection[int],
+    ) -> None:
+        """Pass on what this server answers. Raises NotReached, Died; the client has got nothing then.
+
+        ``passed_over``: statuses after which the next server is asked.
+        """
+        try:
+            async with (
+                self.servers.while_living(server),
+                self.servers.paired(server, scope, body, lambda: answer.start is None) as asked,
+                await self.servers.ask(server, scope, asked) as response,
+            ):
+                if response.status in BAD_GATEWAY:
+                    raise Died(f"a proxy answers with status {response.status}")
+                if response.status in passed_over:
+                    raise NotReached(f"status {response.status}")
+                piece = await response.content.readany()
+                headers = list(headers_of(response, server.url))
+                if why == "refused" and (response.status >= 400 or piece.startswith(_ERROR_EVENT)):
+                    why = None  # the server refuses it too
+                elif why == "refused":
+                    self._count(why)
+                if why is not None:
+                    headers.append((UNPROTECTED, why.encode()))
+                await answer.send({"type": "http.response.start", "status": response.status, "headers": headers})
+                while piece:
+                    await answer.send({"type": "http.response.body", "body": piece, "more_body": True})
+                    piece = await response.content.readany()
+        except (aiohttp.ClientError, TimeoutError) as error:  # another OSError would be the client's
+            problem = str(error) or "it is silent"
+            if answer.start is None:
+                raise Died(problem) from error
+            # No client may take that for the end.
+            text = "the answer is cut off, because it was passed through unprotected and its server is lost"
+            text += f" ({server.url}: {problem})"
+            await answer.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER))
+        else:
+            await answer.send({"type": "http.response.body", "body": b"", "more_body": False})
+
+    async def to_all(self, scope: Scope, body: bytes) -> Mapping[str, str]:
+        """Send a request to every server. Returns what went wrong, by URL."""
+
+        async def ask(server: RelayTarget) -> str:
+            try:
+                async with asyncio.timeout(ALL_TIMEOUT):
+                    response = await self.servers.ask(server, scope, body)
+                    async with response:
+                        text = (await response.read()).decode(errors="replace")
+                return "" if response.status < 400 else f"status {response.status}: {text[:200].strip()}"
+            except (NotReached, Died, aiohttp.ClientError, OSError) as error:
+                return str(error) or type(error).__name__
+
+        servers = self.servers.all
+        answers = await asyncio.gather(*map(ask, servers))
+        return {server.url: problem for server, problem in zip(servers, answers, strict=True) if problem}
+
+    async def close(self) -> None:
+        with contextlib.suppress(aiohttp.ClientError):
+            await self.servers.close()
+
+
+def _ask_next_after(scope: Scope, why: Unprotected | None) -> Collection[int]:
+    """The statuses with which one server refuses what another one may serve."""
+    if "/v1/responses" in scope["path"]:
+        return 404, 503  # only one server has a stored response
+    return () if why == "route" else (503,)  # its queue is full

@@ -1,0 +1,162 @@
+"""Decides which requests a frontend answers itself, and which go to plain servers as they are."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import Any
+
+import msgspec
+from sglang.srt.utils.auth import AuthLevel
+from starlette.routing import BaseRoute, Match
+from starlette.types import Scope
+
+from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.observability.metrics import Unprotected
+from sglang_kevlar.router.external.server_info import Fields
+from sglang_kevlar.upstream.adapter import http_api
+
+#: Upstream's endpoints are known by the names of their functions, because settings can change the paths.
+_CHAT = """
+    openai_v1_chat_completions v1_responses_request anthropic_v1_messages anthropic_v1_count_tokens ollama_chat
+    v1_decisions_request systemone_decisions openai_v1_tokenize
+""".split()  # noqa: SIM905 - a list of that would be longer
+_CHAT_ENDPOINTS = (*_CHAT, http_api.SAGEMAKER_ENDPOINT)
+#: These say something of the servers. None of them would say of a frontend what its users want to know.
+_OF_SERVERS = """
+    server_info get_server_info model_info get_model_info available_models retrieve_model ollama_tags ollama_show
+    get_loads
+""".split()  # noqa: SIM905
+_PROBES = ("health_generate",)
+#: what each server has to do for itself
+_AT_ALL = ("flush_cache", "abort_request")
+#: Of the operator's endpoints these concern the frontend.
+_OF_FRONTEND = ("configure_logging", "freeze_gc_async", "set_trace_level")
+#: Admin routes of later SGLang releases. They pause a server or change its weights.
+_OF_ONE_SERVER = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
+#: The frontend knows these fields, but cannot send them to a server in a request of its own.
+_NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
+_OURS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
+
+
+class Way(Enum):
+    HERE = auto()
+    #: as it is, to one server
+    ONE = auto()
+    #: to every server
+    ALL = auto()
+    #: It would change one server and not the others.
+    REFUSED = auto()
+
+
+class Decision(msgspec.Struct, frozen=True):
+    way: Way
+    #: None: it needs no protection
+    unprotected: Unprotected | None = None
+
+
+HERE = Decision(Way.HERE)
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    #: the function
+    function: Any
+    level: AuthLevel
+
+    @property
+    def name(self) -> str:
+        return getattr(self.function, "__name__", "")
+
+
+class Ways:
+    def __init__(
+        self, routes: Sequence[BaseRoute], unread: Unread, only_routes: bool, has_own_limits: bool = False
+    ) -> None:
+        """``routes``: of the frontend's application. ``only_routes``: there are no worker groups but plain servers."""
+        self._routes = routes
+        self.unread = unread
+        #: the requests that the frontend parses with other settings than some server does
+        self.outdated = Unread()
+        #: what only the servers know, by path
+        self.new_fields: Fields = {}
+        self.only_routes = only_routes
+        #: whether the frontend's refusals are final, because they may come from the operator's limits
+        self.has_own_limits = has_own_limits
+        self._found: dict[tuple[str, str], Endpoint] = {}
+
+    def endpoint(self, scope: Scope) -> Endpoint | None:
+        """What would answer the request here; None if nothing would."""
+        asked = (scope["method"], scope["path"])
+        if (known := self._found.get(asked)) is not None:
+            return known
+        for route in self._routes:
+            match, child = route.matches(scope)
+            if match is Match.FULL:
+                function = child.get("endpoint")
+                found = Endpoint(function, http_api.auth_level(route))
+                if getattr(route, "path", None) == scope["path"]:  # there are as many of these as routes
+                    self._found[asked] = found
+                return found
+        # Starlette redirects to the path without a slash at its end.
+        bare = scope["path"].rstrip("/")
+        return self.endpoint({**scope, "path": bare}) if bare not in ("", scope["path"]) else None
+
+    def of(self, endpoint: Endpoint | None, path: str) -> Decision:
+        """What becomes of a request, as far as its body does not matter."""
+        if path.startswith(_OURS):
+            return HERE
+        if path.startswith(_OF_ONE_SERVER):
+            return Decision(Way.REFUSED)
+        if endpoint is None:
+            return Decision(Way.ONE, "route")
+        name = endpoint.name
+        if name in _AT_ALL:
+            return Decision(Way.ALL)
+        if endpoint.level is not AuthLevel.NORMAL:
+            return HERE if name in _OF_FRONTEND else Decision(Way.REFUSED)
+        if name in _OF_SERVERS and self.only_routes:
+            return Decision(Way.ONE)
+        if self.unread.all:
+            return Decision(Way.ONE, "files")
+        if self.unread.chat and name in _CHAT_ENDPOINTS:
+            return Decision(Way.ONE, "chat")
+        if name not in _PROBES and (self.outdated.all or (self.outdated.chat and name in _CHAT_ENDPOINTS)):
+            return Decision(Way.ONE, "settings")
+        return HERE
+
+    def asks_worker_after_refusal(self, path: str) -> bool:
+        """Whether a server gets a request that the frontend's own SGLang refuses."""
+        return self.only_routes and not path.startswith(_OURS)
+
+    def concerns_frontend(self, endpoint: Endpoint | None) -> bool:
+        """Whether the frontend has to do it, too, when all servers have."""
+        if endpoint is not None and endpoint.name == "abort_request":
+            return not self.unread.all
+        return not self.only_routes
+
+    def telling_fields(self, endpoint: Endpoint | None, path: str) -> Mapping[str, Unprotected]:
+        """The fields of a request's body that the frontend cannot read, see `unread_field`."""
+        if endpoint is None:
+            return {}
+        telling: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
+        if self.only_routes and path in ("/generate", "/encode"):
+            telling |= dict.fromkeys(_NOT_SENT, "field")
+        if (self.unread.tools or self.outdated.tools) and endpoint.name in _CHAT_ENDPOINTS:
+            telling["tools"] = "tools" if self.unread.tools else "settings"
+        return telling
+
+
+def unread_field(body: bytes, telling: Mapping[str, Unprotected]) -> Unprotected | None:
+    """Why the frontend cannot read this body; None if it can."""
+    if not any(f'"{field}"'.encode() in body for field in telling):
+        return None
+    try:
+        request = json.loads(body)
+    except ValueError:
+        return None  # our own endpoint says what is wrong with it
+    if not isinstance(request, dict):
+        return None
+    used = {field for field in telling if request.get(field) not in (None, [])}
+    used -= {field for field in _NOT_SENT if not request.get(field)}
+    return next((why for field, why in telling.items() if field in used), None)

@@ -1,0 +1,101 @@
+"""Compares how the frontend and a plain server read requests.
+
+Both have a tokenizer and a chat template, perhaps from different places and in different versions. If they came to
+other tokens, the frontend would send other prompts than the server would make, and nobody would notice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from importlib.metadata import version
+from typing import Any
+
+import msgspec
+from starlette.responses import Response
+
+from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.router.external.http import PlainServerHttp, parsed
+from sglang_kevlar.router.external.server_info import Fields, fields_of
+from sglang_kevlar.router.external.table import NamedServer
+
+PATH = "/v1/tokenize"
+#: seconds for all questions to a server
+PATIENCE = 10.0
+TEXT = {"prompt": "Zoë's 12345 tokens:\n\tdef f(x): return x**2  # 你好 🙂"}
+CHAT = {"messages": [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hello, how are you?"}]}
+
+#: returns the tokens for the body of a request to `PATH`, or None if there is no answer
+Tokenize = Callable[[Mapping[str, Any]], Awaitable[Sequence[int] | None]]
+
+
+async def compare(unread: Unread, ours: Tokenize, theirs: Tokenize) -> Unread:
+    """``unread``, with what turned out to be read in another way."""
+
+    async def differs(body: Mapping[str, Any]) -> bool:
+        expected = await theirs(body)
+        return expected is not None and await ours(body) != expected
+
+    if unread.all:
+        return unread
+    if await differs(TEXT):
+        return msgspec.structs.replace(
+            unread,
+            all="the tokenizer here makes other tokens than the servers'; --tokenizer-path FOLDER names a copy",
+        )
+    if not unread.chat and await differs(CHAT):
+        return msgspec.structs.replace(
+            unread,
+            chat="the chat template here makes another prompt than the servers'; --chat-template FILE names a copy",
+        )
+    return unread
+
+
+def of_application(app: Any) -> Tokenize:
+    """What upstream's endpoint in this process answers."""
+    from sglang.srt.entrypoints.openai.protocol import TokenizeRequest, TokenizeResponse
+
+    async def tokenize(body: Mapping[str, Any]) -> Sequence[int] | None:
+        answer = await app.state.openai_serving_tokenize.handle_request(TokenizeRequest(**body), None)
+        if isinstance(answer, Response):  # as `server.endpoint_threads` makes it
+            answer = parsed(bytes(answer.body))
+            return answer.get("tokens") if isinstance(answer, dict) else None
+        return answer.tokens if isinstance(answer, TokenizeResponse) else None
+
+    return tokenize
+
+
+def _fields_here(app: Any) -> Fields:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # upstream's application has several endpoints with one name
+        return fields_of(app.openapi())
+
+
+def only_theirs(ours: Fields, theirs: Fields) -> Fields:
+    """What they know of the endpoints that both have."""
+    new = {path: theirs.get(path, frozenset()) - fields for path, fields in ours.items()}
+    return {path: fields for path, fields in new.items() if fields}
+
+
+async def with_server(unread: Unread, app: Any, server: NamedServer) -> tuple[Unread, Fields]:
+    """Compare upstream's application in this process with the ``server``. Returns what it cannot read, and the
+    fields that only the server knows. Raises OSError if the server does not answer."""
+
+    async def theirs(body: Mapping[str, Any]) -> Sequence[int] | None:
+        status, answer = await http.ask(PATH, body=body)
+        tokens = answer.get("tokens") if status == 200 and isinstance(answer, dict) else None
+        return tokens if isinstance(tokens, list) else None
+
+    http = PlainServerHttp(server.url, server.key)
+    try:
+        async with asyncio.timeout(PATIENCE):
+            unread = await compare(unread, of_application(app), theirs)
+            _, load = await http.ask("/v1/loads?include=core")
+            if isinstance(load, dict) and load.get("version") == version("sglang"):
+                return unread, {}
+            _, schema = await http.ask("/openapi.json")
+        known = fields_of(schema)
+        return unread, only_theirs(_fields_here(app), known) if known else {}
+    finally:
+        http.close()

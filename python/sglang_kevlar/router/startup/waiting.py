@@ -1,0 +1,109 @@
+"""A router without a server: nobody knows the model before the first one comes.
+
+Until then this answers at the router's port. It takes servers by `/workers`, and sends clients away. The frontend finds
+the servers in a file, and goes on at the same sockets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fastapi import FastAPI, Request, Response
+
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.membership import Event, GroupReady
+from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.router.discovery import routes
+from sglang_kevlar.router.discovery.pod_watch import watches_of
+from sglang_kevlar.router.discovery.registry import ComingServers
+from sglang_kevlar.router.external.probe import ServerInfo
+from sglang_kevlar.router.external.source import PlainServers
+from sglang_kevlar.router.external.table import PlainServer
+from sglang_kevlar.server import probe_paths
+from sglang_kevlar.server.admin_port import PortBeside, tls_of
+from sglang_kevlar.server.endpoints import FRONTEND_READY
+from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.server.http_protocol import HttpProtocol
+from sglang_kevlar.upstream.adapter import http_api
+
+logger = logging.getLogger(__name__)
+
+RETRY_AFTER = 5
+#: seconds in which a client that has just connected can send its request
+LAST_WORDS = 0.2
+
+
+class Waiting(ComingServers):
+    def __init__(self, args: KevlarArgs, paths: Paths, key: str | None) -> None:
+        super().__init__(PlainServers(args, 0, [], self._on_event, _never, _never), paths.servers, key)
+        #: what the first one that answers says of itself, by its URL
+        self.first: asyncio.Future[Mapping[str, ServerInfo]] = asyncio.get_running_loop().create_future()
+
+    def _on_event(self, event: Event) -> None:
+        if isinstance(event, GroupReady) and not self.first.done():
+            known = event.life.known
+            assert isinstance(known, PlainServer)
+            self.first.set_result({known.url: self.plain.facts(known).info})
+
+
+def _never(*_: Any) -> Any:
+    raise AssertionError("no request is sent before the model is known")
+
+
+def application(servers: ComingServers, key: str | None, admin_key: str | None) -> FastAPI:
+    app = FastAPI()
+    routes.install(app, servers)
+
+    async def alive() -> Response:
+        return Response()
+
+    async def nobody(request: Request) -> Response:
+        text = f"no server has come yet: add one by POST {routes.PATH}"
+        return own_refusal(Failure(503, text, "no_group", RETRY_AFTER))
+
+    app.add_api_route(FRONTEND_READY, alive, methods=["GET"])
+    app.add_api_route("/{path:path}", nobody, methods=["GET", "POST", "PUT", "DELETE"])
+    if key or admin_key:
+        http_api.check_keys(app, key, admin_key)
+    probe_paths.install(app, only_routes=True)  # frameworks ask for /health before they add a server
+    return app
+
+
+class _Port(PortBeside):
+    async def close(self) -> None:
+        for server in self._server.servers:
+            server.close()
+        await asyncio.sleep(LAST_WORDS)
+        await super().close()
+
+
+def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_args: Any) -> Mapping[str, ServerInfo]:
+    """Wait for the first server. Returns what it says of itself, by its URL."""
+
+    async def wait() -> Mapping[str, ServerInfo]:
+        servers = Waiting(args, paths, server_args.api_key)
+        app = application(servers, server_args.api_key, server_args.admin_api_key)
+        level = server_args.log_level_http or server_args.log_level
+        listening = [socket.socket(fileno=each) for each in sockets]
+        port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **tls_of(server_args))
+        found = watches_of(args, servers)
+        servers.plain.start()
+        port.start()
+        for each in found:
+            each.start()
+        how = "".join(f"a pod with {each.labels}, or " for each in found) + "one that is added"
+        logger.info("The router waits at port %d for a server: %s by POST %s.", server_args.port, how, routes.PATH)
+        try:
+            return await servers.first
+        finally:
+            await port.close()
+            for each in found:
+                await each.close()
+            servers.plain.close()
+            await asyncio.sleep(0)
+
+    return asyncio.run(wait())

@@ -1,0 +1,20 @@
+"""Sets the environment variables by which SGLang finds its devices and the compiler for its kernels."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+import sglang_cpu
+from sglang_kevlar.config.given_flags import value
+from sglang_kevlar.install_engine import toolkit
+
+
+def prepare(upstream_argv: Sequence[str], only_routes: bool = False) -> None:
+    """For all processes of a server, before the first of them imports torch."""
+    os.environ.update(toolkit.variables(os.environ))
+    if only_routes:
+        os.environ[sglang_cpu.NO_MODEL] = "1"
+    if value(upstream_argv, "--device") == "cpu":
+        # Upstream and our CPU platform ask torch for devices, and not this flag.
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""

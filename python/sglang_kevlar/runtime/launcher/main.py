@@ -1,0 +1,533 @@
+"""The launcher: it starts, watches and restarts all other processes of a server, and ends them.
+
+It imports neither torch nor SGLang. It has one thread, which waits for pidfds, status pipes and signals with a
+selector.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import resource
+import selectors
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from importlib.metadata import PackageNotFoundError, version
+
+from sglang_cpu.threads import SERVERS_ENV
+from sglang_kevlar.config import cli, flag_errors, given_flags, removed_flags
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, LAST_ANSWERS, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.runtime.launcher import engine_environment, signals
+from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands, split_internal
+from sglang_kevlar.runtime.launcher.hangs import LoopWatch
+from sglang_kevlar.runtime.launcher.janitor import Janitor
+from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
+from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, passing
+from sglang_kevlar.runtime.launcher.standby_frontend import NextFrontend, Started
+from sglang_kevlar.runtime.launcher.startup_progress import StartNotes
+from sglang_kevlar.runtime.processes import full_disks, persistent_memory
+from sglang_kevlar.runtime.processes import run_dir as rundir
+from sglang_kevlar.runtime.processes.held_ports import HeldPorts, PortTaken
+from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
+from sglang_kevlar.runtime.processes.process import (
+    PARENT_ENV,
+    Child,
+    describe_exit,
+    identify,
+    open_pidfd,
+    reap_adopted,
+    record,
+    spawn,
+)
+from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
+from sglang_kevlar.version import __version__
+
+#: how many files a process of SGLang wants to have open
+FILES = 65535
+#: how many seconds the supervisors then have to end their groups
+STOP_TIMEOUT = 30.0
+
+
+class _Role:
+    """A process that has to be kept running."""
+
+    def __init__(self, name: str, group: int | None, backoff: Backoff) -> None:
+        self.name = name
+        self.group = group
+        self.backoff = backoff
+        self.child: Child | None = None
+        self.status: StatusReader | None = None
+        #: of a frontend or gateway; supervisors never wait for a reader by themselves
+        self.output: FrontendOutput | None = None
+        #: when the present process said that it was ready
+        self.ready_at: float | None = None
+        #: whether any process of this role was ever ready
+        self.was_ready = False
+        #: when the process is to be started next; None while it runs, and when it must not be started
+        self.due: float | None = None
+        self.cause = ""
+
+
+class Launcher:
+    """Runs the processes of one server."""
+
+    def __init__(
+        self,
+        run_dir: rundir.RunDir,
+        janitor: Janitor,
+        kevlar: KevlarArgs,
+        internal: Internal,
+        commands: Commands,
+        told: socket.socket,
+        ports: HeldPorts,
+    ) -> None:
+        """``told``: the socket of `signals.record`."""
+        self._ports = ports
+        self._paths = Paths(run_dir.path)
+        self._janitor = janitor
+        self._preparation: Child | None = None
+        self._run_dir = run_dir
+        self._kevlar = kevlar
+        self._internal = internal
+        self._commands = commands
+        self._owner = None if internal.status_fd is None else StatusWriter(internal.status_fd)
+        self._selector = selectors.DefaultSelector()
+        #: empty until the preparation has decided how many groups there are
+        self._roles: list[_Role] = []
+        self._hangs = LoopWatch(self._paths, kevlar, supervisors=internal.follows)
+        self._full_disks = full_disks.FullDiskNotes(run_dir.path)
+        self._notes = StartNotes(self._say)
+        self._next = NextFrontend(
+            lambda turn: self._spawn(self._roles[0], turn), self._watch, self._selector.unregister
+        )
+        self._exit_status = 0
+        #: what is being ended ("frontend", which may be a gateway, or "groups"); None while the server runs
+        self._ending: str | None = None
+        self._deadline = float("inf")
+        self._signals = told
+        self._watch(told.fileno(), self._on_signal)
+        self._watch_owner()
+
+    # -- start
+
+    def run(self) -> int:
+        """Serve until a signal comes, or an error that no restart would cure. Returns the exit status."""
+        status = self._prepare()
+        if status is not None:
+            return status
+        plan = read_json(self._paths.plan, LaunchPlan)
+        try:
+            if self._internal.front == FRONTEND and not (self._internal.groups_only or self._ports.listening):
+                self._ports.keep(listeners(plan.host, plan.port, plan.kevlar))
+        except PortTaken as taken:
+            log(str(taken))
+            self._tell_owner(status="failed", cause=str(taken))
+            return EXIT_CONFIG
+        self._roles = self._roles_of(plan.kevlar.worker_groups, plan.frontends)
+        if plan.frontends > 1 or plan.kevlar.next_epoch == "off":
+            self._next.end()
+        # Nothing of this process's own: ranks keep their KV there, and it has to outlive them and their supervisors.
+        self._pools = persistent_memory.create(self._paths.pools, plan.lasting_memory)
+        if plan.keeps_on_device:
+            self._keeper = DescriptorKeeper(self._paths.kept_descriptors)
+            self._watch(self._keeper.fileno(), self._keeper.answer)
+        self._tell_owner(status="prepared", run_dir=self._paths.run_dir, launch_id=self._run_dir.launch_id)
+        self._notes.begin("the server's processes start; each loads SGLang's code before it says more")
+        for role in self._roles:
+            role.due = 0.0
+        while not self._finished():
+            self._start_due()
+            self._step()
+            self._look()
+        return self._exit_status
+
+    def _roles_of(self, count: int, frontends: int) -> list[_Role]:
+        os.environ[SERVERS_ENV] = str(max(1, count))  # each group shares the cores as a server does
+        groups: list[tuple[str, int | None]] = [(f"g{g}.supervisor", g) for g in range(count)]
+        fronts = [] if self._internal.groups_only else [self._internal.front]
+        fronts += [f"{front}{number}" for front in fronts for number in range(1, frontends)]
+        frontend: list[tuple[str, int | None]] = [(name, None) for name in fronts]
+        backoff = (self._kevlar.restart_backoff, self._kevlar.restart_backoff_max)
+        return [_Role(name, group, Backoff(*backoff)) for name, group in frontend + groups]
+
+    def _prepare(self) -> int | None:
+        """Resolve SGLang's arguments. Returns an exit status if the launch ends with that, else None."""
+        if self._ending is not None:
+            return self._exit_status
+        self._notes.begin("SGLang's code is loaded to check the flags and the model's configuration")
+        command = self._commands("prepare", 0)
+        child = self._preparation = spawn("prepare", command, pass_fds=self._ports.listening)
+        record(self._paths.processes, "prepare", child.identity)
+        self._watch(child.pidfd, lambda: None)
+        while (status := child.reap()) is None:
+            self._step()
+            if self._ending is not None:
+                child.kill()
+        self._selector.unregister(child.pidfd)
+        self._preparation = None
+        if self._ending is not None:
+            return self._exit_status
+        if status == 0:
+            return None
+        self._tell_owner(status="failed", cause="the launch was refused, see standard error")
+        if status < 0:
+            log(f"preparation {describe_exit(status)}")
+        return status if status > 0 else 1
+
+    def _start_due(self) -> None:
+        now = time.monotonic()
+        for role in self._roles:
+            if self._ending is None and role.due is not None and now >= role.due:
+                try:
+                    self._start(role)
+                except OSError as error:
+                    # The machine has no room for another process. What still serves has to go on.
+                    if not self._any_ready():
+                        raise
+                    delay = role.backoff.failed(0.0)
+                    role.due = now + delay
+                    log(f"{role.name} cannot be started: {error}; next try in {delay:g} s")
+        if now >= self._next.due:
+            self._next.make()
+
+    def _start(self, role: _Role) -> None:
+        """Raises OSError if there cannot be another process."""
+        role.due, role.ready_at, role.cause = None, None, ""
+        waits = self._next.take() if role.group is None else None
+        role.child, role.status, role.output = waits or self._spawn(role)
+        record(self._paths.processes, role.name, role.child.identity)
+        self._watch(role.child.pidfd, lambda: self._on_exit(role))
+        self._watch(role.status.fileno(), lambda: self._on_status(role))
+
+    def _spawn(self, role: _Role, turn: int | None = None) -> Started:
+        """Raises OSError. ``turn``: see `NextFrontend`."""
+        status, output = StatusReader(), None
+        command = self._commands(role.name, 0) if role.group is None else self._commands("supervisor", role.group)
+        command = [*command, "--status-fd", str(status.writer)]
+        if role.group is not None and not self._any_ready():
+            command.append("--exit-on-failed-start")
+        passed = [status.writer, *(self._ports.listening if role.group is None else [])]
+        if turn is not None:
+            command += ["--turn-fd", str(turn)]
+            passed.append(turn)
+        start = functools.partial(spawn, role.name, command, pass_fds=passed)
+        try:
+            if role.group is None:
+                environment = {**os.environ, "PYTHONUNBUFFERED": "1"}  # as at a terminal
+                output = FrontendOutput(
+                    self._selector, lambda out, err: start(stdout=out, stderr=err, environment=environment)
+                )
+            return Started(start() if output is None else output.child, status, output)
+        except OSError:
+            status.close()
+            raise
+        finally:
+            os.close(status.writer)
+
+    # -- the loop
+
+    def _step(self) -> None:
+        deadlines = [self._deadline, self._notes.due, self._next.due]
+        deadlines += [role.due for role in self._roles if role.due is not None]
+        if self._may_hang():
+            deadlines.append(self._hangs.next_look)
+        left = min(deadlines) - time.monotonic()
+        for key, _ in self._selector.select(None if left == float("inf") else max(0.0, left)):
+            # An earlier handler of this round may have closed this file.
+            if self._selector.get_map().get(key.fd) is key:
+                key.data()
+        if time.monotonic() >= self._notes.due:
+            self._notes.look(self._not_ready())
+        if time.monotonic() >= self._deadline:
+            self._out_of_patience()
+
+    def _may_hang(self) -> list[Child]:
+        """The processes that nobody else watches. When the groups end, another deadline holds."""
+        running = [] if self._ending == "groups" else self._running(frontend=not self._internal.follows)
+        return [role.child for role in running if role.child is not None]
+
+    def _look(self) -> None:
+        now = time.monotonic()
+        if now >= self._hangs.next_look:
+            for note in self._full_disks.new():
+                log(note)
+            for child, silent in self._hangs.look(self._may_hang(), now):
+                log(f"{child.name} (pid {child.pid}) hangs: its loop has not turned for {silent:.0f} s; killed")
+                child.kill()
+
+    def _watch(self, fd: int, handler: Callable[[], None]) -> None:
+        self._selector.register(fd, selectors.EVENT_READ, handler)
+
+    def _any_ready(self) -> bool:
+        """Whether any group has ever been ready."""
+        return any(role.was_ready for role in self._roles if role.group is not None)
+
+    def _not_ready(self) -> list[str]:
+        """What the start waits for. Further groups may come later."""
+        if self._ending is not None:
+            return []
+        if self._preparation is not None:
+            return ["the check of the flags and the model's configuration"]
+        late = [role for role in self._roles if not role.was_ready]
+        if self._any_ready():
+            late = [role for role in late if role.group is None]
+        return [role.name if role.group is None else f"worker group {role.group}" for role in late]
+
+    def _running(self, frontend: bool) -> list[_Role]:
+        return [role for role in self._roles if role.child is not None and (role.group is None) is frontend]
+
+    def _finished(self) -> bool:
+        return self._ending is not None and not any(role.child for role in self._roles)
+
+    def _on_status(self, role: _Role) -> None:
+        assert role.status is not None
+        for message in role.status.read():
+            if message["status"] == "ready":
+                if role.group is not None and not self._any_ready():
+                    self._tell_owner(status="ready")
+                role.was_ready = True
+                if role.name == FRONTEND:
+                    self._next.plan()
+                role.ready_at = role.ready_at or time.monotonic()
+            else:
+                role.cause = str(message.get("cause", ""))
+        if role.status.closed:
+            self._drop_status(role)
+
+    def _drop_status(self, role: _Role) -> None:
+        if role.status is not None:
+            self._selector.unregister(role.status.fileno())
+            role.status.close()
+            role.status = None
+
+    def _on_exit(self, role: _Role) -> None:
+        child = role.child
+        assert child is not None
+        self._selector.unregister(child.pidfd)
+        status = child.reap()
+        assert status is not None
+        role.child = None
+        if role.output is not None:
+            role.output.end()
+            role.output = None
+        self._hangs.ended(child)
+        self._reap_adopted()
+        if role.status is not None:
+            self._on_status(role)
+            self._drop_status(role)
+        if self._ending is not None:
+            if role.group is None:
+                self._exit_status = self._exit_status or max(0, status)
+                if not self._running(frontend=True):
+                    self._end_groups()
+            return
+        what = role.name if role.group is None else f"worker group {role.group}"
+        if status == EXIT_CONFIG and (role.group is None or self._internal.follows or not self._any_ready()):
+            self._fail(f"{what} cannot work with this configuration", role, EXIT_CONFIG)
+        elif status == EXIT_FAILED_START and not self._any_ready():
+            self._fail(f"{what} failed to start, and no other has", role, 1)
+        elif role.group is None and not any(other.was_ready for other in self._roles if other.group is None):
+            # No client was served yet, and another try would fail for the same reason.
+            self._fail(f"{what} {describe_exit(status)} before it was ready (its own messages are above)", role, 1)
+        else:
+            delay = role.backoff.failed(0.0 if role.ready_at is None else time.monotonic() - role.ready_at)
+            if role.name == FRONTEND and self._next.pids:
+                delay = 0.0
+            role.due = time.monotonic() + delay
+            name = what if role.group is None else f"supervisor of {what}"
+            log(f"{name} (pid {child.pid}) {describe_exit(status)}; next start in {delay:g} s")
+
+    def _fail(self, text: str, role: _Role, status: int) -> None:
+        message = f"{text}: {role.cause}" if role.cause else text
+        log(message)
+        self._tell_owner(status="failed", cause=message)
+        self._exit_status = status
+        self._end_frontend()
+
+    # -- the end
+
+    def _end_frontend(self) -> None:
+        """Send SIGTERM to the frontend, which accepts no more requests and finishes the present ones.
+        Then the groups end."""
+        self._ending = "frontend"
+        self._next.end()
+        self._ports.keep([])  # the next server may start while this one finishes its requests
+        self._deadline = time.monotonic() + self._kevlar.drain_timeout + LAST_ANSWERS
+        for role in self._roles:
+            role.due = None
+        running = self._running(frontend=True)
+        for role in running:
+            assert role.child is not None
+            role.child.signal(signal.SIGTERM)
+            role.child.signal(signal.SIGCONT)
+        if not running:
+            self._end_groups()
+
+    def _end_groups(self) -> None:
+        self._ending = "groups"
+        self._deadline = time.monotonic() + STOP_TIMEOUT
+        for role in self._running(frontend=False):
+            assert role.child is not None
+            role.child.signal(signal.SIGTERM)
+            role.child.signal(signal.SIGCONT)
+
+    def _out_of_patience(self) -> None:
+        self._deadline = float("inf")
+        if self._ending is not None:
+            log(f"{self._ending} did not end in time, killed")
+            self._exit_status = self._exit_status or 1
+            self._kill_all()
+
+    def _kill_all(self) -> None:
+        for role in self._roles:
+            if role.child is not None:
+                role.child.kill()
+
+    def _on_signal(self) -> None:
+        for number in self._signals.recv(64):
+            if number == signal.SIGCHLD:
+                self._reap_adopted()
+            elif signals.is_habit(number):
+                log(f"{signal.Signals(number).name} is ignored: there is nothing to read or to open again")
+            elif self._ending is None:
+                log("shutting down; signal again to end at once")
+                self._end_frontend()
+            else:
+                self._kill_all()
+
+    def _reap_adopted(self) -> None:
+        own = {role.child.pid for role in self._roles if role.child is not None} | self._next.pids
+        if self._preparation is not None:
+            own.add(self._preparation.pid)
+        reap_adopted({*own, self._janitor.pid})
+
+    def _watch_owner(self) -> None:
+        if self._internal.owner_pid is None:
+            return
+        owner = identify(self._internal.owner_pid)
+        pidfd = None if owner is None else open_pidfd(owner)
+        if pidfd is None:
+            self._ending = "groups"
+            return
+
+        def gone() -> None:
+            self._selector.unregister(pidfd)
+            self._end_frontend()
+            self._kill_all()
+
+        self._watch(pidfd, gone)
+
+    def _say(self, what: str) -> None:
+        """Tell who watches the start why nothing comes for a while. An offline engine is as quiet as SGLang's."""
+        if not self._internal.groups_only:
+            log(what)
+
+    def _tell_owner(self, **message: object) -> None:
+        if self._owner is not None:
+            self._owner.send(message)
+
+
+def log(text: str) -> None:
+    """The server goes on when nobody reads its log, and when the disk with the log is full."""
+    passing(2).write(f"[{time.strftime('%Y-%m-%d %H:%M:%S')} kevlar] {text}\n".encode())
+
+
+def launch(
+    kevlar: KevlarArgs,
+    internal: Internal,
+    make_commands: Callable[[rundir.RunDir], Commands],
+    ports: HeldPorts | None = None,
+) -> int:
+    """Serve until the end, and leave nothing behind. Returns the exit status."""
+    try:
+        run_dir = rundir.create(kevlar.run_dir, kevlar.worker_groups)
+    except rundir.RunDirError as error:
+        print(f"sglang-kevlar: error: {error}", file=sys.stderr)
+        return EXIT_CONFIG
+    told = signals.record()
+    _raise_file_limit()
+    janitor = Janitor(run_dir)
+    try:
+        _set_environment(Paths(run_dir.path))
+        return Launcher(run_dir, janitor, kevlar, internal, make_commands(run_dir), told, ports or HeldPorts()).run()
+    finally:
+        run_dir.remove()
+        janitor.dismiss()
+
+
+def _set_environment(paths: Paths) -> None:
+    """Set the environment variables that all processes of the server need."""
+    os.environ["SGLANG_KEVLAR"] = "1"  # sglang_kevlar.upstream.plugin.ENABLE
+    # Upstream would make one directory for each process. All need the same one, before they import prometheus_client.
+    os.makedirs(paths.prometheus, mode=0o700, exist_ok=True)
+    os.environ["PROMETHEUS_MULTIPROC_DIR"] = paths.prometheus
+
+
+def _raise_file_limit() -> None:
+    """Let each process have as many open files as SGLang wants, or as many as it may."""
+    now, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = FILES if most == resource.RLIM_INFINITY else min(FILES, most)
+    if now != resource.RLIM_INFINITY and now < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+
+
+def version_text() -> str:
+    try:
+        upstream = version("sglang")
+    except PackageNotFoundError:
+        upstream = "not installed"
+    return f"sglang-kevlar {__version__} (sglang {upstream})"
+
+
+def run(argv: Sequence[str], internal: Internal | None = None) -> int:
+    """``launch_server`` with these arguments. Returns the exit status."""
+    if "--version" in argv:
+        print(version_text())
+        return 0
+    signals.end_at_once()
+    from sglang_kevlar.cluster.multinode import launch as own_nodes
+
+    argv = removed_flags.translated(given_flags.named_fully(argv))
+    # A program that starts a server watches a single launch, so flags of several nodes are refused there.
+    if internal in (None, Internal()):
+        node, argv = own_nodes.split(argv)
+        if node is not None:
+            return own_nodes.run(node, argv)
+    in_file = given_flags.in_file(argv)
+    kevlar, upstream_argv = cli.split_args(argv, in_file)
+    flag_errors.exit_on_mistake(upstream_argv, needs_model=not kevlar.only_routes)
+    left_open = cli.left_open([*in_file, *argv])
+    os.environ.pop(PARENT_ENV, None)
+    engine_environment.prepare(upstream_argv, kevlar.only_routes)
+    internal = internal or Internal()
+    ports, found = HeldPorts(), [] if internal.groups_only else known_listeners(kevlar, upstream_argv)
+    if kevlar.waits_for_servers and "--port" not in [flag for flag, _, _ in found]:
+        cli.refuse("argument --port: must not be 0 where servers register (--worker-urls names them)")
+    try:
+        if kevlar.waits_for_servers:
+            ports.listen(found[0])
+        ports.keep(found)
+    except PortTaken as taken:
+        if kevlar.waits_for_servers:
+            log(str(taken))
+            return EXIT_CONFIG
+        log(f"{taken}. This is tried again when the flags are checked")
+    with copied(kevlar.log_dir):
+        return launch(
+            kevlar,
+            internal,
+            lambda run_dir: engine_commands(
+                run_dir, kevlar, internal, upstream_argv, left_open=left_open, sockets=ports.listening
+            ),
+            ports,
+        )
+
+
+if __name__ == "__main__":
+    _internal, _rest = split_internal(sys.argv[1:])
+    sys.exit(run(_rest, _internal))

@@ -1,0 +1,561 @@
+"""``python -m sglang_kevlar.runtime.launcher.prepare``: decides everything that all processes of a launch must agree
+on.
+
+Only this process parses SGLang's flags. It checks what can be checked before anything starts, resolves the arguments,
+and writes ``server_args.pickle`` and ``plan.json`` into the run directory. It also decides what every process would
+otherwise decide for itself: the random seed, the ids of LoRA adapters, and the parsers for the chat template.
+
+The exit status is 0, or 2 if SGLang cannot parse the command line (argparse), or ``EXIT_CONFIG`` if the launch cannot
+work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import itertools
+import logging
+import os
+import sys
+import traceback
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from sglang_kevlar.cluster import hosts
+from sglang_kevlar.config import (
+    checks,
+    cli,
+    flag_errors,
+    frontend_count,
+    given_flags,
+    group_count,
+    media_device,
+    support_matrix,
+)
+from sglang_kevlar.config.address_flags import usable_key
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.plan import (
+    EXIT_CONFIG,
+    HOLD_FOR_ONLY_GROUP,
+    PROTOCOL_VERSION,
+    JoinArgs,
+    KevlarArgs,
+    LaunchPlan,
+    NodeArgs,
+    Paths,
+)
+from sglang_kevlar.config.start_summary import fates, never_ran, summary
+from sglang_kevlar.config.support_served import AGAIN, KINDS, Kind, Served
+from sglang_kevlar.config.warm_standby_support import why_no_next_epoch
+from sglang_kevlar.kv.disaggregation import launch
+from sglang_kevlar.router.discovery.kubernetes_api import why_no_cluster
+from sglang_kevlar.router.external import probe, tls
+from sglang_kevlar.router.startup import plan as router
+from sglang_kevlar.runtime.launcher import upstream_check
+from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
+from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.releases import is_untested
+
+if TYPE_CHECKING:
+    from sglang.srt.server_args import ServerArgs
+
+logger = logging.getLogger(__name__)
+
+#: the environment variable with the operator's key, if no flag has it; `ctl` reads it, too
+ADMIN_API_KEY = "SGLANG_KEVLAR_ADMIN_API_KEY"
+#: Paths that are asked for every few seconds, so that the log would have little else.
+PROBES = ("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history")
+
+#: the requests that each field of `config.plan.Unread` is about
+_PASSED = {
+    "all": "All requests go to a server as they are",
+    "chat": "Requests for a chat go to a server as they are",
+    "tools": "Requests with tools go to a server as they are",
+}
+
+
+def main(argv: Sequence[str]) -> int:
+    if "--" not in argv:
+        raise SystemExit("usage: prepare --run-dir D --launch-id I --kevlar JSON -- <sglang flags>")
+    split = list(argv).index("--")
+    parser = argparse.ArgumentParser(prog="prepare")
+    parser.add_argument("--run-dir", required=True)
+    parser.add_argument("--launch-id", required=True)
+    parser.add_argument("--kevlar", required=True, help="KevlarArgs as JSON")
+    parser.add_argument("--left-open", nargs="*", default=[], help="fields of it that are to be decided here")
+    parser.add_argument("--join", help="JoinArgs as JSON: one group of servers on other hosts, which listens nowhere")
+    parser.add_argument("--sockets", type=int, nargs="*", default=[], help="where clients wait for a router")
+    parser.add_argument("--no-http", action="store_true", help="an offline engine, which listens nowhere")
+    own = parser.parse_args(argv[:split])
+    kevlar = msgspec.json.decode(own.kevlar, type=KevlarArgs)
+    join = None if own.join is None else msgspec.json.decode(own.join, type=JoinArgs)
+    http = not own.no_http and join is None
+    try:
+        prepare(
+            Paths(own.run_dir), own.launch_id, kevlar, list(argv[split + 1 :]), http, join, own.left_open, own.sockets
+        )
+    except LaunchRefused as refusal:
+        print(f"sglang-kevlar: error: {refusal}", file=sys.stderr, flush=True)
+        return EXIT_CONFIG
+    return 0
+
+
+def prepare(
+    paths: Paths,
+    launch_id: str,
+    kevlar: KevlarArgs,
+    argv: list[str],
+    http: bool = True,
+    join: JoinArgs | None = None,
+    left_open: Collection[str] = (),
+    sockets: Sequence[int] = (),
+) -> LaunchPlan:
+    """Write the launch plan and the resolved arguments. Raises LaunchRefused.
+
+    ``left_open``: fields of ``kevlar`` that the operator did not set (`config.left_open`). ``sockets``: those at which
+    clients wait already (`HeldPorts.listen`).
+    """
+    kevlar = hosts.completed(kevlar, join)
+    checks.shadow(kevlar)
+    node = None if join is None else join.node
+    environment, search_path = dict(os.environ), list(sys.path)
+    key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
+    if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
+        raise LaunchRefused(f"--api-key, which is sent to the workers, {problem}")
+    tls.use(kevlar)
+    if kevlar.client_cert_path or kevlar.ca_cert_paths:
+        try:
+            tls.context()
+        except OSError as error:
+            raise LaunchRefused(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
+    if kevlar.service_discovery and (problem := why_no_cluster()):
+        raise LaunchRefused(problem)
+    first: Callable[[], Mapping[str, probe.ServerInfo]] | None = None
+    if kevlar.only_routes:
+        probe.write_log()
+        first = partial(_first_server, kevlar, paths, sockets, argv)
+        if kevlar.worker_urls:
+            first = probe.FirstAnswers(kevlar.worker_urls, key).wait
+    upstream_check.load()
+    from sglang_kevlar.upstream import contract, saved_args
+
+    frontend = None
+    if first is not None:
+        frontend = router.decide(first, argv, _parsed)
+        argv = frontend.argv
+    server_args = _parse(argv)
+    why_no_gpu = checks.why_no_gpu(server_args.device) if kevlar.worker_groups else ""
+    _check_supported(server_args, node)
+    if server_args.weight_cache_mode == "daemon":
+        server_args.weight_cache_mode = "off"  # such daemons would end with this launch, and speed up nothing
+    frontends, why_fewer = frontend_count.choose(server_args, kevlar) if http else (1, "")
+    # The rest of SGLang sees a server with one such process, since each frontend is one.
+    server_args.tokenizer_worker_num, server_args.enable_http_worker_reuseport = 1, False
+    replicas = flags_api.replicas(server_args)
+    if replicas != 1:
+        kevlar = _with_replicas(kevlar, replicas, "worker_groups" in left_open, join)
+        left_open = [name for name in left_open if name != "worker_groups"]
+        server_args.dp_size = 1
+        argv = [*argv, "--dp-size", "1"]  # groups that join get these flags, and each of them is one replica
+    checks.peers(kevlar, server_args.batch_notify_size)
+    checks.tracing(server_args.enable_trace)
+    if http:
+        if kevlar.admin_port:
+            if kevlar.admin_port == server_args.port:
+                raise LaunchRefused(
+                    f"--admin-port {kevlar.admin_port}: --port is the same; choose another port for one of them"
+                )
+            if server_args.enable_ssl_refresh:
+                raise LaunchRefused(
+                    "--enable-ssl-refresh: does not renew the certificate of --admin-port; leave one of them out"
+                )
+        if kevlar.prometheus_port:
+            server_args.enable_metrics = True
+            if kevlar.prometheus_port in (server_args.port, kevlar.admin_port):
+                raise LaunchRefused(
+                    f"--prometheus-port {kevlar.prometheus_port}: another port of this server is the same"
+                )
+    if absent := flag_errors.missing(server_args.model_path):  # on a host that joins
+        raise LaunchRefused(f"--model-path {absent}")
+    if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
+        # The hub's client says nothing while it waits, and it may try for minutes.
+        logger.info("%s is no folder here. The model hub is asked for it.", server_args.model_path)
+    _resolve(server_args)
+    _check_supported(server_args, node, resolved=True)
+    checks.attention_parts(flags_api.attention_parts(_decided(server_args)), _model_config(server_args))
+    used, kinds = _served(server_args)
+    again = any(row.fate == AGAIN or row.alone for row in used) or any(kind.fate == AGAIN for kind in kinds)
+    if not kevlar.only_routes:
+        upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
+        again = again or not contract.holds_or_warn("kv-reuse")
+    if again:
+        kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
+    room = group_count.HostRoom(_decided(server_args).device)
+    kevlar, reason = _with_groups(kevlar, left_open, server_args, room)
+    if kevlar.worker_groups and join is None and server_args.weight_cache_mode == "off":
+        checks.weights(server_args.model_path, _decided(server_args).load_format)
+    if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, room.memory):
+        logger.warning("%s.", warning)
+    said = f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
+    plan = _plan(paths, launch_id, kevlar, server_args, node, room.devices, said)
+    others = join is not None or kevlar.listen is not None
+    copies = not again and node is None
+    plan = launch.decided(plan, server_args, _decided(server_args), argv, copies=copies, few=reason, others=others)
+    # The plan gets its node later.
+    why_no_next = "a group is on several hosts" if node else why_no_next_epoch(plan, _decided(server_args))
+    plan = msgspec.structs.replace(plan, makes_next=why_no_next is None)
+    if others:
+        plan = _for_cluster(plan, server_args, argv, join)
+    plan = msgspec.structs.replace(plan, frontends=frontends)
+    if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
+        plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
+    if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
+        hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
+        plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
+    if frontend is not None:
+        plan = msgspec.structs.replace(
+            plan,
+            unread=frontend.unread,
+            init_info=frontend.init_info,
+            worker_settings=frontend.settings,
+            has_own_limits=frontend.has_own_limits,
+        )
+    saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
+    write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
+    if join is None:
+        said = summary(kevlar, plan.gpu_ids, room.devices, reason, why_no_gpu, plan.makes_next)
+        logger.info("SGLang-Kevlar: %s.", said)
+        if why_fewer:
+            logger.warning("--tokenizer-worker-num: %d frontend(s) instead, because %s.", frontends, why_fewer)
+        for what, why in msgspec.structs.asdict(plan.unread).items():
+            if why:
+                logger.warning("%s, and are lost with it: %s.", _PASSED[what], why)
+        if kevlar.only_routes:
+            return plan
+        logger.info("%s.", fates(used, kinds))
+        if (kevlar.reform == "on" or kevlar.spare_ranks) and not plan.on_device:
+            logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
+        if kevlar.next_epoch == "on" and why_no_next is not None:
+            logger.warning("--next-epoch on: no epoch is made ahead, because of this: %s.", why_no_next)
+        if warning := never_ran(used, kinds):
+            logger.warning("%s.", warning)
+    return plan
+
+
+def _memory_saver_environment() -> dict[str, str]:
+    """The variables that SGLang sets while it starts a scheduler with ``--enable-memory-saver``."""
+    from sglang.srt.utils.torch_memory_saver_adapter import TorchMemorySaverAdapter
+
+    before = dict(os.environ)
+    try:
+        with TorchMemorySaverAdapter.create(enable=True).configure_subprocess():
+            return {name: value for name, value in os.environ.items() if before.get(name) != value}
+    except Exception as error:
+        raise LaunchRefused(f"--enable-memory-saver: torch_memory_saver cannot be used: {_describe(error)}") from error
+
+
+def _first_server(
+    kevlar: KevlarArgs, paths: Paths, sockets: Sequence[int], argv: Sequence[str]
+) -> Mapping[str, probe.ServerInfo]:
+    """Wait for the first server of a router that was started without any."""
+    from sglang_kevlar.router.startup import waiting
+
+    server_args = router.as_router(argv, _parsed)
+    if server_args.enable_http2:
+        raise LaunchRefused("--enable-http2: needs a server that is there at the start (--worker-urls)")
+    return waiting.first_server(kevlar, paths, sockets, server_args)
+
+
+def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join: JoinArgs | None) -> KevlarArgs:
+    """Turn upstream's --dp-size into worker groups: both say how many copies of the model serve."""
+    flag = f"--dp-size {replicas}"
+    if join is not None:
+        raise LaunchRefused(f"{flag}: a launch that joins is one worker group; start this command once for each")
+    if not free_to_choose and kevlar.worker_groups != replicas:
+        raise LaunchRefused(
+            f"{flag}: says that there are {replicas} worker groups, and --worker-groups {kevlar.worker_groups} that "
+            f"there are {kevlar.worker_groups}; leave one of them out"
+        )
+    if kevlar.standby_groups >= replicas:
+        raise LaunchRefused(f"--standby-groups {kevlar.standby_groups}: must be less than {flag}, for one has to serve")
+    return msgspec.structs.replace(kevlar, worker_groups=replicas)
+
+
+def _with_groups(
+    kevlar: KevlarArgs, left_open: Collection[str], server_args: ServerArgs, host: group_count.HostRoom
+) -> tuple[KevlarArgs, str]:
+    """Decide what the operator left open.
+    Returns the new ``kevlar``, and why there are not more groups if that was a choice."""
+    reason = ""
+    if "worker_groups" in left_open:
+        view = _decided(server_args)
+        needs = group_count.needs_of(view, _model_config(server_args), view.tp_size * view.pp_size, host.memory)
+        chosen = group_count.choose(needs, host, standbys=kevlar.standby_groups, others_join=kevlar.listen is not None)
+        kevlar, reason = msgspec.structs.replace(kevlar, worker_groups=chosen.groups), chosen.reason
+    alone = kevlar.worker_groups + len(kevlar.worker_urls) == 1 and kevlar.listen is None
+    if "hold_timeout" in left_open and alone:
+        kevlar = msgspec.structs.replace(kevlar, hold_timeout=HOLD_FOR_ONLY_GROUP)
+    return kevlar, reason
+
+
+def _model_config(server_args: ServerArgs) -> Any:
+    """Upstream's configuration of the model; None if there is no model to load."""
+    from sglang.srt.arg_groups.model_override_base import model_config_of
+
+    return model_config_of(server_args) if _loads_model_config(server_args) else None
+
+
+def _parse(argv: list[str]) -> ServerArgs:
+    from sglang.srt.server_args import prepare_server_args
+
+    try:
+        with flag_errors.short_errors(), flag_errors.more_accepted() as notes:
+            server_args = prepare_server_args(argv)
+    except Exception as error:  # this is mostly due to the YAML file of --config; argparse itself exits
+        raise LaunchRefused(f"the flags could not be read: {_describe(error)}") from error
+    for note in notes:
+        logger.warning("%s.", note)
+    server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_API_KEY) or None
+    if "--uvicorn-access-log-exclude-prefixes" not in given_flags.given(argv):
+        server_args.uvicorn_access_log_exclude_prefixes = [*PROBES]
+    return server_args
+
+
+def _parsed(argv: list[str], resolved: bool) -> ServerArgs:
+    server_args = _parse(argv)
+    if resolved:
+        _resolve(server_args)
+    return server_args
+
+
+def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: bool = False) -> None:
+    """``resolved``: the arguments are resolved, so check upstream's own decisions as well."""
+    values, problems = _decided(server_args) if resolved else server_args, []
+    if not is_untested():
+        new = support_matrix.unknown(type(server_args).__struct_fields__)
+        problems += [f"unknown flag {support_matrix.option(name)}: not in the support matrix" for name in new]
+    ours = {} if node is None else support_matrix.OF_NODES
+    known = _known_fields(server_args)
+    problems += support_matrix.refusals(lambda name: ours.get(name, getattr(values, name)), os.environ, known)
+    if values.speculative_algorithm and not flags_api.SPECULATES:
+        problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 and later")
+    if problems:
+        raise LaunchRefused("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
+
+
+def _known_fields(server_args: ServerArgs) -> frozenset[str]:
+    """Those that our tables know. A later release of SGLang may have dropped some, and have others."""
+    return support_matrix.known_fields().intersection(type(server_args).__struct_fields__)
+
+
+def _served(server_args: ServerArgs) -> tuple[list[Served], list[Kind]]:
+    """The rows of the support table that apply to these flags and their model."""
+    default = type(server_args)(model_path=server_args.model_path)
+    given, decided = partial(getattr, server_args), partial(getattr, _decided(server_args))
+    used = support_matrix.in_use(given, decided, partial(getattr, default), _known_fields(server_args))
+    new = support_matrix.unknown(type(server_args).__struct_fields__)
+    used += [Served(name) for name in new if getattr(server_args, name) != getattr(default, name)]
+    model_config = _model_config(server_args)
+    return used, [] if model_config is None else [kind for kind in KINDS if kind.applies(model_config)]
+
+
+def _decided(server_args: ServerArgs) -> Any:
+    """The values in effect. Where upstream has decided something, that counts and not the flag."""
+    from sglang.srt.arg_groups.overrides import resolving_view
+
+    return resolving_view(server_args)
+
+
+def _loads_model_config(server_args: ServerArgs) -> bool:
+    return server_args.model_path.lower() not in ("none", "dummy")
+
+
+def _resolve(server_args: ServerArgs) -> None:
+    """Do what upstream's ``Engine._launch_subprocesses`` does before it starts a process, in the same order."""
+    from sglang.srt.entrypoints.engine import _set_envs_and_config
+    from sglang.srt.parser.template_detection import resolve_auto_parsers
+    from sglang.srt.utils import configure_logger
+
+    configure_logger(server_args)
+    try:
+        server_args.resolve_once()
+        model_config = _model_config(server_args)
+        if model_config is not None:
+            compute_whole(server_args, model_config.hf_config.architectures or ())
+        _set_envs_and_config(server_args)
+        server_args.check_server_args()
+        view = _decided(server_args)
+        if view.reasoning_parser == "auto" or view.tool_call_parser == "auto":
+            resolve_auto_parsers(server_args)
+    except Exception as error:
+        if not isinstance(error, (ValueError, AssertionError, OSError, ImportError, RuntimeError)):
+            traceback.print_exc()
+        if _came_from_model(error):
+            model = repr(server_args.model_path)
+            model += "" if os.path.exists(server_args.model_path) else ", which is no folder here"
+            raise LaunchRefused(f"cannot load the model {model}: {_describe(error)}") from error
+        raise LaunchRefused(f"SGLang refuses these flags: {_describe(error)}") from error
+
+
+_ENCODERS = ("Bert", "Contriever", "XLMRoberta")
+
+
+def compute_whole(server_args: Any, architectures: Iterable[str]) -> None:
+    """Turn off what would give encoders such as BERT wrong embeddings.
+
+    A token of an encoder depends on all others. SGLang caches the KV of encoders all the same, and cuts long prompts
+    into chunks, so that an embedding would depend on what was asked before.
+    """
+    from sglang.srt.arg_groups.overrides import declare_resolution
+
+    if any(name.startswith(_ENCODERS) for name in architectures):
+        declare_resolution(server_args, "sglang_kevlar", disable_radix_cache=True, chunked_prefill_size=-1)
+
+
+def _came_from_model(error: BaseException) -> bool:
+    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    return any("/transformers/" in f or "hf_transformers" in f or f.endswith("/model_config.py") for f in files)
+
+
+def _describe(error: BaseException) -> str:
+    text = str(error).strip()
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def _plan(
+    paths: Paths,
+    launch_id: str,
+    kevlar: KevlarArgs,
+    server_args: ServerArgs,
+    node: NodeArgs | None,
+    available: int | None,
+    said: str,
+) -> LaunchPlan:
+    """``available``: how many GPUs there are; None on a CPU. ``said``: the flag that sets the number of groups."""
+    from importlib.metadata import version
+
+    view = _decided(server_args)
+    ranks = view.tp_size * view.pp_size
+    share = ranks if node is None else ranks_of_a_node(view.tp_size, view.pp_size, node.count)
+    first = 0 if node is None else node.rank * share
+    devices = assign_devices(
+        kevlar.worker_groups,
+        share,
+        base=view.base_gpu_id,
+        step=view.gpu_id_step,
+        available=available,
+        said=said,
+    )
+    one_socket = view.weight_cache_mode != "off" and view.weight_cache_socket is not None
+    if one_socket and (ranks > 1 or len({*itertools.chain(*devices)}) > 1):
+        raise LaunchRefused(
+            f"--weight-cache-socket {view.weight_cache_socket}: is one daemon's, which has the weights of one rank on "
+            "one device; leave it out, and each rank finds the daemon of its device"
+        )
+    return LaunchPlan(
+        version=PROTOCOL_VERSION,
+        upstream=version("sglang"),
+        launch_id=launch_id,
+        kevlar=kevlar,
+        tp_size=view.tp_size,
+        pp_size=view.pp_size,
+        attention_parts=flags_api.attention_parts(view),
+        gpu_ids=[[0] * first + ids + [0] * (ranks - first - share) for ids in devices],
+        on_device=view.device != "cpu",
+        host=server_args.host,
+        port=server_args.port,
+        server_args_file=paths.server_args,
+    )
+
+
+def _for_cluster(plan: LaunchPlan, server_args: ServerArgs, argv: list[str], join: JoinArgs | None) -> LaunchPlan:
+    """Add what other launches have to know about this one."""
+    from sglang_kevlar.cluster import configuration
+
+    try:
+        common = configuration.of(server_args)
+    except OSError as error:
+        raise LaunchRefused(f"cannot read the model {server_args.model_path!r}: {_describe(error)}") from error
+    node = None
+    if join is not None and join.node is not None:
+        node = configuration.of_node(server_args, common, plan.kevlar)
+    # Upstream drew the seed while it resolved the arguments, unless a flag gave one.
+    decided = ["--random-seed", str(_decided(server_args).random_seed)]
+    if os.path.isdir(server_args.model_path):
+        decided += ["--model-path", os.path.abspath(server_args.model_path)]
+    if plan.transfers_kv:
+        decided += [launch.FLAG, server_args.disaggregation_transfer_backend]  # so that groups that join take part
+    return msgspec.structs.replace(
+        plan, join=join, configuration=common, node_configuration=node, argv=[*for_groups(argv), *decided]
+    )
+
+
+#: flags that must not go to other hosts: those of the HTTP side, of this host's ports and devices, and secrets
+_NOT_FOR_GROUPS = """
+    --config --host --port --api-key --admin-api-key --ssl-keyfile --ssl-certfile --ssl-ca-certs --ssl-keyfile-password
+    --base-gpu-id --gpu-id-step --nccl-port --weight-cache-socket --log-level --log-level-http --numa-node
+""".split()  # noqa: SIM905 - a list of that would be a page long
+
+
+def for_groups(argv: Sequence[str]) -> list[str]:
+    """The flags of this launch, also those in its file, with their values. Those that concern only its own host are
+    left out."""
+    kept: list[str] = []
+    skipping = False
+    _, theirs = cli.separate(given_flags.with_file(argv), cli.options(KevlarArgs.__struct_fields__))
+    for token in theirs:
+        if token.startswith("--"):
+            skipping = token.partition("=")[0] in _NOT_FOR_GROUPS
+        if not skipping:
+            kept.append(token)
+    return kept
+
+
+def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:
+    """How many ranks a node has.
+    Upstream gives a node whole pipeline stages, or a stage whole nodes. Raises LaunchRefused."""
+    if pp % nodes and (nodes % pp or tp % (nodes // pp)):
+        raise LaunchRefused(
+            f"--nnodes {nodes}: must divide --pp-size ({pp}), or be a multiple of it that splits --tp-size ({tp})"
+        )
+    return tp * pp // nodes
+
+
+def assign_devices(
+    groups: int, ranks: int, *, base: int, step: int, available: int | None, said: str = ""
+) -> list[list[int]]:
+    """The GPU of every rank of every group. Within a group upstream counts ``base + rank * step``.
+
+    Each group begins behind the one before. If ``available`` is None there are no GPUs, and all numbers are 0. Raises
+    LaunchRefused.
+    """
+    if available is None:
+        return [[0] * ranks for _ in range(groups)]
+    if groups == 0:
+        return []
+    ids = [[base + (group * ranks + rank) * step for rank in range(ranks)] for group in range(groups)]
+    highest = ids[-1][-1]
+    said = said or f"--worker-groups {groups}"
+    if highest >= available:
+        where = "" if (base, step) == (0, 1) else f" up to index {highest} (--base-gpu-id {base}, --gpu-id-step {step})"
+        alone = ""
+        if groups > 1 and ids[0][-1] < available:
+            alone = (
+                f"; one group needs {ranks}, and can replace a rank that dies on its device: --worker-groups 1 "
+                f"--reform on --spare-ranks 1"
+            )
+        raise LaunchRefused(
+            f"{said} with {ranks} rank(s) each (tp-size x pp-size) needs {groups * ranks} "
+            f"GPU(s){where}, but torch sees {available}{alone}"
+        )
+    return ids
+
+
+if __name__ == "__main__":
+    die_with_parent()
+    gc.disable()  # this process ends when everything is decided, so a collection would be wasted
+    end_process(main(sys.argv[1:]))

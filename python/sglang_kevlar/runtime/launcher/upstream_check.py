@@ -1,0 +1,67 @@
+"""Loads SGLang in the process that prepares a launch, and tells the operator what its release lacks."""
+
+from __future__ import annotations
+
+import logging
+import os
+
+import sglang_cpu
+from sglang_cpu import torchvision_shim
+from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches, releases, state
+
+logger = logging.getLogger(__name__)
+
+#: optional features of the ranks, which would each repeat a warning
+_GUARDS = ("sampling-guard", "logit-processor-guard", "slow-grammar-guard", "profiler-guard", "adapter-check")
+
+
+def load() -> None:
+    """Import SGLang with its plug-ins, and check the essential seams. Raises LaunchRefused."""
+    try:
+        patches.install()
+        missing_files.believe_mirrors()
+        known_warnings.silence()
+        torchvision_shim.install()
+        from sglang.srt.plugins import load_plugins
+
+        from sglang_kevlar.upstream import plugin
+
+        # SGLang would only log the errors of these two, with a traceback, and go on.
+        sglang_cpu.register()
+        plugin.hooks()
+        os.environ[plugin.ENABLE] = "1"
+        load_plugins()
+        contract.check("prepare")
+        if releases.is_untested():
+            _check_untested_release()
+        plugin.verify_applied()
+    except releases.UpstreamMismatch as mismatch:
+        raise LaunchRefused(str(mismatch)) from mismatch
+    except (ImportError, RuntimeError) as error:
+        cause = f"{type(error).__name__}: {error}"
+        raise LaunchRefused(f"SGLang could not be loaded: {cause}\n{releases.how_to_install()}") from error
+
+
+def _check_untested_release() -> None:
+    """One message now is better than one from each process later, and worth the imports."""
+    contract.check("frontend")
+    if not sglang_cpu.loads_no_model():
+        contract.check("rank")
+        contract.check("detokenizer")
+    logger.warning("No test has run with SGLang %s. All essential seams are there.", releases.release())
+    for patch in patches.left_out():
+        logger.warning("SGLang has changed %s, so this fault is not fixed there: %s.", patch.path, patch.why)
+
+
+def warn_of_lost_features(speculates: bool) -> None:
+    """Log each optional feature of the ranks that is off. ``speculates``: the server decodes speculatively."""
+    for feature in (*_GUARDS, *(["exact-speculation"] if speculates else [])):
+        contract.holds_or_warn(feature)
+    if new := state.unlisted_attributes():
+        logger.warning(
+            "Resumed responses are marked approximate, because requests have state in SGLang %s that is not restored "
+            "at a failover: %s.",
+            releases.release(),
+            ", ".join(new),
+        )

@@ -1,0 +1,124 @@
+"""The channel to a group of this host: two sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from typing import Any
+
+import zmq
+from sglang.srt.managers import io_struct
+from sglang.srt.managers.load_snapshot import LoadSnapshot
+
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_source import Channel, ChannelFull
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.runtime.monitor.loads import LoadFile
+
+#: how many messages a group may leave unread before we take it for unable to read
+SEND_HWM = 65_536
+#: seconds within which a ready group has to connect to us; it tries every 10 ms
+CONNECT_TIMEOUT = 10.0
+CONNECT_POLL = 0.002
+
+
+class EpochSockets:
+    """Upstream's scheduler and detokenizer connect to the sockets that are bound here.
+
+    Their names contain the epoch, so processes of another epoch cannot connect. Raises ZMQError.
+    """
+
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], paths: Paths, group: int, epoch: int) -> None:
+        self.epoch = epoch
+        self._files = [paths.outputs(group, epoch), paths.requests(group, epoch)]
+        self.outputs = context.socket(zmq.PULL)
+        self.outputs.setsockopt(zmq.RCVHWM, 0)
+        self.requests = context.socket(zmq.PUSH)
+        self.requests.setsockopt(zmq.SNDHWM, SEND_HWM)
+        self.requests.setsockopt(zmq.LINGER, 0)
+        try:
+            for socket, file in zip((self.outputs, self.requests), self._files, strict=True):
+                socket.bind(file)
+        except zmq.ZMQError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self.outputs.close(linger=0)
+        self.requests.close(linger=0)
+        for endpoint in self._files:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(endpoint.removeprefix("ipc://"))
+
+
+class GroupChannel(Channel):
+    """A channel to a group of this host."""
+
+    def __init__(
+        self, sockets: EpochSockets, life: GroupLife, place: Place, load: LoadFile, tells_plans: bool = True
+    ) -> None:
+        super().__init__(life, place)
+        self._load = load
+        self._tells_plans = tells_plans
+        self._sockets = sockets
+        self._outputs, self._requests = sockets.outputs, sockets.requests
+        # The sockets of `zmq.asyncio` would take several times as long for a message.
+        self._readable = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._outputs.FD, self._look)
+
+    def tells_plans(self) -> bool:
+        return self._tells_plans
+
+    async def connected(self) -> bool:
+        deadline = time.monotonic() + CONNECT_TIMEOUT
+        while not self.closed and not self._requests.poll(0, zmq.POLLOUT):
+            if time.monotonic() > deadline:
+                return False
+            await asyncio.sleep(CONNECT_POLL)
+        return not self.closed
+
+    def send(self, message: Any) -> None:
+        if self.closed:
+            return
+        try:
+            io_struct.sock_send(self._requests, message, zmq.NOBLOCK)
+        except zmq.Again:
+            raise ChannelFull(f"worker group {self.group} (epoch {self.epoch}) does not read its input") from None
+
+    def _has_message(self) -> bool:
+        return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)
+
+    def _look(self) -> None:
+        """The descriptor is readable for other reasons, too, and until the socket is asked what has happened."""
+        if self._has_message():
+            self._readable.set()
+
+    async def arrival(self) -> None:
+        while not self.closed and not self._has_message():
+            self._readable.clear()
+            await self._readable.wait()
+
+    def take(self) -> Any:
+        return io_struct.sock_recv(self._outputs, zmq.NOBLOCK)
+
+    def drain(self) -> list[Any]:
+        arrived = []
+        while self._has_message():
+            arrived.append(self.take())
+        return arrived
+
+    def load(self) -> LoadSnapshot | None:
+        return self._load.read()
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        self._readable.set()
+        self._loop.remove_reader(self._outputs.FD)
+        self._load.close()
+        self._sockets.close()

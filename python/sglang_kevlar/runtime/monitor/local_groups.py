@@ -1,0 +1,82 @@
+"""The worker groups of this host, for a frontend or a gateway: watched, and reached through sockets and files."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import zmq
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage
+from sglang_kevlar.core.membership import Event, Group, GroupReady
+from sglang_kevlar.kv.persistent.memory import read_counts
+from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.kv.replication.status import ShadowReader
+from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
+from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
+from sglang_kevlar.runtime.monitor.loads import LoadFile
+from sglang_kevlar.version import __version__
+
+
+class GroupsOfThisHost(GroupMonitor):
+    def __init__(self, plan: LaunchPlan, paths: Paths, on_event: Callable[[Event], None]) -> None:
+        super().__init__(paths, plan.kevlar, on_event)
+        self._plan = plan
+        self._host = plan.kevlar.host_label or ""
+        self.shadows = ShadowReader(plan, paths)
+        self._context_of_groups: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        #: Of epochs that wait for the end of the present ones, by group. So they are connected when they go on.
+        self._ahead: dict[int, EpochSockets] = {}
+
+    def _watch(self, report: GroupReportMessage) -> frozenset[str]:
+        ahead = self._ahead.get(report.group)
+        if report.next_number not in (None, None if ahead is None else ahead.epoch):
+            self._drop_ahead(report.group)
+            with contextlib.suppress(zmq.ZMQError):  # there is no room for more files now; `open` will say so
+                self._ahead[report.group] = self._bind(report.group, report.next_number)
+        return super()._watch(report)
+
+    def _bind(self, group: int, epoch: int) -> EpochSockets:
+        return EpochSockets(self._context_of_groups, self._paths, group, epoch)
+
+    def _drop_ahead(self, group: int) -> None:
+        if (old := self._ahead.pop(group, None)) is not None:
+            old.close()
+
+    def close(self) -> None:
+        for group in list(self._ahead):
+            self._drop_ahead(group)
+        super().close()
+
+    def open(self, ready: GroupReady) -> GroupChannel:
+        life = ready.life
+        place = Place(
+            str(life.group),
+            host=self._host,
+            standby=life.known.role == "standby",
+            for_prompts=bool(ready.init_info.get(FOR_PROMPTS)),
+            version=__version__,
+            endpoints=tuple(ready.shadow_endpoints),
+        )
+        sockets = self._ahead.pop(life.group, None)
+        if sockets is not None and sockets.epoch != life.epoch:
+            sockets.close()
+            sockets = None
+        sockets = sockets or self._bind(life.group, life.epoch)
+        load = LoadFile(self._plan, life.group, life.epoch)
+        return GroupChannel(sockets, life, place, load, tells_plans=self._paths.frontend == 0)
+
+    def describe(self, group: Group) -> dict[str, Any]:
+        # What the ranks had not to compute is the same for all of them. None: their KV does not outlive them.
+        counts = read_counts(self._paths.pool(group.id, self._plan.ranks[0]))
+        return {
+            **super().describe(group),
+            "name": str(group.id),
+            "host": self._host,
+            "version": __version__,
+            "link": "local",
+            "shadow": self.shadows.status(group.id, group.epoch),
+            "kv": None if counts is None else {"kept_tokens": counts.kept, "copied_tokens": counts.copied},
+        }

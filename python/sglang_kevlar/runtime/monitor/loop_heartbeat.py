@@ -1,0 +1,39 @@
+"""What an event loop does regularly, such as the heartbeat of a frontend or gateway for the launcher."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.runtime.monitor.heartbeat import TURN, loop_heartbeat
+
+
+class Repeated:
+    """Calls ``act`` every so many seconds, as long as the event loop turns."""
+
+    def __init__(self, seconds: float, act: Callable[[], None]) -> None:
+        self._seconds = seconds
+        self._act = act
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """To be called on the event loop."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def close(self) -> None:
+        """The process ends. If that takes long, the launcher helps it."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while True:
+            self._act()
+            await asyncio.sleep(until_next(time.monotonic(), self._seconds))
+
+
+def beats(paths: Paths) -> Repeated:
+    """By these `runtime.launcher.hangs` knows that the event loop turns."""
+    return Repeated(TURN, loop_heartbeat(paths).listen)

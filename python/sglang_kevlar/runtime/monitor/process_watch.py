@@ -1,0 +1,205 @@
+"""Watches one process of a worker group: whether it lives, what it says it does, and how much CPU it gets."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterable
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import SAMPLE_INTERVAL, CpuTime, Observation, lasts_long, nears_deadline
+from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
+from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, times_run
+
+_TICK = 1.0 / os.sysconf("SC_CLK_TCK")
+#: how many threads of a process, and how many of its descendants, are counted for its CPU time
+_MAX_THREADS = 512
+_MAX_PROCESSES = 256
+
+
+class ProcessWatch:
+    """A handle to exactly the process that a ``ProcessRef`` names, and never to a later one with the same pid.
+
+    ``heartbeat``: path of the heartbeat page, which need not exist yet; None for a process without one. Raises
+    ProcessLookupError if the process is dead, and another OSError if it cannot be watched.
+    """
+
+    def __init__(self, ref: ProcessRef, heartbeat: str | None = None) -> None:
+        self.ref = ref
+        #: becomes readable when the process has ended
+        self.pidfd = os.pidfd_open(ref.pid)
+        self.sampled_at = 0.0
+        #: each becomes readable when a thread ends (`watch_threads`)
+        self.thread_pidfds: set[int] = set()
+        self._reader = HeartbeatReader(heartbeat) if heartbeat is not None else None
+        self._beat: Heartbeat | None = None
+        try:
+            self._stat = os.open(f"/proc/{ref.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            os.close(self.pidfd)
+            raise ProcessLookupError(f"{ref.name} (pid {ref.pid}) is gone") from None
+        except OSError:
+            os.close(self.pidfd)
+            raise
+        # If the pidfd, which was opened before, were that of another process, these start ticks would be, too.
+        fields = self._fields()
+        if fields is None or int(fields[19]) != ref.start_ticks or self._is_dead(fields):
+            self.close()
+            raise ProcessLookupError(f"{ref.name} (pid {ref.pid}) is gone")
+
+    def close(self) -> None:
+        for fd in (self.pidfd, self._stat, *self.thread_pidfds):
+            if fd >= 0:
+                os.close(fd)
+        self.thread_pidfds.clear()
+        self.pidfd = self._stat = -1
+        if self._reader is not None:
+            self._reader.close()
+
+    def watch_threads(self) -> set[int]:
+        """Watch a few threads (`open_threads`). Returns their pidfds. When one ends, look at ``state``."""
+        opened = open_threads(self.ref.pid)
+        self.thread_pidfds |= opened
+        return opened
+
+    def forget_thread(self, pidfd: int) -> None:
+        self.thread_pidfds.discard(pidfd)
+        os.close(pidfd)
+
+    def state(self) -> str:
+        """State letter of /proc/PID/stat ("T": stopped, "t": stopped by a debugger). "X" stands for a process that is
+        dead or about to be."""
+        fields = self._fields()
+        if fields is None or self._is_dead(fields):
+            return "X"
+        return fields[0].decode()
+
+    def heartbeat(self) -> tuple[Heartbeat | None, bool]:
+        """The last heartbeat, or None if there was none yet; and whether it is new since the last call."""
+        if self._reader is None:
+            return None, False
+        before, self._beat = self._beat, self._reader.read()
+        return self._beat, self._beat != before
+
+    def cpu_time(self) -> CpuTime:
+        """CPU time of the process and its descendants. A rank may wait for a compiler that it has started (JIT
+        kernels).
+
+        On a kernel without schedstat the waiting time is 0.
+        """
+        run, waited_ns = 0, 0
+        pids = [self.ref.pid]
+        for pid in pids:  # this list grows in the loop by the children of each process
+            fields = self._fields() if pid == self.ref.pid else _stat_fields(pid)
+            if fields is None:
+                continue
+            # This includes what ended children used, so the sum does not fall when a compiler has finished.
+            run += sum(map(int, fields[11:15]))
+            for task in _tasks(pid):
+                waited_ns += _schedstat_wait(task)
+                pids += _children(task)[: _MAX_PROCESSES - len(pids)]
+        return CpuTime(run * _TICK, waited_ns / 1e9)
+
+    def kill(self) -> None:
+        """Send SIGKILL. Nothing happens if the process is dead."""
+        try:
+            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+        except ProcessLookupError:
+            pass
+
+    def _fields(self) -> list[bytes] | None:
+        """The fields of /proc/PID/stat from the state on; None if the process is gone."""
+        try:
+            return _split_stat(os.pread(self._stat, 1024, 0))
+        except ProcessLookupError:
+            return None
+
+    @staticmethod
+    def _is_dead(fields: list[bytes]) -> bool:
+        return fields[0] in (b"Z", b"X") or bool(int(fields[6]) & DYING)
+
+
+def observe(
+    processes: Iterable[ProcessWatch],
+    args: KevlarArgs,
+    now: float,
+    leave_out: Phase | None = None,
+    compilers: CompilerWatch | None = None,
+) -> tuple[Observation, list[ProcessRef]]:
+    """Look once at all processes of an epoch. Returns what `EpochWatch` judges, and the processes that are dead.
+
+    The heartbeats of processes in the phase ``leave_out`` are not judged.
+    """
+    beats: dict[str, Heartbeat] = {}
+    cpu: dict[str, CpuTime] = {}
+    stopped: dict[str, int] = {}
+    traced, dead = set(), []
+    for process in processes:
+        name = process.ref.name
+        beat, _ = process.heartbeat()
+        # A new heartbeat does not show that the process lives: it may have died right after writing it.
+        state = process.state()
+        if state == "X":
+            dead.append(process.ref)
+        elif state == "T":
+            stopped[name] = times_run(process.ref.pid)
+        elif state == "t":
+            traced.add(name)
+        if beat is None or beat.phase is leave_out:
+            continue
+        beats[name] = beat
+        if now - process.sampled_at >= SAMPLE_INTERVAL and lasts_long(beat, args, now):
+            cpu[name] = process.cpu_time()
+            process.sampled_at = now
+    compiling = (
+        compilers is not None
+        and any(nears_deadline(beat, args, now) for beat in beats.values())
+        and compilers.is_compiling(now)
+    )
+    return Observation(beats, frozenset(stopped), cpu, frozenset(traced), stopped, compiling), dead
+
+
+def _split_stat(data: bytes) -> list[bytes]:
+    """Split behind the name of the process, which stands in parentheses and may contain anything."""
+    return data[data.rfind(b")") + 2 :].split(b" ", 20)
+
+
+def _stat_fields(pid: int) -> list[bytes] | None:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return _split_stat(file.read())
+    except OSError:
+        return None
+
+
+def _tasks(pid: int) -> list[str]:
+    """The directories in /proc of all threads of a process."""
+    try:
+        return [f"/proc/{pid}/task/{task}" for task in os.listdir(f"/proc/{pid}/task")[:_MAX_THREADS]]
+    except OSError:
+        return []
+
+
+def _schedstat_wait(task: str) -> int:
+    """For how many nanoseconds a thread was ready to run but had no CPU."""
+    try:
+        with open(f"{task}/schedstat", "rb") as file:
+            return int(file.read().split()[1])
+    except (OSError, IndexError):
+        return 0
+
+
+def _children(task: str) -> list[int]:
+    """Processes that a thread started.
+    Where the kernel has no such list, the first thread gets those of all threads."""
+    try:
+        with open(f"{task}/children", "rb") as file:
+            return [int(pid) for pid in file.read().split()]
+    except FileNotFoundError:
+        process, _, thread = task.removeprefix("/proc/").partition("/task/")
+        return children(int(process)) if thread == process else []
+    except OSError:
+        return []

@@ -1,0 +1,74 @@
+"""How a child tells its parent about its start: lines of JSON through a pipe that it inherits.
+
+A line is ``{"status": "ready", ...}``, or ``{"status": "error" "failed", ...}`` with the reason.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import subprocess
+import sys
+from collections.abc import Sequence
+
+
+class StatusWriter:
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        os.set_inheritable(fd, False)  # or processes that this one starts would keep the pipe open
+
+    def send(self, message: dict[str, object]) -> None:
+        """Send a message. Nothing happens if the parent no longer listens."""
+        try:
+            os.write(self._fd, json.dumps(message).encode() + b"\n")
+        except OSError:
+            pass
+
+
+class StatusReader:
+    """The parent's end of the pipe."""
+
+    def __init__(self) -> None:
+        self._reader, self.writer = os.pipe()
+        os.set_blocking(self._reader, False)
+        self._buffer = b""
+        #: messages that `wait` has read but not returned yet
+        self._unread: list[dict[str, object]] = []
+        self.closed = False
+
+    def fileno(self) -> int:
+        return self._reader
+
+    def read(self) -> list[dict[str, object]]:
+        """The complete messages that have arrived. Sets ``closed`` when there will be no more."""
+        try:
+            while data := os.read(self._reader, 1 << 16):
+                self._buffer += data
+            self.closed = True
+        except BlockingIOError:
+            pass
+        *lines, self._buffer = self._buffer.split(b"\n")
+        return [json.loads(line) for line in lines]
+
+    def wait(self) -> dict[str, object] | None:
+        """The next message, however long it takes to come; None if the child ended without one."""
+        while not self._unread and not self.closed:
+            select.select([self._reader], [], [])
+            self._unread += self.read()
+        return self._unread.pop(0) if self._unread else None
+
+    def close(self) -> None:
+        os.close(self._reader)
+
+
+def start_launcher(flags: Sequence[str]) -> tuple[subprocess.Popen[bytes], StatusReader]:
+    """Start a launcher that ends when this process does. The second result reads what it says."""
+    status = StatusReader()
+    command = [sys.executable, "-m", "sglang_kevlar.runtime.launcher.main"]
+    command += ["--owner-pid", str(os.getpid()), "--status-fd", str(status.writer), *flags]
+    # It gets its own session, so that Ctrl-C reaches it at most once: through the handlers of
+    # `runtime.launcher.embedded`.
+    launcher = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[status.writer], start_new_session=True)
+    os.close(status.writer)
+    return launcher, status

@@ -1,0 +1,68 @@
+"""The files of one worker group: the counter of its epochs, and everything that has to be removed after an epoch."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+from collections.abc import Collection
+
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
+
+
+def read_epoch(paths: Paths, group: int) -> int:
+    """The number of the last epoch that was started, or 0 before the first."""
+    try:
+        with open(paths.epoch_file(group), encoding="utf-8") as file:
+            return int(file.read())
+    except FileNotFoundError:
+        return 0
+
+
+def next_epoch(paths: Paths, group: int) -> int:
+    """Count one epoch more, and return its number.
+
+    The number is written to disk before the epoch begins, so that no two epochs ever have the same one.
+    """
+    epoch = read_epoch(paths, group) + 1
+    write_whole(paths.epoch_file(group), str(epoch).encode())
+    return epoch
+
+
+def remove_of_process(launch_id: str, group: int, pid: int) -> None:
+    """Remove the shared memory that belonged to a dead process itself, and not to one epoch."""
+    remove_shared_memory(launch_id, f"-g{group}p{pid}-")
+
+
+def remove_of_all_processes(launch_id: str, group: int) -> None:
+    remove_shared_memory(launch_id, f"-g{group}p")
+
+
+def remove(paths: Paths, launch_id: str, group: int, living: Collection[int] = ()) -> None:
+    """Remove sockets, heartbeat files and shared memory of all epochs, but of those that are ``living``."""
+    epochs = {read_epoch(paths, group)} if living else set[int]()
+    for file in glob.glob(f"{glob.escape(paths.run_dir)}/g{group}e[0-9]*.*"):
+        epoch = int(os.path.basename(file).removeprefix(f"g{group}e").partition(".")[0])
+        epochs.add(epoch)
+        if epoch not in living:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(file)
+    if not living:
+        remove_shared_memory(launch_id, f"-g{group}e")
+    for epoch in epochs.difference(living) if living else ():
+        remove_shared_memory(launch_id, f"-g{group}e{epoch}[!0-9]")
+
+
+def remove_metrics(paths: Paths, pid: int, counted: bool) -> None:
+    """Remove the metrics of a dead process from Prometheus' multi-process files.
+
+    Its gauges are always removed, because they are out of date. Its counters stay if the process ever served
+    (``counted``), because the sums over all processes must not go back.
+    """
+    pattern = "gauge_*" if counted else "*"
+    for file in glob.glob(f"{glob.escape(paths.prometheus)}/{pattern}_{pid}.db"):
+        # The frontend removes such files, too, and may have been faster.
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(file)

@@ -1,0 +1,483 @@
+"""``python -m sglang_kevlar.runtime.supervisor.main``: the parent process of one worker group.
+
+It starts the group's ranks and detokenizer. When one of them ends, it ends the epoch for all, and starts the next one.
+To start fast, it forks a process that has imported SGLang already (`runtime.supervisor.forkserver`). It reports the
+group's state to the frontend. When to start and end processes is decided in `runtime.supervisor.controller`.
+
+The supervisor imports neither torch nor SGLang, so it starts at once, and few things can make it fail. It has one
+thread, because the kernel kills children when the thread that started them ends.
+"""
+
+from __future__ import annotations
+
+from sglang_kevlar.runtime.processes.process import die_with_parent
+
+if __name__ == "__main__":
+    die_with_parent()
+
+import argparse
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import zmq
+
+from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, LaunchPlan, Paths
+from sglang_kevlar.core.group_messages import (
+    REPORT_INTERVAL,
+    SHADOW_ENDPOINT,
+    WEIGHTS_AT,
+    WEIGHTS_FROM,
+    GroupReportMessage,
+    KillGroupMessage,
+    ProcessRef,
+)
+from sglang_kevlar.kv.replication.copier_processes import Copiers
+from sglang_kevlar.runtime.processes.process import DUMP_STACKS, adopt_orphans, forget, identify, reap_adopted, record
+from sglang_kevlar.runtime.processes.run_dir import end_recorded
+from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.runtime.supervisor import group_files
+from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
+from sglang_kevlar.runtime.supervisor.controller import GroupLifeCycle
+from sglang_kevlar.runtime.supervisor.forkserver_client import WarmStart
+from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
+from sglang_kevlar.runtime.supervisor.orders import Order
+from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_room, why_nothing_to_share
+from sglang_kevlar.runtime.supervisor.stderr import PassThrough
+
+#: After these, a GPU may have written to memory at random.
+_CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
+#: Seconds to wait after a report before acting on what it says. The frontend has mostly received it by then.
+_HEARD = 0.05
+#: for the stacks of an epoch that hangs; less than the frontend waits before it kills the epoch itself
+_STACKS_WITHIN_S = 0.3
+
+
+class Supervisor(GroupLifeCycle[Member]):
+    """Runs the loop that watches the processes of one worker group, and carries out the decisions of its base class."""
+
+    def __init__(
+        self,
+        paths: Paths,
+        plan: LaunchPlan,
+        group: int,
+        commands: Commands,
+        meet: Callable[[], MeetingMessage],
+        *,
+        template: Sequence[str] | None = None,
+        status: StatusWriter | None = None,
+        exit_on_failed_start: bool = False,
+    ) -> None:
+        """``commands`` are the command lines of the members, and ``template`` is that of the template, or None without
+        one. ``meet`` says where the ranks of the next epoch meet."""
+        os.environ.update(plan.rank_environment)  # for the template, and for members that start without it
+        self._paths = paths
+        self._plan = plan
+        self._group = group
+        self._commands = commands
+        self._meet = meet
+        self._status = status
+        identity = identify(os.getpid())
+        assert identity is not None
+        self._self_ref = ProcessRef("supervisor", *identity)
+        #: the order for the current epoch
+        self._order = Order(0, 0)
+        #: dead members whose files and child processes still have to be removed
+        self._dead: list[Member] = []
+        self._next_report = 0.0
+        #: the newest report, encoded
+        self._said = b""
+        self._handlers: dict[object, Callable[[], None]] = {}
+        self._poller = zmq.Poller()
+        self._terminal = PassThrough()
+        self._warm = WarmStart(template, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
+        self._copiers = Copiers(paths, group, self._log, self._watch, self._unwatch)
+        self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
+        super().__init__(
+            plan.kevlar,
+            list(commands),
+            makes_next=plan.makes_next,
+            warmth=self._warm,
+            clock=time.monotonic,
+            exit_on_failed_start=exit_on_failed_start,
+            on_device=plan.on_device,
+        )
+        self._connect()
+        self._wakeup = self._catch_signals()
+
+    # -- the loop
+
+    def run(self) -> int:
+        """Run until SIGTERM, or until a failure that another try would not cure. Returns the exit status."""
+        self._clean_up()  # in case an earlier supervisor was killed, and left processes
+        group_files.remove_of_all_processes(self._plan.launch_id, self._group)
+        group_files.remove(self._paths, self._plan.launch_id, self._group)
+        self._epoch = group_files.read_epoch(self._paths, self._group)
+        adopt_orphans()
+        while not self._finished():
+            self._look_elsewhere()
+            now = time.monotonic()
+            if self._stop_deadline is None and (template := self._warm.step()) is not None:
+                # It has a name of its own, because processes under the group's name are ended with their epoch.
+                record(self._paths.processes, f"template{self._group}", template.identity)
+            if now >= self._start_at():
+                self._start()
+            self._copiers.step()
+            self._early.step()
+            if now >= self._next_report:
+                self._report()
+            for source, _ in self._poller.poll(self._timeout_ms()):
+                # An earlier handler in this round may have removed this one.
+                if (handler := self._handlers.get(source)) is not None:
+                    handler()
+            self._check_deadlines()
+        self._warm.end()
+        self._phase = "stopped"
+        self._report()
+        self._disconnect()
+        return self._exit_status
+
+    def _look_elsewhere(self) -> None:
+        """Handle messages of other hosts. `head` and `follower` override this, for groups on several hosts."""
+
+    def _timeout_ms(self) -> int:
+        parts = (self._warm, self._copiers, self._early)
+        deadline = min(self._next_report, self._next_deadline(), *(part.next_deadline for part in parts))
+        return max(0, int((deadline - time.monotonic()) * 1000) + 1)
+
+    def _watch(self, source: object, handler: Callable[[], None], flags: int = zmq.POLLIN) -> None:
+        self._handlers[source] = handler
+        self._poller.register(source, flags)
+
+    def _unwatch(self, source: object) -> None:
+        if self._handlers.pop(source, None) is not None:
+            self._poller.unregister(source)
+
+    # -- one epoch
+
+    def _begin_epoch(self, ahead: bool = False) -> int:
+        epoch = group_files.next_epoch(self._paths, self._group)
+        meeting = self._meet()
+        afresh = self._was_planned and not ahead
+        self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead)
+        return epoch
+
+    def _why_no_next(self) -> str:
+        return self._why_nothing_is_left() or why_no_room(self._paths, self._plan, self._group)
+
+    def _why_nothing_is_left(self, lasting: bool = False) -> str:
+        return why_nothing_to_share(self._paths, self._plan, self._group, lasting)
+
+    def _join(self, member: Member) -> None:
+        member.join(self._order)
+
+    def _let_go_on(self, member: Member) -> None:
+        member.let_go_on(msgspec.structs.replace(self._order, ahead=False))
+
+    def _start_process(self, seat: str) -> Member:
+        return Member(seat, self._commands[seat], self._warm)
+
+    def _new_member(self, seat: str) -> Member:
+        member = self._start_process(seat)
+        record(self._paths.processes, f"g{self._group}.{member.record_name}", member.process.identity)
+        self._watch(member.process.pidfd, partial(self._on_exit, member))
+        self._watch(member.ready_fd, partial(self._hear, member))
+        self._watch(member.stderr.fileno(), partial(self._on_stderr, member))
+        return member
+
+    def _hear(self, member: Member) -> None:
+        for message in member.messages():
+            self._on_said(member, message)
+        if member.ready_closed:
+            self._unwatch(member.ready_fd)
+
+    def _on_ready(self) -> None:
+        for each in self._members.values():
+            each.stderr.forget()
+            each.has_served = True
+        self._copiers.end()  # of an epoch that this one took over from
+        if self._plan.makes_next:
+            self._early.begin(self._members.values())
+        self._copiers.begin(self._epoch, self._plan.ranks)
+        if self._status is not None:
+            self._status.send({"status": "ready"})
+
+    def _on_stderr(self, member: Member) -> None:
+        data = member.stderr.read()
+        if data is None:
+            self._unwatch(member.stderr.fileno())
+        elif data:
+            self._terminal.write(data)
+            if self._terminal.waiting:
+                self._watch(self._terminal.fileno(), self._on_terminal, zmq.POLLOUT)
+
+    def _on_terminal(self) -> None:
+        self._terminal.flush()
+        if not self._terminal.waiting:
+            self._unwatch(self._terminal.fileno())
+
+    def _on_exit(self, member: Member) -> None:
+        pidfd = member.process.pidfd
+        self._unwatch(pidfd)
+        status = member.process.reap()
+        assert status is not None
+        self._hear(member)  # its last message may say more than its exit status
+        while data := member.stderr.read():
+            self._terminal.write(data)
+        # One that waits for its turn can write to nothing that others use (`kv.persistent.standby_memory`).
+        if self._plan.keeps_on_device and -status in _CRASHES and not self._is_next(member):
+            self._disown_pools()
+        self._on_dead(
+            member, member.describe_exit(status), by_itself=_by_itself(status), hopeless=status == EXIT_CONFIG
+        )
+        self._unwatch(member.ready_fd)
+        self._unwatch(member.stderr.fileno())
+        member.close()
+        group_files.remove_metrics(self._paths, member.process.pid, counted=member.has_served)
+        self._dead.append(member)
+        self._reap_adopted()
+        self._gone_if_empty()
+
+    def _disown_pools(self) -> None:
+        from sglang_kevlar.kv.persistent.memory import disown  # with numpy, which a supervisor needs for nothing else
+
+        for rank in self._plan.ranks:
+            disown(self._paths.pool(self._group, rank))
+
+    def _on_early_end(self, member: Member) -> None:
+        if self._members.get(member.name) is not member:
+            return
+        self._hear(member)
+        status = member.process.early_status()
+        self._on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
+
+    def _report_first(self) -> None:
+        self._report()
+        time.sleep(_HEARD)
+
+    def _quit_cause(self) -> str:
+        for member in self._members.values():
+            if line := member.stderr.last_with("watchdog timeout"):
+                return f"{member.name}'s watchdog (--watchdog-timeout): {line}"
+        said = [f"{m.name}: {line}" for m in self._members.values() if (line := m.stderr.last_error())]
+        return " | ".join(["SIGQUIT, by which SGLang asks to end everything", *said])
+
+    def _clean_up(self, dead: str = "") -> None:
+        """End the recorded processes of this group, or only those of one dead member, and wait for their end."""
+        if not end_recorded(self._paths, f"g{self._group}.{dead}"):
+            self._log("processes of an earlier epoch do not end")
+
+    def _on_epoch_gone(self) -> None:
+        if not self._members:
+            self._copiers.end()
+        for member in self._dead:
+            self._clean_up(member.record_name)
+            forget(self._paths.processes, f"g{self._group}.{member.record_name}")
+            group_files.remove_of_process(self._plan.launch_id, self._group, member.process.pid)
+        self._dead.clear()
+        living = {member.epoch for member in (*self._members.values(), *self._next.members.values())}
+        group_files.remove(self._paths, self._plan.launch_id, self._group, living)
+        if self._exit_status and self._status is not None:
+            self._status.send({"status": "failed", "cause": self._cause})
+
+    # -- the frontends, and signals
+
+    def _connect(self) -> None:
+        self._controls: list[zmq.Socket[bytes]] = []
+        for address in self._frontends():
+            control: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
+            # Each report is complete. So while there is no frontend, only the newest one is kept.
+            control.setsockopt(zmq.CONFLATE, 1)
+            control.setsockopt(zmq.RECONNECT_IVL, 20)
+            control.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
+            control.connect(address)
+            self._watch(control, partial(self._on_message, control))
+            self._controls.append(control)
+
+    def _frontends(self) -> list[str]:
+        """Where each frontend of this launch gets reports."""
+        return [Paths(self._paths.run_dir, number).control for number in range(self._plan.frontends)]
+
+    def _disconnect(self) -> None:
+        # A socket with CONFLATE loses what it has not sent yet when it is closed, whatever its linger time is. So the
+        # last report is repeated on a socket without CONFLATE.
+        for control in self._controls:
+            control.close(linger=0)
+        for address in self._frontends():
+            last: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
+            last.connect(address)
+            last.send(self._said)
+            # On a busy machine, it may take half a second until the last report is sent.
+            last.close(linger=500)
+        zmq.Context.instance().term()
+
+    def _on_message(self, control: zmq.Socket[bytes]) -> None:
+        try:
+            message = msgspec.msgpack.decode(control.recv(zmq.NOBLOCK), type=KillGroupMessage)
+        except (zmq.Again, msgspec.DecodeError) as error:
+            if not isinstance(error, zmq.Again):
+                self._log(f"ignored a message that is not ours: {error}")
+            return
+        if message.group != self._group:
+            return
+        if message.kind == "hang" and message.epoch == self._epoch:
+            self._dump_stacks(message.cause)
+        if message.urgent:
+            self._skip_backoff(message.epoch)
+        self._on_kill_order(message.epoch, message.cause, message.planned)
+
+    def _dump_stacks(self, cause: str) -> None:
+        """Let the members of an epoch that hangs log their Python stacks, and end the epoch when they have had time."""
+        if self._phase != "ready" or "order" in self._signs:
+            return
+        pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self._members.values())
+        self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")
+        for member in self._members.values():
+            member.process.signal(DUMP_STACKS)
+        self._end_soon("order", _STACKS_WITHIN_S, lambda: self._given_up(cause))
+
+    def _report(self) -> None:
+        now = time.monotonic()
+        self._next_report = now + REPORT_INTERVAL
+        down = self._phase in ("down", "stopped")
+        ready = self._phase == "ready"
+        must_wait = self._next.is_complete and self._why_nothing_is_left()
+        report = GroupReportMessage(
+            group=self._group,
+            epoch=self._epoch,
+            phase=self._phase,
+            supervisor=self._self_ref,
+            members=[] if down else [ProcessRef(m.name, *m.process.identity) for m in self._members.values()],
+            init_info=self._init_info() if ready else None,
+            shadow_endpoints=self._shadow_endpoints() if ready else [],
+            cause="; ".join(filter(None, (self._cause, self._who_stays))),
+            kind=self._kind if down else None,
+            retry_in=max(0.0, self._next_start - now) if down else 0.0,
+            formed=self._formed if ready else None,
+            formed_s=self._ready_at - self._started_at if ready and self._ready_at is not None else 0.0,
+            next_epoch="starting" if must_wait else self._next.state,
+            next_number=self._next.number if self._next.is_complete else None,
+        )
+        self._tell(report)
+
+    def _tell(self, report: GroupReportMessage) -> None:
+        self._said = msgspec.msgpack.encode(report)
+        for control in self._controls:
+            try:
+                control.send(self._said, zmq.NOBLOCK)
+            except zmq.Again:
+                pass  # there is no frontend now; the next report is complete again
+
+    def _shadow_endpoints(self) -> list[str]:
+        """The address of each rank's part of the shadow, in the order of ranks. Empty if no rank has one."""
+        said = [each.get(SHADOW_ENDPOINT) for each in self._said_by_ranks()]
+        return [str(endpoint or "") for endpoint in said] if any(said) else []
+
+    def _init_info(self) -> dict[str, object] | None:
+        """What the first rank said, and of all ranks where their weights came from and where others can have them."""
+        first = self._members.get("rank0")
+        if first is None or first.init_info is None:
+            return None
+        origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._said_by_ranks())
+        offers = [str(each.get(WEIGHTS_AT, "")) for each in self._said_by_ranks()]
+        return {**first.init_info, WEIGHTS_FROM: ", ".join(filter(None, origins)), WEIGHTS_AT: offers}
+
+    def _said_by_ranks(self) -> list[dict[str, object]]:
+        """What each rank of this host said when it was ready, in the order of ranks."""
+        members = [self._members.get(f"rank{rank}") for rank in self._plan.ranks]
+        return [member.init_info or {} for member in members if member is not None]
+
+    def _catch_signals(self) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        for end in (ours, theirs):
+            end.setblocking(False)
+        signal.set_wakeup_fd(theirs.fileno(), warn_on_full_buffer=False)
+        self._wakeup_writer = theirs
+        # These handlers do nothing: `_on_signal` reads the signals from the socket. SIG_IGN would be inherited by the
+        # members. Upstream's scheduler sends SIGQUIT to its parent to end the whole server, after an exception, and
+        # when its watchdog finds that it is stuck.
+        signal.signal(signal.SIGQUIT, lambda *_: None)
+        signal.signal(signal.SIGINT, lambda *_: None)
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        self._watch(ours.fileno(), self._on_signal)
+        return ours
+
+    def _on_signal(self) -> None:
+        numbers = self._wakeup.recv(64)
+        self._reap_adopted()
+        if signal.SIGQUIT in numbers:
+            self._on_quit()
+        if signal.SIGTERM in numbers:
+            self._on_shutdown()
+
+    def _stop(self) -> None:
+        super()._stop()
+        for member in self._all():
+            member.process.signal(signal.SIGTERM)
+
+    def _reap_adopted(self) -> None:
+        """Reap processes that became children of this one when their parent ended, such as children of dead members."""
+        reap_adopted({member.process.pid for member in self._all()} | self._warm.pids | self._copiers.pids)
+
+    def _log(self, text: str) -> None:
+        stamp = time.strftime("%Y-%m-%d %H:%M:%S")
+        self._terminal.write(f"[{stamp} kevlar] worker group {self._group}: {text}\n".encode())
+
+
+def _by_itself(status: int) -> bool:
+    """Whether nobody killed a process that ended with this status."""
+    return status not in (-signal.SIGKILL, -signal.SIGTERM, EXIT_WEIGHTS_GONE)
+
+
+def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
+    """For a group on one host."""
+    if not plan.reforms:
+        return Supervisor
+    from sglang_kevlar.reform.supervisor import ReformingSupervisor
+
+    return ReformingSupervisor
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--run-dir", required=True)
+    parser.add_argument("--group", type=int, required=True)
+    parser.add_argument("--status-fd", type=int)
+    parser.add_argument("--exit-on-failed-start", action="store_true")
+    args = parser.parse_args()
+    paths = Paths(args.run_dir)
+    plan = read_json(paths.plan, LaunchPlan)
+    template = [sys.executable, "-m", "sglang_kevlar.runtime.supervisor.forkserver", "--run-dir", paths.run_dir]
+    status = None if args.status_fd is None else StatusWriter(args.status_fd)
+    how: dict[str, Any] = {
+        "template": template if plan.kevlar.warm_start == "auto" else None,
+        "exit_on_failed_start": args.exit_on_failed_start,
+    }
+    if plan.node is not None:
+        from sglang_kevlar.cluster.multinode import main as nodes
+
+        return nodes.run(paths, plan, args.group, status, how)
+
+    commands = engine_commands(paths, plan, args.group)
+    return supervisor_class(plan)(
+        paths,
+        plan,
+        args.group,
+        commands,
+        lambda: MeetingMessage(port=meeting_port(plan, args.group)),
+        status=status,
+        **how,
+    ).run()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

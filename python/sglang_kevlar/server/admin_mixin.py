@@ -1,0 +1,234 @@
+"""What operators ask of a frontend: its status, other weights, and to drain, restart and probe worker groups."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import time
+import uuid
+from typing import Any
+
+import fastapi
+from sglang.srt.managers.io_struct import (
+    EmbeddingReqInput,
+    GenerateReqInput,
+    UnloadLoRAAdapterReqInput,
+    UpdateWeightFromDiskReqInput,
+)
+from sglang.srt.runtime_context import get_lora
+
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.runtime.processes import full_disks
+from sglang_kevlar.server.endpoints import first_answer
+from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.upstream.adapter import frontend_api
+from sglang_kevlar.version import __version__
+from sglang_kevlar.weights import control_guards
+from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+from sglang_kevlar.weights.rolling_update import RollingWeights
+
+#: the group that a health probe must go to, or None to let the router choose
+probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
+
+
+class OperatorSide(frontend_api.TokenizerManager):
+    """The part of `KevlarTokenizerManager` that clients do not need."""
+
+    groups: WorkerGroups
+    failover: Failover
+    others: OtherFrontends | None
+    rolling: WeightsUnderWay
+
+    def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
+        """The JSON of GET /kevlar/history."""
+        return self.history.json(instance, after)
+
+    def kevlar_status(self) -> dict[str, Any]:
+        """The JSON of GET /kevlar/status."""
+        groups = self.groups.snapshot()
+        running = self.failover.requests.running()
+        for group in groups:
+            known = self.groups.known(group["id"])
+            assert known is not None
+            # Until a group is up to date, it may have any weights, so none are shown.
+            group["weight_version"] = self._weight_version(known.life) if known.life.is_up_to_date else None
+            group["running"] = running[group["id"]]
+            group["queued"] = self._queued(group["id"])
+            group["work"] = self.failover.groups.router.roles.get(group["id"]) or known.half or None
+            group["grace_left_s"] = group["moves_in_s"] = known.moves_in(time.monotonic())  # the latter is older
+            outage = self.failover.outages.last.get(group["id"])
+            group["last_outage"] = None if outage is None else outage.rounded()
+        return {
+            "version": __version__,
+            "upstream": self.plan.upstream,
+            "uptime_s": round(time.monotonic() - self.started_at, 3),
+            "held": len(self.failover.requests.hold),
+            "groups": groups,
+            "full_disks": full_disks.find(self.paths.run_dir),
+            "weights": self.rolling.status(),
+            "published": None if self.published is None else self.published.status(),
+            "kept": self.kept.status(),
+            "frontends": [] if self.peers is None else self.peers.records.status(),
+            "failovers": self.failover.events.history(),
+            "standstills": self.failover.standstills.status(),
+            "unprotected": None if self.plain is None else self.plain.status(),
+            "hand_overs": self.failover.hand_overs.record.status() if self.failover.groups.have_roles else None,
+        }
+
+    def _weight_version(self, life: GroupLife) -> Any:
+        return self.rolling.version_of(life.weights) or self.config_value("weight_version")
+
+    def _queued(self, group: int) -> int:
+        load = self.load_snapshot_reader.read(group)
+        return 0 if load is None else load.num_waiting_reqs
+
+    def load(self, group: int) -> int:
+        """How many requests the group has."""
+        known = self.failover.groups.router.groups.get(group)
+        return 0 if known is None else known.requests
+
+    def serves(self) -> bool:
+        """Whether a group takes requests now."""
+        return self.failover.groups.router.any_serves()
+
+    async def drain_group(self, group: int, grace: float) -> None:
+        """Give this group no new requests, and move its running ones after ``grace`` seconds.
+
+        This holds when the group restarts, too. A later call sets another time.
+        Like the next two methods this raises HTTPException.
+        """
+        self.rolling.refuse_if_under_way()
+        self._known(group).moves_at = time.monotonic() + grace
+        self.failover.route()
+        if self.others is not None:
+            await self.others.too("drain_group", group, grace)
+
+    async def undrain_group(self, group: int) -> None:
+        self._known(group).moves_at = None
+        self.failover.route()
+        if self.others is not None:
+            await self.others.too("undrain_group", group)
+
+    async def restart_group(self, group: int) -> None:
+        """Move the group's requests to the others and start it anew, also if it hangs while it starts."""
+        self.rolling.refuse_if_under_way()
+        life = self._known(group).life
+        if life.is_over:
+            raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {life.cause})")
+        if self.others is not None:
+            # They have to know why the group ends, before they see that it does.
+            await self.others.too("end_for_operator", group, life.epoch)
+        await self.end_for_operator(group, life.epoch)
+
+    async def end_for_operator(self, group: int, epoch: int) -> None:
+        self._known(group).moves_at = None
+        self.groups.kill(group, epoch, "restart asked for by an operator", planned=True)
+
+    def _known(self, group: int) -> KnownGroup:
+        if (known := self.groups.known(group)) is None:
+            there = ", ".join(map(str, self.groups.ids())) or "none"
+            raise fastapi.HTTPException(404, f"there is no worker group {group}; there are {there}")
+        return known
+
+    async def probe_groups(self, timeout: float) -> dict[int, bool]:
+        """Whether each group that serves generates. An idle group is asked for one token; a busy one is watched.
+
+        Returns when the first group has sent one (see `first_answer`), or after ``timeout`` seconds.
+        """
+        probes = {group: self._probe(group) for group in list(self.failover.groups.router.groups)}
+        return await first_answer(probes, timeout)
+
+    async def _probe(self, group: int) -> bool:
+        channel = self.failover.groups.channels[group]
+        before = channel.received
+        while channel.received == before:
+            load = self.failover.groups.router.groups.get(group)
+            if load is None:
+                return False
+            if load.requests == 0:
+                await self._generate_one(group)
+            else:
+                await asyncio.sleep(0.01)
+        return True
+
+    async def _generate_one(self, group: int) -> None:
+        # Upstream's health-check id is not used, because a busy scheduler does not answer it.
+        rid = f"kevlar-probe-{uuid.uuid4().hex}"
+        fields: dict[str, Any] = {"rid": rid, "input_ids": [0], "log_metrics": False}
+        fields["sampling_params"] = {"max_new_tokens": 1, "temperature": 0.0}
+        request = GenerateReqInput(**fields) if self.is_generation else EmbeddingReqInput(**fields)
+        probed_group.set(group)
+        try:
+            async for _ in self.generate_request(request):
+                pass
+        finally:
+            if rid in self.rid_to_state:
+                self.abort_request(rid)
+
+    # ---- weights -------------------------------------------------------------------------------------------------
+
+    async def take_over_changes(self) -> None:
+        """Take over the weights' name and the adapters from what another frontend has changed.
+
+        The groups have these changes, but upstream's part of this process does not know of them yet.
+        """
+        self.name_weights()
+        registry = self.lora_registry
+        wanted = {ref.lora_name: ref for ref in get_lora().lora_paths or ()}
+        for change in self.changes.adapters:
+            wanted.pop(change.lora_name, None)
+            if not isinstance(change, UnloadLoRAAdapterReqInput):
+                wanted[change.lora_name] = change.to_ref()
+        for name, ref in registry.get_all_adapters().items():
+            if name not in wanted or wanted[name].lora_id != ref.lora_id:
+                await registry.unregister(name)
+        for name in wanted.keys() - registry.get_all_adapters().keys():
+            await registry.register(wanted[name])
+            self.lora_ref_cache[name] = wanted[name]
+
+    def name_weights(self) -> None:
+        """Tell upstream's part of this process with which weights requests begin."""
+        weights, version = self.changes.weights, self.changes.weight_version
+        if weights is not None:
+            self._update_model_path_info(weights.model_path, weights.load_format)
+        self._update_weight_version_if_provided(version)
+        if self.mm_processor is not None:
+            self.mm_processor.clear_preprocess_cache()
+
+    def _update_weight_version_if_provided(self, weight_version: str | None) -> None:
+        super()._update_weight_version_if_provided(weight_version)
+        if weight_version is not None:
+            self.policy_versions.publish(weight_version)
+
+    async def _wait_for_model_update_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, Any]:
+        answers = await self._control.update_weights_from_disk(obj)
+        success = all(answer.success for answer in answers)
+        if success:
+            self._update_model_path_info(obj.model_path, obj.load_format)
+        if len(answers) == 1:
+            return success, answers[0].message, answers[0].num_paused_requests
+        return (
+            success,
+            " | ".join(answer.message for answer in answers),
+            [answer.num_paused_requests for answer in answers],
+        )
+
+    async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
+        """Begin to load weights from disk into one group after the other.
+
+        Raises the errors of `RollingWeights.start`.
+        """
+        self.auto_create_handle_loop()
+        control_guards.refuse_writing(request)
+        assert isinstance(self.rolling, RollingWeights), "another frontend than the first one was asked"
+        if self.others is not None and self.others.changing:
+            raise fastapi.HTTPException(409, "another change of weights is under way")
+        if self.is_pause:
+            raise fastapi.HTTPException(409, "generation is paused: requests would not end")
+        if request.load_format is None:
+            request.load_format = self.config_value("load_format")
+        if (reason := await control_guards.why_not_loadable(request)) is not None:
+            raise fastapi.HTTPException(400, reason)
+        self.rolling.start(request, self.config_value("weight_version"), grace)

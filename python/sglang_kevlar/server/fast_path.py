@@ -1,0 +1,228 @@
+"""Writes the tokens of a plain text stream to its client's connection, past SGLang's endpoint.
+
+A token that goes through the endpoint and the middleware costs more there than on all the rest of its way. But the
+events of a plain answer differ in their text alone. So the endpoint makes the first events of a stream and the last
+ones. The form of those in between is taken from one that it has made, and their text is put in here.
+
+The endpoint takes part wherever an answer needs it: for tool calls, thoughts, log-probabilities, several choices, usage
+in each event, and requests with an ``Idempotency-Key``, which are recorded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import msgspec
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.observability.latency import RollingLatency
+from sglang_kevlar.observability.stalls import LEAST
+from sglang_kevlar.server.keep_alive import KeepAlive
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.tokenizer_manager import ReqState
+
+    from sglang_kevlar.core.in_flight import InFlight
+
+_encode_json = msgspec.json.Encoder().encode
+
+#: key of the `ClientConnection` in the ASGI scope
+SCOPE_KEY = "kevlar.connection"
+
+#: gets SGLang's state of an answer, and how many tokens it has; None without metrics
+CountTokens: TypeAlias = "Callable[[ReqState, int], None] | None"
+
+
+def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> tuple[ReqState, Entry] | None:
+    """SGLang's state and the journal's entry of the request ``obj``, if both have the same tokens; otherwise None."""
+    state = states.get(obj.rid) if isinstance(obj.rid, str) else None
+    # The id of a finished request can be reused while a slow client is still reading the old response.
+    if state is None or state.obj is not obj:
+        return None
+    entry = journal.get(obj.rid)
+    # SGLang yields to the event loop between the requests of a batch, so the journal may be ahead of it.
+    if entry is None or state.out_list or len(state.output_ids) != len(entry.delivered):
+        return None
+    return state, entry
+
+
+class ClientConnection:
+    """The end of a client's connection while one request is answered there."""
+
+    __slots__ = ("cycle", "keep_alive", "last")
+
+    def __init__(self, send: Any, keep_alive_s: float = 0.0) -> None:
+        self.keep_alive = KeepAlive(send, keep_alive_s)
+        #: uvicorn's side of the request; another server gives nobody its connection
+        self.cycle: Any = getattr(send, "__self__", None)
+        #: the last piece of the response that was written
+        self.last = b""
+
+    async def send(self, message: Message) -> None:
+        await self.keep_alive.send(message)
+        self.last = message.get("body", b"")
+
+    @property
+    def takes_pieces(self) -> bool:
+        """Whether pieces of a response may be written past ``send``: each is a chunk of HTTP/1.1."""
+        return getattr(self.cycle, "chunked_encoding", None) is True and hasattr(self.cycle, "flow")
+
+
+class ClientConnections:
+    """The outermost ASGI layer. It puts a `ClientConnection` into the scope of each request."""
+
+    def __init__(self, app: ASGIApp, keep_alive_s: float) -> None:
+        self._app = app
+        self._keep_alive_s = keep_alive_s
+
+    @classmethod
+    def install(cls, app: Any, keep_alive_s: float) -> None:
+        """To be called before ``app`` serves."""
+        build = app.build_middleware_stack
+        app.build_middleware_stack = lambda: cls(build(), keep_alive_s)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        connection = scope[SCOPE_KEY] = ClientConnection(send, self._keep_alive_s)
+        try:
+            await self._app(scope, receive, connection.send)
+        finally:
+            connection.keep_alive.stop()
+
+
+class DirectStream:
+    """The client's end of the way past the endpoint. It opens when the endpoint has written an event with text."""
+
+    def __init__(self, connection: ClientConnection, name: bytes) -> None:
+        """``name``: the field of an event that has its text."""
+        self._connection, self._cycle = connection, connection.cycle
+        self._name = b'"%b":' % name
+        #: whether the endpoint writes an event for a token without text, too
+        self._tells_all = name == b"text"
+        self._before = self._after = b""
+        #: what SGLang's code knows of the answer, and what the journal does; None while the way is closed
+        self.ends: tuple[ReqState, Entry] | None = None
+        #: the text that has passed since the way was opened
+        self.texts: list[str] = []
+        #: all text that the endpoint has got, and how many characters have passed it
+        self._seen = ""
+        self._passed = 0
+        #: text for a client that reads slowly, at most the rest of its answer, and the task that writes it
+        self._waiting: list[str] = []
+        self._task: asyncio.Task[None] | None = None
+
+    async def watch(
+        self, outputs: AsyncGenerator[dict[str, Any]], repeats: bool, ends: Callable[[], tuple[ReqState, Entry] | None]
+    ) -> AsyncGenerator[dict[str, Any]]:
+        """Pass SGLang's outputs on to the endpoint.
+
+        ``repeats``: each has the whole answer. ``ends``: see above; None if SGLang's code does not have all tokens.
+        """
+        try:
+            async for output in outputs:
+                if self._task is not None:
+                    await self._task
+                if repeats and self._passed:
+                    # The endpoint looks for what is new behind the text that it has got.
+                    output["text"] = self._seen + output["text"][len(self._seen) + self._passed :]
+                yield output
+                new = output["text"][len(self._seen) :] if repeats else output["text"]
+                self._seen = output["text"]
+                if new and self._finds_form(new):
+                    self.ends = ends()
+        finally:
+            self.close()
+            await outputs.aclose()
+
+    def _finds_form(self, text: str) -> bool:
+        """Take the form of an event from the last one of the endpoint, if that has this text.
+
+        If it has another one, a layer around the endpoint keeps it back, or this is no plain answer.
+        """
+        marked, event = self._name + _encode_json(text), self._connection.last
+        if event.count(marked) != 1 or not self._connection.takes_pieces:
+            return False
+        before, _, self._after = event.partition(marked)
+        self._before = before + self._name
+        return True
+
+    def write(self, text: str) -> None:
+        """Write an event with this text, at once if the client reads fast enough. The way has to be open."""
+        cycle = self._cycle
+        if not (text or self._tells_all):
+            return
+        if self._waiting or cycle.flow.write_paused:
+            self._waiting.append(text)
+            if self._task is None:
+                self._task = asyncio.get_running_loop().create_task(self._write_later())
+        elif not cycle.disconnected:
+            json = _encode_json(text)
+            size = len(self._before) + len(json) + len(self._after)
+            cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
+            self._connection.keep_alive.written_at = time.monotonic()
+
+    async def _write_later(self) -> None:
+        while self._waiting:
+            await self._cycle.flow.drain()  # until the client has read what was written, or has left
+            text = "".join(self._waiting)
+            self._waiting.clear()
+            self.write(text)
+        self._task = None
+
+    def close(self) -> None:
+        """Let the endpoint write from here on. To be called before SGLang's code gets another output."""
+        if self.ends is not None:
+            state, entry = self.ends
+            text = "".join(self.texts)
+            state.append_text(text)
+            state.output_ids.extend(entry.delivered[len(state.output_ids) :])
+            self._passed += len(text)
+            self.texts.clear()
+            self.ends = None
+
+
+class DirectLine:
+    """The short way of the tokens of one attempt: into the journal, and to the client's connection."""
+
+    __slots__ = ("_attempt", "_count", "_entry", "_journal", "_latency", "_request", "_stream")
+
+    def __init__(
+        self, journal: Journal, request: InFlight, stream: DirectStream, latency: RollingLatency, count: CountTokens
+    ) -> None:
+        """The attempt has had its first token. ``count``: for SGLang's metrics."""
+        self._request, self._entry, self._attempt = request, request.entry, request.entry.attempt
+        self._journal, self._stream, self._latency, self._count = journal, stream, latency, count
+
+    def give(self, text: str, tokens: Sequence[int], behind: int, now: float | None = None) -> bool:
+        """Give the client further tokens. Returns whether it did.
+
+        ``behind``: how many tokens come before them. ``now``: given by whoever handles a message of a group.
+        """
+        request, stream, entry = self._request, self._stream, self._entry
+        since, new, delivered = request.waits_since, len(tokens), entry.delivered
+        if (
+            stream.ends is None
+            or entry.attempt is not self._attempt
+            or len(delivered) != behind  # others are on their way as a message
+            or not new
+            or since is None
+        ):
+            return False
+        if now is None:
+            now = time.monotonic()
+            if now - since > LEAST:  # `Outputs` looks at all that stood still
+                return False
+        self._journal.deliver(entry, tokens)
+        stream.texts.append(text)
+        stream.write(text)
+        self._latency.tokens(now, now - since, new, False, new if request.holds_back else 1)
+        request.waits_since = now
+        if self._count is not None:
+            self._count(stream.ends[0], len(delivered))
+        return True

@@ -1,0 +1,58 @@
+"""Finds the streams of which SGLang's endpoints have to see no more than the first and the last tokens."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeAlias
+
+from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
+from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompletion
+
+from sglang_kevlar.core.outcome import outcome_of
+from sglang_kevlar.server.fast_path import SCOPE_KEY, DirectStream
+from sglang_kevlar.upstream.adapter import messages_api
+
+Method: TypeAlias = Callable[..., Awaitable[Any]]
+
+
+def install() -> None:
+    """Give these streams a `DirectStream`, in applications with `ClientConnections`."""
+    for owner, name, is_plain in (
+        (OpenAIServingChat, b"content", _is_plain_chat),
+        (OpenAIServingCompletion, b"text", _is_plain_completion),
+    ):
+        upstreams = owner._handle_streaming_request
+        if not hasattr(upstreams, "__wrapped__"):
+            owner._handle_streaming_request = _noting(upstreams, name, is_plain)
+
+
+def _noting(upstreams: Method, name: bytes, is_plain: Callable[[Any, Any], bool]) -> Method:
+    @functools.wraps(upstreams)
+    async def method(serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
+        outcome, connection = outcome_of(raw_request), raw_request.scope.get(SCOPE_KEY)
+        if outcome is not None and outcome.kept is None and connection is not None and is_plain(serving, request):
+            outcome.direct = DirectStream(connection, name)
+        return await upstreams(serving, adapted, request, raw_request)
+
+    return method
+
+
+def _is_plain(request: Any) -> bool:
+    options = request.stream_options
+    return (request.n or 1) == 1 and not (options and options.continuous_usage_stats)
+
+
+def _is_plain_chat(serving: Any, request: Any) -> bool:
+    return (
+        _is_plain(request)
+        and not request.logprobs
+        and not (serving.reasoning_parser and request.separate_reasoning)
+        and not serving._tool_call_parsing_active(request)
+        and not serving._should_return_output_ids(request)
+        and not messages_api.has_response_parser(serving, request)
+    )
+
+
+def _is_plain_completion(_: Any, request: Any) -> bool:
+    return _is_plain(request) and request.logprobs is None and not request.return_token_ids

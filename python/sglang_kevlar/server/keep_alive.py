@@ -1,0 +1,96 @@
+"""Keeps proxies from cutting a stream that stalls, as while its request waits for a worker group to restart.
+
+Common proxies close a connection after 50 to 60 s of silence. The bytes that are sent instead must be ignored by every
+client, so they depend on the stream's format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+
+from starlette.types import Message, Send
+
+from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.streams.resumable.run import RID_HEADER
+
+#: An outage stalls all streams at the same moment. So many get a keep-alive in one iteration of the event loop.
+AT_ONCE = 64
+
+_gate = Gate(AT_ONCE)
+
+
+def filler_for(start: Message) -> tuple[bytes, bytes] | None:
+    """The keep-alive of the response that begins with ``start``, and how its events end. None if it is no stream."""
+    headers = {name.lower(): value for name, value in start.get("headers", ())}
+    content_type = headers.get(b"content-type", b"")
+    if b"content-length" in headers or b"content-encoding" in headers:
+        return None
+    if content_type.startswith(b"application/x-ndjson"):
+        return b" ", b"\n"  # Ollama's clients parse every line as JSON, also an empty one
+    if not content_type.startswith(b"text/event-stream"):
+        return None
+    # SGLang's benchmark client parses a comment as JSON, so blank lines are the default. But once an event had an id,
+    # as in a resumable stream, OpenAI's and Anthropic's clients take a blank line for an event without data.
+    return b":\n" if RID_HEADER in headers else b"\n\n", b"\n\n"
+
+
+class KeepAlive:
+    """Sends the messages of one response, and a keep-alive between two events after ``interval_s`` of silence."""
+
+    __slots__ = ("_event_end", "_filler", "_interval_s", "_is_between_events", "_send", "_task", "_timer", "written_at")
+
+    def __init__(self, send: Send, interval_s: float) -> None:
+        """``interval_s``: 0 sends no keep-alive."""
+        self._send = send
+        self._interval_s = interval_s
+        self._filler = self._event_end = b""
+        #: false while a message is being sent, and after a piece that ends within an event
+        self._is_between_events = True
+        #: None unless a stream is under way
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        #: monotonic time of the last write; whoever writes to the connection past `send` sets it
+        self.written_at = 0.0
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            await self._send(message)
+            if self._interval_s and (found := filler_for(message)) is not None:
+                self._filler, self._event_end = found
+                self.written_at = time.monotonic()
+                self._check_in(self._interval_s)
+            return
+        if not message.get("more_body", False):
+            self.stop()
+        if self._timer is None or not (body := message.get("body", b"")):
+            await self._send(message)
+            return
+        self._is_between_events = False
+        await self._send(message)
+        self._is_between_events, self.written_at = body.endswith(self._event_end), time.monotonic()
+
+    def stop(self) -> None:
+        """To be called when the response has ended, in whatever way."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check_in(self, seconds: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
+
+    def _check(self) -> None:
+        left_s = self.written_at + self._interval_s - time.monotonic()
+        self._check_in(left_s if left_s > 0 else self._interval_s)
+        if left_s <= 0:
+            _gate.enter(self._begin_filler)
+
+    def _begin_filler(self) -> None:
+        if self._task is None or self._task.done():  # otherwise the client has not read the last one
+            self._task = asyncio.get_running_loop().create_task(self._send_filler())
+
+    async def _send_filler(self) -> None:
+        if self._timer is not None and self._is_between_events:
+            with contextlib.suppress(OSError, RuntimeError):  # the client has left, which the endpoint will notice
+                await self._send({"type": "http.response.body", "body": self._filler, "more_body": True})

@@ -1,0 +1,91 @@
+"""Sends long prompts to threads to be tokenized, since on the event loop they would hold up all streams.
+
+This module decides which texts are too long for the event loop or for the model. `server.tokenizer_threads` has the
+threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+
+import fastapi
+
+from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.server.tokenizer_threads import LONG, TextsFull, TextThreads
+from sglang_kevlar.upstream.adapter import frontend_api
+
+#: seconds after which a client that was refused may try again
+RETRY_AFTER = 5
+
+#: Whether the text that is tokenized now is a whole prompt. Otherwise its length cannot be checked: the processor of a
+#: multimodal model adds tokens to the text.
+_is_whole_prompt: contextvars.ContextVar[bool] = contextvars.ContextVar("is_whole_prompt", default=False)
+#: A prompt is taken for too long if each token of the context would have to stand for more characters than this. The
+#: longest tokens, of white space, have 128.
+MOST_CHARACTERS_OF_A_TOKEN = 256
+
+
+class LongPrompts:
+    """Tokenizes texts for the tokenizer manager, and refuses those that cannot fit into the model's context."""
+
+    def __init__(self, manager: Any) -> None:
+        """``manager`` is the tokenizer manager, after upstream's ``__init__``."""
+        # The processor of a multimodal model uses the same tokenizer, and changes its padding.
+        self.threads = TextThreads(manager.tokenizer, settings_change=manager.processor is not None)
+        self._manager = manager
+
+    def begin(self, request: Any) -> None:
+        """To be called before the request is tokenized. Raises ValueError if its text is too long for the model.
+
+        Upstream raises the same error, but only after it has tokenized the whole text, which may take minutes and
+        gigabytes.
+        """
+        whole = isinstance(request.text, str) and not request.contains_mm_input()
+        _is_whole_prompt.set(whole)
+        if whole and request.input_ids is None and request.input_embeds is None:
+            self.check_length(len(request.text) // MOST_CHARACTERS_OF_A_TOKEN, "at least ")
+
+    async def tokenize(
+        self,
+        upstreams: Callable[..., Coroutine[Any, Any, Any]],
+        texts: Any,
+        is_cross_encoder: bool,
+        outcome: RequestOutcome | None,
+    ) -> Any:
+        """Call ``upstreams``, upstream's `_tokenize_texts`, in a thread if the texts are long."""
+        characters = _characters(texts)
+        # Upstream's batching of single texts (--enable-dynamic-batch-tokenizer) uses a thread already.
+        batched = self._manager.async_dynamic_batch_tokenizer is not None and isinstance(texts, str)
+        if characters < LONG or batched or self._manager.tokenizer is None:
+            return await upstreams(texts, is_cross_encoder)
+        check = self.check_length if _is_whole_prompt.get() else None
+        with refusals_told_to(outcome):
+            return await self.threads.finish(
+                upstreams, texts, is_cross_encoder, characters=characters, check_length=check
+            )
+
+    def check_length(self, tokens: int, at_least: str = "") -> None:
+        """Raise ValueError when a prompt is too long, with the message of upstream's `_validate_one_request`."""
+        if self._manager.allow_auto_truncate:
+            return
+        if refusal := frontend_api.why_too_long(self._manager, tokens, at_least):
+            raise ValueError(refusal)
+
+
+@contextlib.contextmanager
+def refusals_told_to(outcome: RequestOutcome | None) -> Iterator[None]:
+    """Turn TextsFull into an error response with status 503, even when upstream has begun a stream by then."""
+    try:
+        yield
+    except TextsFull as full:
+        if outcome is not None:
+            outcome.fail(Failure(503, str(full), "queue_full", RETRY_AFTER))
+        raise fastapi.HTTPException(503, str(full), {"Retry-After": str(RETRY_AFTER)}) from full
+
+
+def _characters(texts: Any) -> int:
+    """Length of a text, or of all texts in a list of texts or of pairs of texts."""
+    return len(texts) if isinstance(texts, str) else sum(map(_characters, texts or ()))

@@ -1,0 +1,100 @@
+"""Ends an answer with an error, however much of it the client has got."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from starlette.types import Message, Receive, Scope, Send
+
+from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.server import connections
+from sglang_kevlar.server.error_formats import error_event, framing_of, refusal
+
+#: content types of streams of events
+STREAM_TYPES = (b"text/event-stream", b"application/x-ndjson")
+
+
+def is_stream(start: Message) -> bool:
+    """Whether the response that begins with this message is a stream of events."""
+    for name, value in start.get("headers", ()):
+        if name.lower() == b"content-type":
+            return bool(value.startswith(STREAM_TYPES))
+    return False
+
+
+class BegunAnswer:
+    """Stands between whoever answers and the client, and remembers what an error event has to repeat."""
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._scope = scope
+        self._receive = receive
+        self._send = send
+        #: None before the client has got anything
+        self.start: Message | None = None
+        self._first = self._last = b""
+        self.complete = False
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            self.start = message
+        else:
+            self._last = message.get("body", b"") or self._last
+            self._first = self._first or self._last
+            self.complete = not message.get("more_body", False)
+        await self._send(message)
+
+    async def fail(self, failure: Failure, before: bytes = b"") -> None:
+        """``before``: further lines of the event in a stream."""
+        if self.complete:
+            return
+        if self.start is None:
+            await refusal(self._scope, failure)(self._scope, self._receive, self._send)
+        elif is_stream(self.start):
+            if self._last and not self._last.endswith(b"\n"):
+                before = b"\n\n" + before  # the client has got half an event
+            event = error_event(framing_of(self._scope), failure, self._first, self._last)
+            await self._send({"type": "http.response.body", "body": before + event, "more_body": False})
+        # Else our HTTP server closes the connection, and the client misses the rest.
+
+
+class PassedAnswers:
+    """Answers that other processes make, and that pass through this one. At the end of this one they are cut."""
+
+    def __init__(self) -> None:
+        self._open: dict[asyncio.Timeout, None] = {}
+        #: what new ones are told; None while this process takes them
+        self._refused: Failure | None = None
+        self._why: Failure | None = None
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    async def run(
+        self, scope: Scope, receive: Receive, send: Send, pass_on: Callable[[BegunAnswer], Awaitable[None]]
+    ) -> None:
+        """Let ``pass_on`` send the answer, until `cut` is called."""
+        answer = BegunAnswer(scope, receive, send)
+        if self._refused is not None and connections.is_late():
+            await answer.fail(self._refused)
+            return
+        limit = asyncio.timeout(None)
+        self._open[limit] = None
+        try:
+            async with limit:
+                await pass_on(answer)
+        except TimeoutError:
+            if self._why is None or not limit.expired():
+                raise
+            await answer.fail(self._why)
+        finally:
+            del self._open[limit]
+
+    def refuse(self, why: Failure) -> None:
+        """Take no further ones."""
+        self._refused = why
+
+    def cut(self, why: Failure) -> None:
+        self._why = why
+        for limit in self._open:
+            limit.reschedule(0.0)

@@ -1,0 +1,202 @@
+"""Gives the outputs of worker groups to upstream's code, which makes answers of them, and adds how requests moved."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from operator import length_hint
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, GenerateReqInput
+from sglang.srt.managers.tokenizer_manager import ReqState
+from sglang.srt.runtime_context import get_observability
+
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.output_processor import FENCED_RID
+from sglang_kevlar.core.response_sink import BatchOutput, ClientSide
+from sglang_kevlar.observability.events import Redirect
+from sglang_kevlar.server.tracing import redirect_span
+from sglang_kevlar.upstream.adapter import frontend_api
+from sglang_kevlar.upstream.state import unlisted_attributes
+from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+
+if TYPE_CHECKING:
+    from sglang_kevlar.router.relay.compatibility import PlainSide
+
+logger = logging.getLogger(__name__)
+Json: TypeAlias = dict[str, Any]
+
+#: An observability step may fail at every token. It logs at most one failure in this time.
+LOG_INTERVAL_S = 10.0
+
+
+@dataclass
+class _GoesOn:
+    """What upstream's metrics read of an output that is not the last one."""
+
+    completion_tokens: list[int]
+    finished_reasons: tuple[None] = (None,)
+
+
+class _Rows(list[str]):
+    """The request ids of a batch. Tells which row a loop over them has reached, at no cost for each row."""
+
+    _iterator: Iterator[str] | None = None
+
+    def __iter__(self) -> Iterator[str]:
+        iterator = super().__iter__()
+        self._iterator = self._iterator or iterator
+        return iterator
+
+    @property
+    def current(self) -> int | None:
+        """None before the first loop has begun."""
+        return None if self._iterator is None else len(self) - length_hint(self._iterator) - 1
+
+
+#: when each observability step last logged a failure
+_logged_at: dict[str, float] = {}
+
+
+def _log_skipped(step: str, error: Exception) -> None:
+    now = time.monotonic()
+    if now - _logged_at.get(step, -LOG_INTERVAL_S) >= LOG_INTERVAL_S:
+        _logged_at[step] = now
+        logger.error("A request is missing from the %s. Its response is not affected", step, exc_info=error)
+
+
+class AnswerSide(frontend_api.TokenizerManager, ClientSide):
+    """The part of `KevlarTokenizerManager` that `core.output_processor` and `core.dispatcher` call for each request."""
+
+    failover: Failover
+    rolling: WeightsUnderWay
+    #: None without external workers
+    plain: PlainSide | None = None
+
+    @cached_property
+    def _unrestored_state(self) -> str:
+        """Why no response that our own groups resume is known to be exact; empty with every supported SGLang."""
+        new = unlisted_attributes() if self.plan.kevlar.worker_groups else []
+        return f"this SGLang release has request state that is not restored: {', '.join(new)}" if new else ""
+
+    async def deliver(self, batch: BatchOutput) -> None:
+        """An exception at one row of the batch ends that request alone."""
+        marked = self.failover.requests.redirected or self.rolling.under_way or self.plain is not None
+        if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
+            # Upstream calls `update_request_meta_info`, where we add to the answers, only if there is such a value.
+            batch.customized_info = {}
+        rids = batch.rids
+        states = list(map(self.rid_to_state.get, rids))
+        while True:
+            batch.rids = rows = _Rows(rids)
+            try:
+                await self._handle_batch_output(batch)
+                return
+            except Exception as error:
+                if (failed := rows.current) is None:
+                    raise  # before the first row, so no request is the cause
+                for state in states[:failed]:  # SGLang wakes their endpoints only at the end of its loop
+                    if state is not None and state.out_list:
+                        state.event.set()
+                if (state := states[failed]) is not None:
+                    self.rid_to_state.setdefault(rids[failed], state)  # SGLang forgets a request at its last output
+                self.failover.requests.fail(rids[failed], error)
+                rids = [FENCED_RID] * (failed + 1) + rids[failed + 1 :]
+
+    # ---- observability, which SGLang runs inside that loop, and whose failure no client should notice
+
+    def keep_allowed_labels(self, request: Any) -> None:
+        """Drop custom metric labels that the server does not have, as SGLang's OpenAI endpoints do."""
+        if isinstance(request, GenerateReqInput) and isinstance(request.custom_labels, dict):
+            allowed = get_observability().tokenizer_metrics_allowed_custom_labels or ()
+            request.custom_labels = {name: value for name, value in request.custom_labels.items() if name in allowed}
+
+    def collect_metrics(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            super().collect_metrics(*args, **kwargs)
+        except Exception as error:
+            _log_skipped("metrics", error)
+
+    def dump_requests(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            super().dump_requests(*args, **kwargs)
+        except Exception as error:
+            _log_skipped("request dump", error)
+
+    def record_request_for_crash_dump(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            super().record_request_for_crash_dump(*args, **kwargs)
+        except Exception as error:
+            _log_skipped("crash dump", error)
+
+    def convert_to_span_attrs(self, *args: Any, **kwargs: Any) -> Json:
+        try:
+            return dict(super().convert_to_span_attrs(*args, **kwargs))
+        except Exception as error:
+            _log_skipped("trace", error)
+            return {}
+
+    def _count_tokens(self, state: ReqState, tokens: int) -> None:
+        if state.obj.log_metrics:
+            self.collect_token_metrics(state, _GoesOn([tokens]))
+
+    def finish_aborted(self, abort: AbortReq) -> None:
+        state, request = self.rid_to_state.get(abort.rid), self.failover.requests.in_flight.get(abort.rid)
+        if request is not None and request.direct is not None:
+            request.direct.close()
+        try:
+            self._handle_abort_req(abort)
+        except Exception:
+            logger.exception("Request %r ends without its partial output, which could not be converted", abort.rid)
+            if state is not None:
+                self._finish_empty(abort, state)
+            return
+        if state is None:
+            return
+        entry = self.failover.requests.journal.get(abort.rid)
+        if entry is not None and entry.delivered:
+            # Upstream expects such an abort only before the first token, and reports no token counts.
+            meta_info = state.out_list[-1]["meta_info"]
+            meta_info.update(prompt_tokens=entry.prompt_tokens, cached_tokens=entry.cached_tokens)
+        if isinstance(state.obj, GenerateReqInput) and state.obj.stream and self.incremental_streaming_output:
+            # Upstream repeats the whole text and the last token here. A client that gets increments would append both.
+            state.out_list[-1].update(text="", output_ids=[])
+
+    def _finish_empty(self, abort: AbortReq, state: ReqState) -> None:
+        self.rid_to_state.pop(abort.rid, None)
+        reason = abort.finished_reason or {"type": "abort", "message": abort.abort_message or "Aborted"}
+        meta_info = {"id": abort.rid, "finish_reason": reason, "prompt_tokens": 0, "completion_tokens": 0}
+        state.out_list.append({"text": "", "output_ids": [], "meta_info": meta_info})
+        state.finished = True
+        state.event.set()
+
+    def delivered_text(self, rid: str) -> str:
+        state = self.rid_to_state.get(rid)
+        return "" if state is None else state.get_text()
+
+    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+        state = self.rid_to_state.get(rid) if self.enable_trace else None
+        try:
+            if state is not None:
+                redirect_span(state.time_stats.trace_ctx, redirect)
+        except Exception as error:
+            _log_skipped("trace", error)
+
+    def update_request_meta_info(
+        self, meta_info: Json, state: ReqState, customized_info: Json, index: int, finish_reason: Json | None
+    ) -> None:
+        super().update_request_meta_info(meta_info, state, customized_info, index, finish_reason)
+        entry = self.failover.requests.journal.get(meta_info["id"])
+        if entry is not None and (version := self.rolling.version_of(entry.weights)) is not None:
+            # Upstream has put in the version that new requests begin with. This request may have begun with another.
+            meta_info["weight_version"] = version
+        request = self.failover.requests.in_flight.get(meta_info["id"])
+        if request is not None and request.worker_meta is not None:
+            request.worker_meta.add_to(meta_info)
+        if entry is not None and entry.redirects:
+            meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
+            if approximate := entry.approximate or self._unrestored_state:
+                meta_info["kevlar"]["approximate"] = approximate

@@ -1,0 +1,213 @@
+"""Keeps one session with each other frontend. Of two frontends, the one whose name sorts first dials the other.
+
+Where the name of a Service stands for all frontends, nobody knows who is at an address. So each dials all of them, and
+leaves those that are to dial it.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from sglang_kevlar.cluster.dialler import Dialler
+from sglang_kevlar.cluster.keys import ClusterKey
+from sglang_kevlar.cluster.listener import Listener
+from sglang_kevlar.cluster.lookup import Lookup
+from sglang_kevlar.cluster.protocol import (
+    Configuration,
+    GroupState,
+    Identity,
+    OutputsMessage,
+    RequestsMessage,
+    WelcomeMessage,
+)
+from sglang_kevlar.cluster.sessions.group_session import GroupSession
+from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined, NotJoined
+from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
+
+if TYPE_CHECKING:
+    from sglang_kevlar.streams.peers.records import PeerRecords
+
+logger = logging.getLogger(__name__)
+
+#: Messages are sent together in payloads of at most this many bytes, unless one message is longer.
+PIECE = 4 << 20
+#: Sessions were made for worker groups, and expect an epoch. Frontends have none.
+_EPOCH = 0
+_STATE = GroupState(epoch=_EPOCH, phase="ready")
+#: seconds after which an address is dialled again where a frontend was that is to dial this one: another may have it
+DIAL_AGAIN = 60.0
+
+
+class PeerLinks:
+    """All sessions with other frontends. Call its methods on the event loop's thread only."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        addresses: Mapping[str, str],
+        configuration: Configuration,
+        cluster_key: ClusterKey | None,
+        listener: Listener,
+        handler: PeerRecords,
+        tick: float = TICK,
+        service: str | None = None,
+    ) -> None:
+        """``addresses`` says where each other frontend listens, by its name. ``identity`` is this frontend's. The
+        ``handler`` is told what happens on the sessions. ``service``: HOST:PORT that stands for all frontends, whose
+        names nobody knows."""
+        self._identity = identity
+        self._addresses = addresses
+
+        def dialler_of(key: str, address: str) -> Dialler:
+            end = GroupSession(identity, configuration, _STATE, time.monotonic())
+            return Dialler(address, cluster_key, end, functools.partial(self._on_dialled, key), tick=tick)
+
+        self._dialler_of = dialler_of
+        self._lookup = None if service is None else Lookup([service], self._connected, self._dial)
+        self._listener = listener
+        self._handler = handler
+        #: by name, or by address with a service
+        self._diallers = {
+            name: self._dialler_of(name, address) for name, address in addresses.items() if name > identity.name
+        }
+        #: the frontends that were dialled and have a session: the keys of their diallers by name
+        self._dialled: dict[str, str] = {}
+        #: addresses of those that are to dial this one, or are this one, and since when that is known
+        self._left: dict[str, float] = {}
+        #: why others refuse this one, by name
+        self._refusals: dict[str, str] = {}
+        #: the frontends that dialled this one: their names by session, and their sessions by name
+        self._names: dict[str, str] = {}
+        self._sessions: dict[str, str] = {}
+
+    def start(self) -> None:
+        for dialler in self._diallers.values():
+            dialler.start()
+        if self._lookup is not None:
+            self._lookup.start()
+
+    def close(self) -> None:
+        if self._lookup is not None:
+            self._lookup.close()
+        for dialler in self._diallers.values():
+            dialler.close("the frontend ends")
+
+    def _connected(self) -> list[str]:
+        return list(self._dialled.values())
+
+    def _dial(self, addresses: list[str]) -> None:
+        """Dial the frontends at these addresses, and no others."""
+        now = time.monotonic()
+        for address in list(self._diallers):
+            if address not in addresses or now - self._left.get(address, now) > DIAL_AGAIN:
+                self._diallers.pop(address).close("the address is none of --peers any more")
+                self._left.pop(address, None)
+        for address in addresses:
+            if address not in self._diallers:
+                dialler = self._diallers[address] = self._dialler_of(address, address)
+                dialler.start()
+
+    def send(self, name: str, messages: list[PeerMessage]) -> None:
+        """Send messages to a frontend. They are dropped if there is no session with it."""
+        pieces: list[bytes] = []
+        size = 0
+        for message in messages:
+            piece = encode(message)
+            if pieces and size + len(piece) > PIECE:
+                self._send_pieces(name, pieces)
+                pieces, size = [], 0
+            pieces.append(piece)
+            size += len(piece)
+        self._send_pieces(name, pieces)
+
+    def reject(self, name: str, problem: str) -> None:
+        """End the session with a frontend that sent something impossible. A new session then begins from the start."""
+        if (session := self._sessions.get(name)) is not None:
+            self._listener.end(session, problem)
+        elif name in self._dialled:
+            self._diallers[self._dialled[name]].reject(problem)
+
+    def _send_pieces(self, name: str, pieces: list[bytes]) -> None:
+        payload = msgspec.msgpack.encode([msgspec.Raw(piece) for piece in pieces])
+        try:
+            if (session := self._sessions.get(name)) is not None:
+                self._listener.requests(session, _EPOCH, payload)
+            elif name in self._dialled:
+                self._diallers[self._dialled[name]].outputs(_EPOCH, payload)
+        except ValueError as too_large:
+            self.reject(name, str(too_large))
+
+    def on_session(self, event: Event) -> bool:
+        """Act on an event of the listener. Returns False if it belongs to a session with a worker group."""
+        if isinstance(event, Joined) and event.identity.kind == "frontend":
+            name = event.identity.name
+            if name == self._identity.name or (self._lookup is None and name not in self._addresses):
+                self._listener.end(event.session, f"frontend {self._identity.name} has no {name} in its --peers")
+            elif name > self._identity.name:
+                self._listener.end(event.session, f"frontend {self._identity.name} dials {name}, not the other way")
+            else:
+                self._names[event.session] = name
+                self._sessions[name] = event.session
+                self._joined(event.identity)
+        elif getattr(event, "session", None) not in self._names:
+            return False
+        elif isinstance(event, OutputsMessage):
+            self._arrived(self._names[event.session], event.payload)
+        elif isinstance(event, Ended):
+            name = self._names.pop(event.session)
+            del self._sessions[name]
+            self._ended(name, event)
+        return True
+
+    def _on_dialled(self, key: str, event: Event) -> None:
+        """``key``: of the dialler."""
+        if isinstance(event, WelcomeMessage):
+            self._welcomed(key, event.identity)
+        elif isinstance(event, NotJoined) and event.retry_s is None and self._refusals.get(key) != event.reason:
+            self._refusals[key] = event.reason  # it is tried again and again
+            logger.error("frontend %s refuses this one for good: %s", key, event.reason)
+        name = next((name for name, used in self._dialled.items() if used == key), None)
+        if name is not None and isinstance(event, RequestsMessage):
+            self._arrived(name, event.payload)
+        elif name is not None and isinstance(event, Ended):
+            del self._dialled[name]
+            self._ended(name, event)
+
+    def _welcomed(self, key: str, peer: Identity | None) -> None:
+        if peer is not None and self._lookup is not None and peer.name <= self._identity.name:
+            self._left[key] = time.monotonic()
+            self._diallers[key].leave(f"frontend {peer.name} dials {self._identity.name}, not the other way")
+        elif peer is None or peer.kind != "frontend" or (self._lookup is None and peer.name != key):
+            found = "no frontend with --peers" if peer is None else f"frontend {peer.name}"
+            logger.error("--peers: at %s there is %s, not %s", self._addresses.get(key, key), found, key)
+            self._diallers[key].reject(f"it is not {key}")
+        else:
+            self._dialled[peer.name] = key
+            self._joined(peer)
+
+    def _joined(self, peer: Identity) -> None:
+        logger.info("connected to frontend %s (%s)", peer.name, peer.url.partition("#")[0])
+        self._handler.joined(peer)
+
+    def _arrived(self, name: str, payload: bytes) -> None:
+        try:
+            messages = decoder.decode(payload)
+        except (msgspec.MsgspecError, ValueError) as error:
+            self.reject(name, f"records that cannot be read: {error}"[:300])
+            return
+        try:
+            self._handler.arrived(name, messages)
+        except Exception:
+            # Without a new session, the other frontend would wait for ever for these messages to be acknowledged.
+            logger.exception("the messages of frontend %s cannot be taken in", name)
+            self.reject(name, "its messages cannot be taken in")
+
+    def _ended(self, name: str, event: Ended) -> None:
+        logger.warning("the session with frontend %s ended: %s: %s", name, event.kind, event.reason)
+        self._handler.left(name)

@@ -1,0 +1,136 @@
+"""Connects a frontend to the others that --peers names."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import secrets
+import ssl
+from typing import TYPE_CHECKING, Any
+
+from sglang_kevlar.cluster import hosts, keys, sockets
+from sglang_kevlar.cluster.listener import Listener
+from sglang_kevlar.cluster.protocol import Configuration, Identity
+from sglang_kevlar.cluster.sessions.frontend_session import Sessions
+from sglang_kevlar.cluster.sessions.link import TICK
+from sglang_kevlar.config import address_flags
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.streams.peers.forward import UNIX
+from sglang_kevlar.streams.peers.links import PeerLinks
+from sglang_kevlar.streams.peers.records import PeerRecords
+from sglang_kevlar.streams.peers.takeover import KeptPeers
+from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.version import __version__
+
+if TYPE_CHECKING:
+    from sglang_kevlar.cluster.source import GroupSessions
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between two ticks of sessions on one host, where the end of a process is known at once. There may be many
+#: sessions, and ticks are most of what they cost.
+BESIDE_TICK = 0.25
+
+#: These addresses mean "listen on all interfaces", and cannot be connected to.
+_ANY = ("0.0.0.0", "::", "[::]", "*", "")
+
+
+def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
+    """The name and address of this frontend process, or None without --peers."""
+    args = plan.kevlar
+    if args.frontend_name is None or args.listen is None:
+        return None
+    # The HTTP server listens at --host, which may be of another network than --advertise.
+    addresses = [plan.host, args.advertise or "", address_flags.address(args.listen)[0]]
+    own = plan.host if keys.is_loopback(plan.host) else "127.0.0.1"
+    host = next((host for host in addresses if host not in _ANY and not keys.is_loopback(host)), own)
+    if keys.is_loopback(plan.host) and host != own:
+        logger.warning("--host %s: frontends on other hosts cannot pass on requests to this one", plan.host)
+    certificate = server_args.ssl_certfile
+    at = f"[{host}]" if ":" in host and not host.startswith("[") else host
+    url = f"{'https' if certificate else 'http'}://{at}:{plan.port}"
+    if certificate and not server_args.enable_ssl_refresh:  # a renewed one has another digest
+        url += f"#{_digest_of(certificate)}"
+    return Identity(
+        kind="frontend",
+        name=args.frontend_name,
+        host=args.host_label or hosts.label(),
+        instance=secrets.token_hex(4),
+        url=url,
+    )
+
+
+def _digest_of(certificate: str) -> str:
+    """Of the first certificate in a file, which is the server's own."""
+    with open(certificate, encoding="utf-8") as file:
+        _, begin, rest = file.read().partition(ssl.PEM_HEADER)
+    own = begin + rest.partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
+
+
+def start_beside(plan: LaunchPlan, paths: Paths, runs: KeptRuns, app: Any) -> KeptPeers:
+    """The same for the frontends of one launch, which all have the same configuration."""
+    identity = Identity(
+        kind="frontend",
+        name=_beside(paths.frontend),
+        host="here",
+        instance=secrets.token_hex(4),
+        url=f"{UNIX}{paths.passed_on}",
+    )
+    configuration = Configuration(
+        version=__version__, upstream=plan.upstream, model="", model_digest=plan.launch_id, tp=plan.tp_size,
+        pp=plan.pp_size, dtype="", kv_cache_dtype="", page_size=1, context_length=1,
+    )  # fmt: skip
+    sessions = Sessions(identity.name, configuration, plan.kevlar.lease, identity=identity)
+    addresses = {
+        _beside(number): f"{sockets.UNIX}{Paths(paths.run_dir, number).peers}" for number in range(plan.frontends)
+    }
+    own = addresses.pop(identity.name)
+    listener = Listener(own, None, sessions, lambda event: peers.links.on_session(event), BESIDE_TICK)
+    peers = _connect(plan, identity, addresses, configuration, None, listener, runs, app, BESIDE_TICK)
+    peers.records.end_together = True
+    listener.start()
+    peers.links.start()
+    return peers
+
+
+def _beside(number: int) -> str:
+    """The name of a frontend for the others of its launch. Two digits, because of two names the lesser one dials."""
+    return f"frontend{number:02}"
+
+
+def start(plan: LaunchPlan, identity: Identity, sessions: GroupSessions, runs: KeptRuns, app: Any) -> KeptPeers:
+    """To be called on the event loop, after ``sessions`` has started and before the HTTP server answers."""
+    args = plan.kevlar
+    assert args.peers is not None and plan.configuration is not None
+    service = address_flags.peer_service(args.peers)
+    addresses = {} if service else address_flags.peer_addresses(args.peers)
+    others = {name: at for name, at in addresses.items() if name != identity.name}
+    key = keys.load(args.cluster_key_file)
+    peers = _connect(plan, identity, others, plan.configuration, key, sessions.listener, runs, app, service=service)
+    sessions.links = peers.links
+    peers.links.start()
+    return peers
+
+
+def _connect(
+    plan: LaunchPlan,
+    identity: Identity,
+    others: dict[str, str],
+    configuration: Configuration,
+    key: keys.ClusterKey | None,
+    listener: Listener,
+    runs: KeptRuns,
+    app: Any,
+    tick: float = TICK,
+    service: str | None = None,
+) -> KeptPeers:
+    args = plan.kevlar
+    expected = others if service is None else [service]  # until some have told what they have
+    records = PeerRecords(identity.name, identity.instance, expected, args.stream_memory << 20, args.stream_retention)
+    links = PeerLinks(identity, others, configuration, key, listener, records, tick, service)
+    peers = KeptPeers(runs, records, links, app)
+    records.links = links
+    records.take_up, records.abandon = peers.take_up_all, runs.abandon
+    runs.recorder, runs.elsewhere = records, peers
+    return peers

@@ -1,0 +1,106 @@
+"""The endpoints ``/kevlar/requests/{rid}``, the state of a kept request, and ``.../stream``, the rest of its answer."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from fastapi import FastAPI, Request
+from fastapi.responses import JSONResponse, Response
+from starlette.types import Receive, Scope, Send
+
+from sglang_kevlar.core.outcome import Refused, outcome_of
+from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.streams.resumable.middleware import TRIES, attachable, index_behind, principal_of, rest_of
+from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.run import Answered, MovedAway, Run
+from sglang_kevlar.streams.resumable.sse import BadId, parse_position
+
+
+def install(app: FastAPI, runs: KeptRuns) -> None:
+    async def state(request: Request, rid: str) -> Response:
+        def describe(run: Run) -> Response:
+            expires, last = runs.expires_in(run), run.kept.log.last
+            return JSONResponse(
+                {
+                    "rid": rid,
+                    "state": "ended" if run.kept.ended else "running",
+                    "clients": run.kept.clients,
+                    "tokens": run.offset(),
+                    "last_event": None if last is None or not run.numbered else run.id_of(last),
+                    "expires_in_s": None if expires is None else round(expires, 1),
+                }
+            )
+
+        return _Answer(runs, request, rid, describe)
+
+    async def stream(request: Request, rid: str) -> Response:
+        if (outcome := outcome_of(request)) is not None:
+            # `OutcomeMiddleware` holds a stream back until the first token, which is not needed for a recorded one.
+            outcome.first_token = True
+        return _Answer(runs, request, rid, lambda run: rest_of(run, _index(run, request), request.headers))
+
+    app.add_api_route("/kevlar/requests/{rid}", state, methods=["GET"])
+    app.add_api_route("/kevlar/requests/{rid}/stream", stream, methods=["GET"])
+
+
+class _Answer(Response):
+    """Finds the run with this id, here or at another frontend, and answers with what ``respond`` makes of it."""
+
+    def __init__(self, runs: KeptRuns, request: Request, rid: str, respond: Callable[[Run], Response]) -> None:
+        """``respond`` may raise Refused."""
+        super().__init__()
+        self._runs = runs
+        self._principal = principal_of(request.headers)
+        self._last_id = request.headers.get("last-event-id")
+        self._rid = rid
+        self._respond = respond
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        for _ in range(TRIES):
+            try:
+                response = self._respond(await self._run(scope, receive, send))
+            except Answered:
+                return
+            except Refused as refused:
+                response = own_refusal(refused.failure)
+            with contextlib.suppress(MovedAway):
+                await response(scope, receive, send)
+                return
+        moving = Refused(503, "several frontends have begun this request: try again", 1)
+        await own_refusal(moving.failure)(scope, receive, send)
+
+    async def _run(self, scope: Scope, receive: Receive, send: Send) -> Run:
+        """Raises Refused, and Answered."""
+        found = self._runs.find_rid(self._principal, self._rid)
+        if (others := self._runs.elsewhere) is not None:
+            search = (found, None, self._rid, self._principal, self._last_id, True)
+            found = await others.find(*search, scope, b"", receive, send)
+        if found is None:
+            raise Refused(404, f"no request {self._rid[:128]} is kept here")
+        run = attachable(found)
+        await run.come_to(self._last_id)
+        return run
+
+
+def _index(run: Run, request: Request) -> int:
+    """Where in the run's events to begin. Raises Refused.
+
+    ``Last-Event-ID`` counts more than the parameter ``from``: a browser sends it when it connects again to the same
+    URL.
+    """
+    last_id, start = request.headers.get("last-event-id"), request.query_params.get("from")
+    if last_id is not None:
+        return index_behind(run, last_id)
+    if start is None:
+        return 0
+    try:
+        position = parse_position(start)
+    except BadId as error:
+        raise Refused(400, f"from: {error}") from None
+    last = run.kept.log.last
+    if position > (0, 0) and not (run.numbered or run.start is None):
+        raise Refused(400, f"the response of request {run.kept.rid} has no events: it can only be read from the start")
+    if position > (0, 0) and (last is None or position > last):
+        raise Refused(409, f"from: request {run.kept.rid} has not come to {start}")
+    return run.kept.log.from_position(position)

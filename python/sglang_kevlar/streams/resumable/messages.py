@@ -1,0 +1,36 @@
+"""Encodes the outputs of a kept request, so that another frontend can decode them and go on with the request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
+
+from sglang_kevlar.cluster import wire
+from sglang_kevlar.cluster.batches import UnknownShape, cut
+from sglang_kevlar.core.response_sink import BatchOutput
+from sglang_kevlar.streams.resumable.progress import Progress
+
+
+def write(batch: BatchOutput, kept: Mapping[int, Progress]) -> None:
+    """Record the outputs of kept requests. ``kept`` has the progress of each, by its row in ``batch``."""
+    owners = [row if row in kept else None for row in range(len(batch.rids))]
+    try:
+        parts = cut(batch, owners)
+    except UnknownShape as problem:
+        for progress in kept.values():
+            progress.unrecordable = f"its output cannot be recorded: {problem}"
+        return
+    for row, message in parts.items():
+        try:
+            kept[row].messages.append(wire.encode(message))
+        except wire.NotForNetwork as problem:
+            kept[row].unrecordable = f"its output cannot be recorded: {problem}"
+
+
+def read(message: bytes) -> BatchStrOutput | BatchTokenIDOutput:
+    """Decode a recorded output. Raises `wire.NotForNetwork` if it is not the output of one request."""
+    batch = wire.decode_answer(message)
+    if not isinstance(batch, BatchStrOutput | BatchTokenIDOutput) or len(batch.rids) != 1:
+        raise wire.NotForNetwork(f"{type(batch).__name__} is not the output of one request")
+    return batch

@@ -1,0 +1,115 @@
+"""Finds the run of a kept request, and ends runs that no client has come back for in time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from starlette.types import ASGIApp, Scope
+
+from sglang_kevlar.streams.resumable.lineage import Lineage
+from sglang_kevlar.streams.resumable.progress import Recorded
+from sglang_kevlar.streams.resumable.retention import Gone, Kept, KeptRequests
+from sglang_kevlar.streams.resumable.run import ABORT_GRACE, Run
+
+if TYPE_CHECKING:
+    from sglang_kevlar.streams.peers.records import PeerRecords
+    from sglang_kevlar.streams.peers.takeover import KeptPeers
+
+#: seconds between two looks for what has expired
+SWEEP = 0.5
+
+
+class KeptRuns:
+    """All kept requests of this frontend. Call its methods on the event loop's thread only."""
+
+    def __init__(self, retention: float, memory: int, recorder: PeerRecords | None = None) -> None:
+        self.requests = KeptRequests(retention, memory)
+        #: the application that answers kept requests: all middleware and endpoints inside `KeptMiddleware`
+        self.endpoints: ASGIApp | None = None
+        #: the other frontends, or None without --peers
+        self.elsewhere: KeptPeers | None = None
+        #: records the runs for the other frontends, or None without --peers
+        self.recorder = recorder
+        self._runs: dict[Kept, Run] = {}
+        self._sweeper: asyncio.TimerHandle | None = None
+
+    def find(self, principal: str, key: str) -> Run | Gone | None:
+        return self._run(self.requests.find(principal, key))
+
+    def find_rid(self, principal: str, rid: str) -> Run | Gone | None:
+        return self._run(self.requests.find_rid(principal, rid))
+
+    def _run(self, found: Kept | Gone | None) -> Run | Gone | None:
+        return self._runs[found] if isinstance(found, Kept) else found
+
+    def begin(
+        self, principal: str, key: str, rid: str, digest: bytes, body: int, lineage: Lineage | None = None
+    ) -> Run:
+        """Create a run, which `serve` then starts. ``body`` is the length of its body. Raises NoRoom, RidTaken."""
+        now = asyncio.get_running_loop().time()
+        kept = self.requests.add(principal, key, rid, digest, body, now)
+        run = self._runs[kept] = Run(kept, self.requests, lineage)
+        if self._sweeper is None:
+            self._sweep()
+        return run
+
+    def serve(self, run: Run, app: ASGIApp, scope: Scope, body: bytes, recorded: Recorded | None = None) -> None:
+        run.begin(scope, body, self.recorder, recorded)
+        run.task = asyncio.create_task(run.serve(app, scope))
+
+    def abandon(self, principal: str, rid: str, why: str) -> None:
+        """End a run because another frontend has the same request. Clients that ask for it are sent there."""
+        kept = self.requests.find_rid(principal, rid)
+        if isinstance(kept, Kept):
+            run = self._runs[kept]
+            run.moved_away = True
+            self.requests.forget(kept, why)
+            self._end(run)
+            self._drop_record(run, why)
+
+    def drain(self) -> None:
+        """To be called when the server shuts down: runs without a client end soon, or go on at another frontend."""
+        if self.recorder is None or not self.recorder.outlive_this:
+            self.requests.drain()
+
+    @property
+    def for_others(self) -> list[Run]:
+        """The runs with which other frontends can go on when this one ends."""
+        return [run for run in self._runs.values() if run.may_go_on_elsewhere]
+
+    @property
+    def needed_here(self) -> int:
+        """How many runs have a client here, or can go on nowhere else."""
+        running = [run for run in self._runs.values() if not run.through]
+        return sum(run.kept.clients > 0 or not run.may_go_on_elsewhere for run in running)
+
+    def status(self) -> dict[str, Any]:
+        requests = self.requests
+        return {"running": len(requests) - requests.ended, "ended": requests.ended, "bytes": requests.used}
+
+    def expires_in(self, run: Run) -> float | None:
+        """Seconds until the run is forgotten if no client comes back. None while a client reads it."""
+        due = self.requests.expires(run.kept)
+        return None if due is None else max(0.0, due - asyncio.get_running_loop().time())
+
+    def _sweep(self) -> None:
+        loop = asyncio.get_running_loop()
+        for kept in self.requests.expire(loop.time()):
+            self._end(self._runs[kept])
+        for run in [run for run in self._runs.values() if run.kept.gone is not None]:
+            self._drop_record(run, run.kept.gone or "")
+            if run.through:
+                del self._runs[run.kept]
+        self._sweeper = loop.call_later(SWEEP, self._sweep) if self._runs else None
+
+    def _end(self, run: Run) -> None:
+        run.abandon()
+        if run.task is not None:
+            asyncio.get_running_loop().call_later(ABORT_GRACE, run.task.cancel)
+
+    @staticmethod
+    def _drop_record(run: Run, why: str) -> None:
+        record, run.record = run.record, None
+        if record is not None:
+            record.drop(why)

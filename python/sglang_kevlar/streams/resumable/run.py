@@ -1,0 +1,341 @@
+"""Runs the endpoint of a kept request in a task of its own, while clients come, read its response, and leave."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import TYPE_CHECKING
+
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from sglang_kevlar.core.outcome import OFFSET_KEY, SCOPE_KEY, Failure, RequestOutcome
+from sglang_kevlar.server.midstream_errors import BegunAnswer
+from sglang_kevlar.streams.peers.protocol import HttpRequest
+from sglang_kevlar.streams.resumable.event_log import Discarded, Position
+from sglang_kevlar.streams.resumable.lineage import Lineage
+from sglang_kevlar.streams.resumable.progress import Progress, Recorded
+from sglang_kevlar.streams.resumable.retention import Kept, KeptRequests
+from sglang_kevlar.streams.resumable.sse import BadId, Splitter, event_id, parse_id, with_id
+
+if TYPE_CHECKING:
+    from sglang_kevlar.streams.peers.records import PeerRecords, RunRecord
+
+logger = logging.getLogger(__name__)
+
+RID_HEADER = b"x-kevlar-request-id"
+#: A client that is behind gets at most this many bytes in one message.
+PIECE = 64 << 10
+#: seconds that an endpoint has to end, after it was told that its client has gone
+ABORT_GRACE = 10.0
+#: A browser connects again after so many milliseconds, and `sglang_kevlar.client` when it sees this line of an event.
+CONNECT_AGAIN = b"retry: 1000\n"
+#: The path of the Responses API ends with this. Its events contain random ids, which would differ when the endpoint
+#: runs again.
+RESPONSES_PATH = "/v1/responses"
+
+
+class BrokenOff(Exception):
+    """The response cannot be completed: the server closes the connection, and the client sees that it was cut."""
+
+
+class MovedAway(Exception):
+    """Another frontend has the same request, and no client has read this run yet. So the client is sent there."""
+
+
+class Answered(Exception):
+    """Another frontend has answered the client, or the client has left."""
+
+
+class Run:
+    """One kept request. To its endpoint, this object is the server and the client; to clients, it is the endpoint."""
+
+    def __init__(self, kept: Kept, requests: KeptRequests, lineage: Lineage | None = None) -> None:
+        self.kept = kept
+        #: The frontends that had this request, one after the other, or None without --peers. Event ids contain them.
+        self.lineage = lineage
+        self.record: RunRecord | None = None
+        #: how many tokens an earlier frontend had got, or -1
+        self._base = -1
+        #: whether this run was ended because another frontend has the same request
+        self.moved_away = False
+        #: what clients are told when this frontend ends and another one goes on; None until then
+        self.goes_on_elsewhere: Failure | None = None
+        self._requests = requests
+        #: the message with the response's status and headers, or None as long as the endpoint has not sent it
+        self.start: Message | None = None
+        #: whether the response is a stream of events, which then have ids
+        self.numbered = False
+        #: why the response is incomplete, or None
+        self.failure: Exception | None = None
+        self._splitter = Splitter()
+        self._abandoned = asyncio.Event()
+        self._waiting: set[asyncio.Future[None]] = set()
+        self._readers: set[Reader] = set()
+        self._body: bytes | None = None
+        self._has_random_ids = False
+        self._progress: Progress | None = None
+        #: position of the last event
+        self._position = Position(0, -1)
+        self.task: asyncio.Task[None] | None = None
+
+    # ---- the endpoint's side
+
+    def begin(self, scope: Scope, body: bytes, recorder: PeerRecords | None, recorded: Recorded | None = None) -> None:
+        """To be called before `serve`. ``recorded`` has the outputs of an earlier frontend, if one began this run."""
+        self._body = body
+        if recorder is not None:
+            request = HttpRequest(
+                method=scope["method"],
+                path=scope["path"],
+                query=scope.get("query_string", b""),
+                headers=list(scope["headers"]),
+                body=body,
+                root_path=scope.get("root_path", ""),
+            )
+            identity = (self.kept.principal, self.kept.key)
+            self.record = recorder.begin(self.kept.rid, identity, self.lineage, request)
+            self.lineage = self.record.lineage
+        self._progress = Progress(self.kept.rid, self.record, recorded)
+        self._has_random_ids = scope["path"].endswith(RESPONSES_PATH)
+        if recorded is not None and self.lineage is not None and self.lineage.before:
+            self._base = self.lineage.before[-1][1]
+
+    async def serve(self, app: ASGIApp, scope: Scope) -> None:
+        """Run the endpoint until it returns. This raises nothing: errors are in ``failure``."""
+        outcome = scope[SCOPE_KEY] = RequestOutcome(kept=self._progress)
+        try:
+            # From version 2.4 of ASGI on, a server may raise an error in `send` when the client has left. We report
+            # that through `receive` only, as version 2.3 has it.
+            scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.3"}
+            await app(scope, self._receive, self._send)
+            if not self.kept.ended:
+                raise BrokenOff("the endpoint did not complete its response")
+        except Exception as error:
+            self._failed(error)
+        except asyncio.CancelledError:
+            self._failed(BrokenOff("the endpoint was cancelled"))
+        finally:
+            if self.record is not None and not self._abandoned.is_set():
+                failure = outcome.failure
+                self.record.end(
+                    None if failure is None else (failure.status, failure.message, failure.kind, failure.retry_after)
+                )
+
+    @property
+    def through(self) -> bool:
+        """Whether the endpoint has returned. It may do so some time after the end of its response."""
+        return self.task is not None and self.task.done()
+
+    def abandon(self) -> None:
+        """Tell the endpoint that its client has gone, because no client will read the response."""
+        self._abandoned.set()
+        self.wake()
+
+    @property
+    def may_go_on_elsewhere(self) -> bool:
+        """Whether other frontends know all that it takes, if this one ends."""
+        running = not (self.kept.ended or self._abandoned.is_set())
+        repeatable = self.start is None or not self._has_random_ids
+        return running and repeatable and self.record is not None and self.record.is_whole
+
+    def leave(self) -> None:
+        """End this run, but not its record: another frontend goes on with it when this one has gone."""
+        assert self.record is not None
+        self.record.close()
+        self.abandon()
+
+    def _failed(self, error: Exception) -> None:
+        if self.kept.ended:
+            # The response is complete, so clients need not know of an error that came later.
+            logger.error("kept request %s: its endpoint failed after its response", self.kept.rid, exc_info=error)
+            return
+        if self._abandoned.is_set():
+            return
+        self.failure = error
+        if self.start is None:
+            self._forget("its endpoint failed")
+        else:
+            self._requests.drop(self.kept, f"its endpoint broke off: {type(error).__name__}")
+        self.wake()
+
+    async def _receive(self) -> Message:
+        if self._body is not None:
+            body, self._body = self._body, None
+            self._requests.body_taken(self.kept)
+            return {"type": "http.request", "body": body, "more_body": False}
+        await self._abandoned.wait()
+        return {"type": "http.disconnect"}
+
+    async def _send(self, message: Message) -> None:
+        if self._abandoned.is_set():
+            return
+        if message["type"] == "http.response.start":
+            self._begin(message)
+        elif message["type"] == "http.response.body":
+            offset = message.get(OFFSET_KEY, self.offset())
+            chunk, last = message.get("body", b""), not message.get("more_body", False)
+            await self._append(self._splitter.feed(chunk) if self.numbered else [chunk] if chunk else [], offset)
+            if last:
+                rest = self._splitter.rest()
+                await self._append([rest] if rest else [], offset)
+                self._end()
+        self.wake()
+
+    def id_of(self, position: Position) -> str:
+        """The id of the event at this position."""
+        return event_id(self.kept.rid, position, None if self.lineage is None else self.lineage.tag_at(position.tokens))
+
+    def offset(self) -> int:
+        """How many tokens the endpoint has got."""
+        return self._progress.offset if self._progress is not None else 0
+
+    def _begin(self, message: Message) -> None:
+        headers = [(name.lower(), value) for name, value in message.get("headers", ())]
+        self.numbered = any(n == b"content-type" and v.startswith(b"text/event-stream") for n, v in headers)
+        self.start = {**message, "headers": [*headers, (RID_HEADER, self.kept.rid.encode())]}
+
+    def _end(self) -> None:
+        self._requests.end(self.kept, asyncio.get_running_loop().time())
+        if self.start is not None and self.start["status"] >= 400:
+            # There is no answer that could be lost. And if the client sends the request again, it should be tried
+            # again.
+            self._forget("it was refused")
+
+    def _forget(self, why: str) -> None:
+        self._requests.forget(self.kept, why)
+        if self.record is not None:
+            # Dropped at once, because a client may use the key again now.
+            self.record.drop(why)
+
+    async def _append(self, events: list[bytes], tokens: int) -> None:
+        kept = self.kept
+        for event in events:
+            if kept.closed is not None and not await self._caught_up():
+                return
+            last = self._position
+            self._position = position = Position(tokens, last.number + 1 if last.tokens == tokens else 0)
+            if self.numbered:
+                event = with_id(event, self.id_of(position))
+            self._requests.append(kept, event, position)
+
+    async def _caught_up(self) -> bool:
+        """Wait until all clients have read all events. Returns False if no client is left.
+
+        This is for a closed run, which got too large to be kept: it holds one event at a time, and no new client can
+        read it.
+        """
+        while any(reader.index < self.kept.log.end for reader in self._readers):
+            self.wake()
+            await self.changed()
+        if not self._readers:
+            self._requests.drop(self.kept, self.kept.closed or "")
+            self.abandon()
+        return not self._abandoned.is_set()
+
+    # ---- the clients' side
+
+    async def come_to(self, last_id: str | None) -> None:
+        """Wait until this run has come to the event ``last_id``, which the client has read from another frontend."""
+        with contextlib.suppress(BadId):
+            position = None if last_id is None else parse_id(last_id, self.kept.rid)
+            while position is not None and position.tokens <= self._base and not self._is_at(position):
+                await self.changed()
+
+    def _is_at(self, position: Position) -> bool:
+        log = self.kept.log
+        has_come = log.last is not None and log.last >= position
+        return has_come or log.complete or self.failure is not None or self.kept.gone is not None
+
+    async def changed(self) -> None:
+        """Wait until something has happened to the run (`wake`)."""
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.add(waiter)
+        try:
+            await waiter
+        finally:
+            self._waiting.discard(waiter)
+
+    def wake(self) -> None:
+        for waiter in self._waiting:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def attach(self, reader: Reader) -> None:
+        self._readers.add(reader)
+        self._requests.attach(self.kept)
+
+    def detach(self, reader: Reader) -> None:
+        self._readers.discard(reader)
+        self._requests.detach(self.kept, asyncio.get_running_loop().time())
+        self.moved()
+
+    def moved(self) -> None:
+        """To be called when a client has read something, or has left."""
+        self.kept.touched = asyncio.get_running_loop().time()
+        if self.kept.closed is not None:
+            self._requests.discard(self.kept, min((reader.index for reader in self._readers), default=0))
+            self.wake()
+
+
+class Reader(Response):
+    """The response to one client. It has all events of the run from ``index`` on, also those that are still to come."""
+
+    def __init__(self, run: Run, index: int) -> None:
+        super().__init__()
+        self._run = run
+        self.index = index
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        run = self._run
+        run.attach(self)
+        listener = asyncio.create_task(_disconnected(receive))
+        listener.add_done_callback(lambda _: run.wake())
+        try:
+            await self._copy(listener, BegunAnswer(scope, receive, send))
+        finally:
+            listener.cancel()
+            run.detach(self)
+
+    async def _copy(self, listener: asyncio.Task[None], answer: BegunAnswer) -> None:
+        run, log = self._run, self._run.kept.log
+        while not listener.done():
+            if run.moved_away and answer.start is None:
+                raise MovedAway
+            if run.start is None:
+                if run.failure is not None:
+                    raise run.failure
+                if run.goes_on_elsewhere is not None:
+                    await answer.fail(run.goes_on_elsewhere)
+                    return
+                await run.changed()
+                continue
+            if answer.start is None:
+                if run.record is not None:
+                    run.record.read()
+                await answer.send(run.start)
+            try:
+                piece, behind = log.read(self.index, PIECE)
+            except Discarded:
+                raise BrokenOff(f"request {run.kept.rid}: {run.kept.gone}") from None
+            if piece:
+                await answer.send({"type": "http.response.body", "body": piece, "more_body": True})
+                self.index = behind
+                run.moved()
+            elif log.complete:
+                await answer.send({"type": "http.response.body", "body": b"", "more_body": False})
+                return
+            elif run.goes_on_elsewhere is not None:
+                await answer.fail(run.goes_on_elsewhere, CONNECT_AGAIN if run.numbered else b"")
+                return
+            elif run.kept.gone is not None:
+                raise BrokenOff(f"request {run.kept.rid}: {run.kept.gone}")
+            else:
+                await run.changed()
+
+
+async def _disconnected(receive: Receive) -> None:
+    with contextlib.suppress(Exception):  # an error means that the client has gone, too
+        while (await receive())["type"] != "http.disconnect":
+            pass

@@ -1,0 +1,80 @@
+"""Sends what a group makes to the frontend that it is for, where a launch has several frontends.
+
+A request's wire id names its frontend (`core.journal`). What belongs to no request goes to the first frontend, which
+alone sends control requests.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import msgspec
+import zmq
+from sglang.srt.managers.io_struct import BaseBatchReq, sock_send
+from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
+
+from sglang_kevlar.cluster.batches import UnknownShape, cut
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.journal import frontend_of
+from sglang_kevlar.upstream.adapter import outputs_api
+
+
+class FurtherFrontends(NamedTuple):
+    """Where the frontends behind the first one get outputs of an epoch, and where they leave requests for it."""
+
+    outputs: list[str]
+    requests: list[str]
+
+
+def further_frontends(plan: LaunchPlan, paths: Paths, group: int, epoch: int) -> FurtherFrontends | None:
+    """None: there is only one frontend."""
+    of = [Paths(paths.run_dir, number) for number in range(1, plan.frontends)]
+    if not of:
+        return None
+    return FurtherFrontends([each.outputs(group, epoch) for each in of], [each.requests(group, epoch) for each in of])
+
+
+class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
+    """Leaves out the times of requests where they say nothing. The other processes need longer for them than for the
+    tokens."""
+
+    def send_output(self, output: Any, recv_obj: object = None) -> None:
+        outputs_api.drop_empty_timings(output)
+        super().send_output(output, recv_obj)
+
+
+class ToOwners(SenderWrapper):  # type: ignore[misc]
+    """Stands in for upstream's socket to its only frontend, and has one for each."""
+
+    def __init__(self, first: zmq.Socket[bytes], further: FurtherFrontends) -> None:
+        """``first``: upstream's own socket, which leads to the first frontend."""
+        super().__init__(first)
+        self._sockets = [first]
+        for address in further.outputs:
+            socket = first.context.socket(zmq.PUSH)
+            socket.setsockopt(zmq.SNDHWM, 0)
+            socket.connect(address)
+            self._sockets.append(socket)
+
+    def send_output(self, output: Any, recv_obj: object = None) -> None:
+        if not isinstance(output, BaseBatchReq):
+            sock_send(self._sockets[frontend_of(output.rid)], output)
+            return
+        for frontend, part in parts_of(output, [frontend_of(rid) for rid in output.rids]).items():
+            sock_send(self._sockets[frontend], part)
+
+
+def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
+    """The batch of outputs that each frontend gets."""
+    different = set(owners)
+    if len(different) < 2:
+        return {owner: batch for owner in different or {0}}
+
+    def split(whole: Any) -> dict[int, Any]:
+        try:
+            return cut(whole, owners)
+        except UnknownShape:
+            # A frontend ignores what is not for its own requests.
+            return {owner: msgspec.structs.replace(whole) for owner in different}
+
+    return outputs_api.split_with_timings(batch, split)

@@ -1,0 +1,337 @@
+"""Refuses control calls that no worker group can follow now, before they abort, hold up or change anything.
+
+Upstream would first abort running requests, or take the lock for which all new requests wait. And some of these calls
+end its scheduler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import math
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fastapi import HTTPException
+from safetensors import SafetensorError, safe_open
+from sglang.srt.configs.load_config import LoadFormat
+from sglang.srt.constants import GPU_MEMORY_ALL_TYPES, GPU_MEMORY_TYPE_WEIGHTS
+from sglang.srt.managers.io_struct import (
+    BeginWeightUpdateReqInput,
+    CheckWeightsReqInput,
+    ConfigureLoggingReq,
+    EndWeightUpdateReqInput,
+    FlushCacheReqInput,
+    InitWeightsUpdateGroupReqInput,
+    PauseGenerationReqInput,
+    ReleaseMemoryOccupationReqInput,
+    ResumeMemoryOccupationReqInput,
+    SlowDownReqInput,
+    UpdateWeightFromDiskReqInput,
+    UpdateWeightsFromDistributedReqInput,
+    UpdateWeightsFromTensorReqInput,
+)
+from sglang.srt.managers.tokenizer_manager import TokenizerManager
+from sglang.srt.runtime_context import get_exec, get_memory, get_model
+
+from sglang_kevlar.runtime.processes.port_probe import reach
+from sglang_kevlar.server.fan_out import LostMeanwhile, RefusedCall
+from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights import trainer_groups
+from sglang_kevlar.weights.pulled import INDEX, newest
+from sglang_kevlar.weights.update_log import FOR_TRAINER, RunTimeChanges, changes_weights
+
+if TYPE_CHECKING:
+    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+
+#: methods of upstream whose calls are allowed while a weight update goes from group to group
+_WHILE_ROLLING = ("check_weights", "init_weights_update_group", "slow_down")
+#: methods that change weights, and say in their answer why they failed
+WEIGHTS = (
+    "begin_weight_update",
+    "end_weight_update",
+    "update_weights_from_disk",
+    "update_weights_from_distributed",
+    "update_weights_from_ipc",
+    "update_weights_from_tensor",
+)
+_OTHERS = (
+    "load_lora_adapter",
+    "load_lora_adapter_from_tensors",
+    "pause_generation",
+    "release_memory_occupation",
+    "resume_memory_occupation",
+    "unload_lora_adapter",
+)
+#: seconds that a trainer has to listen where the ranks are to meet it
+TRAINER_TIMEOUT = 30.0
+_LOOK = 0.2
+#: updates that SGLang takes only between `begin_weight_update` and `end_weight_update`
+_BETWEEN = ("update_weights_from_distributed", "update_weights_from_tensor")
+#: flags for caches that find KV by its tokens alone, and outlive a flush
+_EXTERNAL_CACHES = ("enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker")
+
+
+def refuse_writing(request: Any) -> None:
+    """Raise HTTPException 400 when ``request`` would write to weights that daemons share, or that cached KV is of.
+
+    Upstream's scheduler would exit at such a request, or write to the daemon's memory, or go on with KV of old weights.
+    """
+    if get_model().weight_cache_mode != "off" and _writes(request):
+        raise HTTPException(
+            400,
+            f"{type(request).__name__.removesuffix('ReqInput')}: the weights are those of weight cache daemons "
+            "(--weight-cache-mode client), which all groups and what else is attached to them share; start the daemons "
+            "and the groups with other weights instead",
+        )
+    cache = next((flag for flag in _EXTERNAL_CACHES if getattr(get_memory(), flag)), None)
+    if cache is not None and changes_weights(request):
+        raise HTTPException(
+            400,
+            f"{type(request).__name__.removesuffix('ReqInput')}: the cache of --{cache.replace('_', '-')} would give "
+            "KV of the old weights to requests with the new ones; restart the server with the other weights and an "
+            "empty cache instead",
+        )
+
+
+def _writes(request: Any) -> bool:
+    if isinstance(request, CheckWeightsReqInput):
+        return request.action == "reset_tensors"
+    if isinstance(request, ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput):
+        return not request.tags or GPU_MEMORY_TYPE_WEIGHTS in request.tags
+    return changes_weights(request)
+
+
+def why_unreadable(model_path: str) -> str | None:
+    """Why a weight file in the folder cannot be read, such as one that is still being copied. Otherwise None.
+
+    Only headers are read, so it takes no time. Another host may have a folder that this one does not have, and a name
+    may be one on a model hub: None for both.
+    """
+    for file in _weight_files(Path(model_path)):
+        try:
+            with safe_open(file, framework="np"):  # it compares the header with the size of the file
+                pass
+        except (SafetensorError, OSError) as error:
+            return f"{file} cannot be read, or is not complete: {error}"
+    return None
+
+
+def _weight_files(folder: Path) -> list[Path]:
+    """Those that upstream loads, as far as they exist."""
+    index = folder / INDEX
+    if index.is_file():
+        try:
+            names = set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())
+        except (ValueError, LookupError, TypeError, AttributeError):
+            return []  # upstream says what is wrong with it, and has changed nothing then
+        return [folder / name for name in sorted(names) if (folder / name).is_file()]
+    return [file for file in sorted(folder.glob("*.safetensors")) if not file.name.startswith("consolidated")]
+
+
+def install(manager: type[KevlarTokenizerManager]) -> None:
+    """Wrap upstream's methods for control calls."""
+    for name in (*_WHILE_ROLLING, *WEIGHTS, *_OTHERS):
+        setattr(manager, name, _begun_and_ended(_checked(name)) if name in _BETWEEN else _checked(name))
+    manager.update_weights_from_distributed = trainer_groups.received_first(manager.update_weights_from_distributed)
+    manager.destroy_weights_update_group = trainer_groups.destroy_weights_update_group
+    manager._execute_profile = _execute_profile
+    manager.configure_logging = _configure_logging
+
+
+async def _execute_profile(self: KevlarTokenizerManager, req: Any) -> Any:
+    """Upstream answers 500 when a profile is stopped that was not started."""
+    try:
+        return await TokenizerManager._execute_profile(self, req)
+    except RuntimeError as error:
+        raise RefusedCall("profile", str(error)) from error
+
+
+def _configure_logging(self: KevlarTokenizerManager, obj: ConfigureLoggingReq) -> None:
+    """Upstream answers 500 to a level that does not exist."""
+    try:
+        TokenizerManager.configure_logging(self, obj)
+    except (TypeError, ValueError) as error:
+        raise RefusedCall("configure_logging", str(error)) from error
+
+
+def _checked(name: str) -> Any:
+    upstreams = getattr(trainer_groups if name == "init_weights_update_group" else TokenizerManager, name)
+
+    @functools.wraps(upstreams)
+    async def checked(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> Any:
+        refuse_writing(obj)
+        if name not in _WHILE_ROLLING:
+            self.rolling.refuse_if_under_way()
+        if isinstance(obj, UpdateWeightFromDiskReqInput):
+            obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network disk may take its time
+        if self.others is None or self.others.is_first:
+            if (reason := await why_refused(obj, self.changes, self.plan.kevlar.hang_timeout)) is not None:
+                if name not in WEIGHTS:
+                    raise RefusedCall(name, reason)
+                return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)
+            memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
+            if isinstance(obj, memory) and not _leaves_some(obj, self.changes):
+                return None
+            if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and self.changes.paused:
+                # A group that is paused in place ends no request, and upstream would wait for their ends for ever.
+                await upstreams(self, PauseGenerationReqInput(mode="retract"))
+        if self.others is not None:
+            return await self.others.change(name, obj, lambda: upstreams(self, obj, *args, **kwargs))
+        return await upstreams(self, obj, *args, **kwargs)
+
+    return checked
+
+
+def _begun_and_ended(update: Any) -> Any:
+    """Begin and end an update whose trainer does not. Those made for an older SGLang never do, such as slime."""
+
+    @functools.wraps(update)
+    async def whole(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
+        if self.changes.trainer_ends_update:
+            return await update(self, obj, *args, **kwargs)
+        async with self.whole_updates:
+            if not self.changes.update_open:  # else an earlier frontend has begun it, and was lost
+                begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
+                done, reason = await _in_spite_of_a_loss(self.begin_weight_update, begin)
+                if not done:
+                    return False, reason
+            try:
+                done, reason = await update(self, obj, *args, **kwargs)
+            finally:
+                ended, why = await _in_spite_of_a_loss(self.end_weight_update, EndWeightUpdateReqInput())
+        return done and ended, reason if ended or not done else why
+
+    return whole
+
+
+async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
+    """One loss of a group may be chance. At the second, the request is to blame."""
+    try:
+        return await call(request)
+    except LostMeanwhile:
+        return await call(request)
+
+
+async def why_refused(request: Any, changes: RunTimeChanges, longest_step: float) -> str | None:
+    """Why the groups cannot follow the request after these ``changes``, or None if they can.
+
+    ``longest_step``: after so many seconds a forward pass counts as hanging.
+    """
+    if isinstance(request, BeginWeightUpdateReqInput) and changes.update_open:
+        return "a weight update is open already: end_weight_update comes first"
+    inside = (EndWeightUpdateReqInput, UpdateWeightsFromDistributedReqInput, UpdateWeightsFromTensorReqInput)
+    if isinstance(request, inside) and not changes.update_open:
+        return "no weight update is open: begin_weight_update comes first"
+    if changes_weights(request) and GPU_MEMORY_TYPE_WEIGHTS in changes.released and saves_memory():
+        return "the memory of the weights is released: resume_memory_occupation comes first"
+    if isinstance(request, UpdateWeightFromDiskReqInput):
+        return await why_not_loadable(request)
+    if isinstance(request, SlowDownReqInput):
+        seconds = request.forward_sleep_time
+        if seconds is not None and not (math.isfinite(seconds) and seconds < longest_step):
+            return f"forward_sleep_time must be less than {longest_step:g} s (--hang-timeout), got {seconds:g}"
+    if isinstance(request, InitWeightsUpdateGroupReqInput) and request.rank_offset > 0:
+        return await _why_no_trainer(request.master_address, request.master_port)
+    return None
+
+
+async def _why_no_trainer(host: str, port: int) -> str | None:
+    """Why the ranks would not meet a trainer there. They would wait for minutes, and compute nothing meanwhile."""
+    if not 0 < port < 1 << 16:
+        return f"master_port must be 1 to 65535, got {port}"
+    deadline = time.monotonic() + TRAINER_TIMEOUT
+    while True:
+        try:
+            async with asyncio.timeout(TRAINER_TIMEOUT):
+                await asyncio.to_thread(reach, host, port, TRAINER_TIMEOUT)
+            return None
+        except (OSError, UnicodeError) as error:
+            if time.monotonic() > deadline or not isinstance(error, ConnectionError | TimeoutError):
+                return f"no trainer listens at {host}:{port}: {error or type(error).__name__}"
+        await asyncio.sleep(_LOOK)
+
+
+async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
+    """Why no group can load these weights, as far as this host can tell."""
+    formats = [known.value for known in LoadFormat]
+    if request.load_format is not None and request.load_format not in formats:
+        return f"load_format {request.load_format[:64]!r} is not known; there are {', '.join(formats)}"
+    return await asyncio.to_thread(why_unreadable, request.model_path)
+
+
+def _leaves_some(
+    request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: RunTimeChanges
+) -> bool:
+    """Leave out what is done already. Returns whether anything is left.
+
+    Trainers send these calls again, and a scheduler ends that is to release or resume memory twice.
+    """
+    tags = set(request.tags or GPU_MEMORY_ALL_TYPES)
+    done = changes.released if isinstance(request, ReleaseMemoryOccupationReqInput) else tags - changes.released
+    request.tags = sorted(tags - done)
+    return bool(request.tags)
+
+
+def refuse_while_released(changes: RunTimeChanges) -> None:
+    """Raise HTTPException 503 for a request that would end every group, because they have no memory to compute in."""
+    if changes.released and saves_memory():
+        raise HTTPException(503, "memory is released: the server generates again after /resume_memory_occupation")
+
+
+def saves_memory() -> bool:
+    """Whether released memory is really gone (``--enable-memory-saver``). Otherwise groups go on with it."""
+    return bool(get_exec().features.enable_memory_saver)
+
+
+#: Seconds that a group has to end requests that were aborted or moved. A request whose client has the last token, or
+#: has left, is in its group for a moment longer.
+IDLE_TIMEOUT = 30.0
+#: the same before a release of memory, which no request waits for
+PATIENCE = 1.0
+IDLE_LOOK = 0.02
+
+
+def needs_idle_groups(request: Any) -> bool:
+    """Whether the request would end a scheduler that still runs something.
+
+    Upstream flushes the cache after an update of the weights, and when it releases memory. A scheduler that cannot,
+    because requests still run, exits or goes on with KV of the old weights. So the groups are asked for a flush before.
+    """
+    return messages_api.flushes_cache(request) or isinstance(request, ReleaseMemoryOccupationReqInput)
+
+
+async def wait_until_idle(name: str, request: Any, failover: Failover, changes: RunTimeChanges, flush: Any) -> None:
+    """Raise RefusedCall if the groups do not get idle in time. Nothing was changed then.
+
+    ``flush`` is the `GroupCommunicator` for flushes.
+    """
+    deadline = time.monotonic() + PATIENCE
+    # New requests wait while generation is paused or weights change, but not for a release of memory.
+    alone = changes.paused or not isinstance(request, ReleaseMemoryOccupationReqInput)
+    while alone or not await _are_running(failover, deadline):
+        # While generation is paused, requests that wait may stay. Upstream counts them when it has time to wait.
+        seconds = None if changes.paused else PATIENCE if not alone else IDLE_TIMEOUT
+        answers = await flush(FlushCacheReqInput(timeout_s=seconds))
+        if answers[0].success:
+            if alone or not _running(failover):
+                return
+        elif changes.paused and time.monotonic() < deadline:
+            await asyncio.sleep(IDLE_LOOK)  # KV may just be on its way from one group to another
+        else:
+            break
+    paused = ", paused in place: pause with mode retract or abort" if changes.paused else ""
+    raise RefusedCall(name, f"requests still run{paused}; nothing was changed")
+
+
+async def _are_running(failover: Failover, deadline: float) -> bool:
+    while _running(failover) and time.monotonic() < deadline:
+        await asyncio.sleep(IDLE_LOOK)
+    return _running(failover)
+
+
+def _running(failover: Failover) -> bool:
+    return any(not request.ended for request in failover.requests.in_flight.values())

@@ -1,0 +1,80 @@
+"""Control requests with which the frontend makes one group take over the weights of another."""
+
+from __future__ import annotations
+
+import msgspec
+from sglang.srt.managers.io_struct import (
+    BaseReq,
+    BeginWeightUpdateReqInput,
+    CheckWeightsReqInput,
+    EndWeightUpdateReqInput,
+    ReleaseMemoryOccupationReqInput,
+    ResumeMemoryOccupationReqInput,
+    UpdateWeightFromDiskReqInput,
+    UpdateWeightsFromDistributedReqInput,
+    UpdateWeightsFromIPCReqInput,
+    UpdateWeightsFromTensorReqInput,
+)
+
+#: updates that only running processes can receive: they cannot be sent again later
+LIVE_UPDATES = (
+    BeginWeightUpdateReqInput,
+    EndWeightUpdateReqInput,
+    UpdateWeightsFromDistributedReqInput,
+    UpdateWeightsFromIPCReqInput,
+    UpdateWeightsFromTensorReqInput,
+)
+UPDATES = (*LIVE_UPDATES, UpdateWeightFromDiskReqInput)
+#: requests that take the memory of the model away, and give it back
+MEMORY = (ReleaseMemoryOccupationReqInput, ResumeMemoryOccupationReqInput)
+#: requests that may write to the weights; `CheckWeightsReqInput` does in some cases
+WRITERS = (*UPDATES, *MEMORY, CheckWeightsReqInput)
+
+
+class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ignore[call-arg, misc]
+    """To a group that has the weights: each rank offers them once, to the same rank of another group.
+
+    The weights are those that all earlier requests have made. A later request that changes them ends the transfer.
+    """
+
+    #: names the transfer; a rank that does not know the ticket gets nothing
+    ticket: str
+    #: whether the other group is on another host
+    network: bool = False
+
+
+class ServeWeightsReqOutput(BaseReq, kw_only=True, tag="ServeWeightsReqOutput"):  # type: ignore[call-arg, misc]
+    ticket: str
+    success: bool
+    message: str = ""
+    #: whether another try may succeed soon, because the weights are just being changed
+    busy: bool = False
+    #: where each rank offers its weights, in the order of the ranks
+    endpoints: list[str] = msgspec.field(default_factory=list)
+
+
+class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ignore[call-arg, misc]
+    """To a group that does not serve yet: each rank takes the weights from the endpoint with its number."""
+
+    ticket: str
+    endpoints: list[str]
+    #: seconds for the whole transfer
+    timeout: float
+
+
+class FetchWeightsReqOutput(BaseReq, kw_only=True, tag="FetchWeightsReqOutput"):  # type: ignore[call-arg, misc]
+    """The answer. ``success``: every rank has the weights, and the digests agree."""
+
+    ticket: str
+    success: bool
+    message: str = ""
+    busy: bool = False
+    #: how many bytes all ranks took together
+    bytes: int = 0
+
+
+#: After one of these requests the weights may differ from those on disk, or may be gone.
+MAY_CHANGE_WEIGHTS = (*WRITERS, FetchWeightsReq)
+
+#: the types that `worker.messages.register_wire_types` makes known to upstream
+TYPES = (ServeWeightsReq, ServeWeightsReqOutput, FetchWeightsReq, FetchWeightsReqOutput)

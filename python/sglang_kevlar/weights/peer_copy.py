@@ -1,0 +1,162 @@
+"""Copies the weights of a running group into a group that starts.
+
+This is needed after an update that only running processes received (`weights.update_log`): the new weights are on no
+disk. A transfer counts only if no other update was under way when it began, and none came before it ended. Otherwise
+the copy could be a mixture.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.observability.metrics import NoMetrics, TransferOutcome
+from sglang_kevlar.server.fan_out import GroupEpoch
+from sglang_kevlar.weights.messages import (
+    FetchWeightsReq,
+    FetchWeightsReqOutput,
+    ServeWeightsReq,
+    ServeWeightsReqOutput,
+)
+from sglang_kevlar.weights.update_log import RunTimeChanges
+
+logger = logging.getLogger(__name__)
+
+#: seconds until the next try, when the weights were being changed
+RETRY = 0.2
+#: seconds that a group has to answer, in addition to the time for the transfer itself
+ANSWER_GRACE = 40.0
+
+
+class WeightTransfers:
+    """Makes one transfer at a time. Two at once would share one group's memory bandwidth, and be no faster."""
+
+    def __init__(
+        self,
+        groups: ConnectedGroups,
+        changes: RunTimeChanges,
+        changing: Callable[[], bool],
+        timeout: float,
+        metrics: NoMetrics,
+    ) -> None:
+        """``changing`` returns whether a weight update is under way. ``timeout`` is how many seconds one group's tries
+        may take together."""
+        self._groups = groups
+        self._changes = changes
+        self._changing = changing
+        self._timeout = timeout
+        self._metrics = metrics
+        self._one_at_a_time = asyncio.Lock()
+        self._asked: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
+
+    def answer(self, member: GroupEpoch, reply: Any) -> bool:
+        """Take a group's answer. Returns False if it does not belong to a transfer."""
+        if not isinstance(reply, ServeWeightsReqOutput | FetchWeightsReqOutput):
+            return False
+        ticket, future = self._asked.get(member, ("", None))
+        if future is not None and ticket == reply.ticket and not future.done():
+            future.set_result(reply)
+        return True
+
+    def group_lost(self, member: GroupEpoch) -> None:
+        _, future = self._asked.get(member, ("", None))
+        if future is not None and not future.done():
+            future.set_exception(ConnectionError("it was lost"))
+
+    async def bring(self, channel: Channel) -> tuple[str, str | None]:
+        """Copy the weights of a group that serves into this one. Returns their name and None, or "" and why it failed.
+
+        It returns "" and None if a new update has made the weights available on disk meanwhile. The group must load
+        them from there, since it may have got a part of the others.
+        """
+        async with self._one_at_a_time:
+            deadline = time.monotonic() + self._timeout
+            failed: set[GroupEpoch] = set()
+            why = "no worker group that has them serves"
+            while not channel.closed and time.monotonic() < deadline:
+                if self._changes.not_replayable is None:
+                    return "", None
+                content = self._changes.content
+                donor = self._donor(channel, failed)
+                if donor is None:
+                    break
+                if self._changing():
+                    why = "the weights are being changed"
+                    await asyncio.sleep(RETRY)
+                    continue
+                # `_transfer` sends its request before it waits for anything. So any later update also reaches the donor
+                # later.
+                began = time.monotonic()
+                busy, reason, size = await self._transfer(donor, channel, deadline)
+                changed = content != self._changes.content
+                outcome: TransferOutcome = "changed" if changed or busy else "done" if reason is None else "failed"
+                self._metrics.weight_transfer(outcome, size, time.monotonic() - began)
+                if changed:
+                    failed.clear()
+                    why = "the weights are being changed"
+                elif reason is None:
+                    return content, None
+                else:
+                    if (said := f"worker group {donor.group}: {reason}") != why:
+                        logger.warning("%s did not get the weights of %s", channel.life, said)
+                    why = said
+                    if busy:
+                        await asyncio.sleep(RETRY)
+                    else:
+                        failed.add((donor.group, donor.epoch))
+            return "", f"{self._changes.not_replayable} ({why})"
+
+    def _donor(self, channel: Channel, failed: set[GroupEpoch]) -> Channel | None:
+        fit = [
+            other
+            for other in self._groups.channels.values()
+            if other.life.is_up_to_date and other.group != channel.group
+            if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
+        ]
+        # Best is a group on the same host, and a standby before a busy group.
+        return min(
+            fit,
+            key=lambda o: (bool(o.life.suspicions), o.place.local != channel.place.local, not o.place.standby, o.group),
+            default=None,
+        )
+
+    async def _transfer(self, donor: Channel, channel: Channel, deadline: float) -> tuple[bool, str | None, int]:
+        """Returns whether to try the same donor again, why the transfer failed (or None), and how many bytes came."""
+        ticket, began = uuid.uuid4().hex, time.monotonic()
+        logger.info("%s: copies the weights of worker group %d", channel.life, donor.group)
+        network = not (donor.place.local and channel.place.local)
+        offer = await self._ask(donor, ServeWeightsReq(ticket=ticket, network=network), 0.0)
+        if isinstance(offer, str) or not offer.success:
+            return (False, offer, 0) if isinstance(offer, str) else (offer.busy, offer.message, 0)
+        left = max(0.0, deadline - time.monotonic())
+        done = await self._ask(channel, FetchWeightsReq(ticket=ticket, endpoints=offer.endpoints, timeout=left), left)
+        if isinstance(done, str) or not done.success:
+            return (False, done, 0) if isinstance(done, str) else (done.busy, done.message, 0)
+        came = f"{done.bytes / 1e6:.1f} MB in {time.monotonic() - began:.2f} s"
+        logger.info("%s: has the weights of worker group %d, %s", channel.life, donor.group, came)
+        return False, None, done.bytes
+
+    async def _ask(self, channel: Channel, request: Any, timeout: float) -> Any:
+        """Send a request to a group. Returns its answer, or a string that says why there is none."""
+        if (reason := channel.refusal(request)) is not None:
+            return reason
+        member = channel.group, channel.epoch
+        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._asked[member] = request.ticket, future
+        try:
+            if not self._groups.send(channel, request):
+                return f"worker group {channel.group} was lost"
+            async with asyncio.timeout(timeout + ANSWER_GRACE):
+                return await future
+        except TimeoutError:
+            return f"worker group {channel.group} did not answer"
+        except ConnectionError:
+            return f"worker group {channel.group} was lost"
+        finally:
+            del self._asked[member]

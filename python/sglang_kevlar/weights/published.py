@@ -1,0 +1,152 @@
+"""Loads the versions of the weights that a trainer publishes to a folder, into one worker group after the other.
+
+FOLDER/weight_v000007/...             or FOLDER/updates/weight_v000007/...
+FOLDER/latest                         a file with the name of that folder, written last
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
+
+from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.weights.pulled import VERSION, is_delta
+
+if TYPE_CHECKING:
+    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+
+logger = logging.getLogger(__name__)
+
+#: the file that makes a version count; its text may begin with the name of the trainer's run and a slash
+MARKER = "latest"
+#: the places of versions, as seen from the folder
+_PLACES = ("", "updates")
+_LONGEST_NAME = 255
+#: seconds between two looks at the marker
+LOOK = 0.5
+#: seconds until a version is tried again that could not be loaded
+RETRY = 10.0
+#: Seconds to wait for a second group, so that one can serve while the other one loads. After that all requests wait.
+PATIENCE = 60.0
+
+
+@dataclass(frozen=True)
+class Publication:
+    #: name of the version's folder
+    name: str
+    #: the version, as answers name it: the number of the folder, or else its name
+    version: str
+
+
+def read_marker(text: str) -> Publication | None:
+    """What the marker names; None if it names nothing yet. Raises ValueError."""
+    name = text.strip().rpartition("/")[2]
+    if not text.strip():
+        return None
+    if name in ("", ".", "..") or len(name) > _LONGEST_NAME or not name.isprintable():
+        raise ValueError(f"{MARKER} must name a folder, and says {text[:64]!r}")
+    numbered = VERSION.fullmatch(name)
+    return Publication(name, str(int(numbered[1])) if numbered else name)
+
+
+class PublishedWeights:
+    """Runs as long as the server serves (`main.serve`)."""
+
+    def __init__(self, folder: str, manager: KevlarTokenizerManager) -> None:
+        self._folder = Path(folder)
+        self._manager = manager
+        self._task: asyncio.Task[None] | None = None
+        self._taken: Publication | None = None
+        self._error: str | None = None
+        self._alone_since: float | None = None
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run())
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    def status(self) -> dict[str, Any]:
+        """The part ``published`` of /kevlar/status."""
+        version = None if self._taken is None else self._taken.version
+        return {"folder": str(self._folder), "weight_version": version, "error": self._error}
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                seconds = LOOK if await self._look() else RETRY
+            except Exception as error:  # whatever it is, later versions may be right
+                self._note(str(getattr(error, "detail", error)) or type(error).__name__)
+                seconds = LOOK
+            await asyncio.sleep(seconds)
+
+    def _note(self, error: str | None) -> None:
+        if error is not None and error != self._error:
+            logger.warning("weights published to %s: %s", self._folder, error)
+        self._error = error
+
+    async def _look(self) -> bool:
+        """Load the newest version if the groups do not have it. Returns False if it could not be loaded."""
+        found = await asyncio.to_thread(self._newest)  # a network disk may take its time
+        if found is None or found[0] == self._taken:
+            self._note(None)
+            return True
+        publication, path = found
+        changes = self._manager.changes
+        if changes.weights is None or (changes.weights.model_path, changes.weight_version) != (
+            path,
+            publication.version,
+        ):
+            update = UpdateWeightFromDiskReqInput(model_path=path, weight_version=publication.version)
+            error = await (self._all_at_once(update) if self._is_alone() else self._one_by_one(update))
+            if error is not None:
+                self._note(f"version {publication.version}: {error}")
+                return False
+        self._taken = publication
+        self._note(None)
+        return True
+
+    def _newest(self) -> tuple[Publication, str] | None:
+        try:
+            publication = read_marker((self._folder / MARKER).read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            return None
+        if publication is None:
+            return None
+        places = [self._folder / place / publication.name for place in _PLACES]
+        path = next((place for place in places if place.is_dir()), None)
+        if path is None:
+            raise ValueError(f"{MARKER} names {publication.name}, which is not there")
+        if is_delta(path):
+            raise ValueError(f"{publication.name} is a delta; only whole checkpoints can be loaded")
+        return publication, str(path)
+
+    def _is_alone(self) -> bool:
+        """Whether no second group serves, nor will soon."""
+        groups = self._manager.groups
+        if len(groups.ids()) == 1:
+            return True
+        if sum(channel.life.is_up_to_date for channel in self._manager.failover.groups.channels.values()) > 1:
+            self._alone_since = None
+            return False
+        self._alone_since = self._alone_since or time.monotonic()
+        return time.monotonic() - self._alone_since > PATIENCE
+
+    async def _all_at_once(self, update: UpdateWeightFromDiskReqInput) -> str | None:
+        done, reason, _ = await self._manager.update_weights_from_disk(update, None)
+        return None if done else reason
+
+    async def _one_by_one(self, update: UpdateWeightFromDiskReqInput) -> str | None:
+        await self._manager.roll_weights(update, WEIGHTS_GRACE)
+        while self._manager.rolling.under_way:
+            await asyncio.sleep(LOOK)
+        status = self._manager.rolling.status()
+        return None if status is None else status["error"]

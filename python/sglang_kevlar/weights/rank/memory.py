@@ -1,0 +1,227 @@
+"""Finds the weights of a model in memory, and reads and writes them in pieces.
+
+It finds everything that loading or an update may have put there: parameters, buffers, and tensors that are plain
+attributes of modules. A state dict lacks the last kind, in which latent attention keeps values that it computes from
+its weights (``w_kc``, ``w_vc``).
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from sglang.srt.lora.layers import BaseLayerWithLoRA
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import is_traceable_wrapper_subclass
+
+from sglang_kevlar.weights.layout import Region, extent, regions
+from sglang_kevlar.weights.protocol import TensorLayout, WeightLayout
+
+#: How many bytes are read or written at once. That takes some milliseconds.
+PIECE_BYTES = 4 << 20
+
+
+class NoPlainMemory(ValueError):
+    """A tensor cannot be copied byte by byte. The message names the tensor."""
+
+
+class Modules(Protocol):
+    """A model, or `LoadedModules`."""
+
+    def named_modules(self) -> Iterable[tuple[str, torch.nn.Module]]: ...
+
+
+class LoadedModules:
+    """The modules of a model that was just loaded, by their names of then. Adapters put some of them into others."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._modules = list(model.named_modules())
+
+    def named_modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
+        return self._modules
+
+
+class WeightMemory:
+    """The memory with the weights of one rank.
+
+    Create a new object after anything has changed the models. Only one thread may read or write at a time, and the
+    caller has to make sure that nothing changes the weights while they are read, or uses them while they are written.
+    """
+
+    def __init__(self, models: Mapping[str, Modules], just_loaded: bool = False) -> None:
+        """``models`` are the models of the rank, by the names of their runners. Raises NoPlainMemory.
+
+        ``just_loaded`` is explained at `LoadedWeights`.
+        """
+        storages: dict[tuple[str, int], int] = {}
+        self._storages: list[torch.UntypedStorage] = []
+        tensors: list[TensorLayout] = []
+        numbers: dict[str, float] = {}
+        for role, model in models.items():
+            for name, value in _state_of(model, f"{role}.", just_loaded):
+                if isinstance(value, float):
+                    numbers[name] = value
+                    continue
+                _check(name, value)
+                storage = value.untyped_storage()
+                number = storages.setdefault((str(value.device), storage.data_ptr()), len(storages))
+                if number == len(self._storages):
+                    self._storages.append(storage)
+                shape, stride, size = tuple(value.shape), tuple(value.stride()), value.element_size()
+                tensors.append(
+                    TensorLayout(
+                        name=name,
+                        dtype=str(value.dtype).removeprefix("torch."),
+                        shape=shape,
+                        stride=stride,
+                        storage=number,
+                        offset=value.storage_offset() * size,
+                        extent=extent(shape, stride, size),
+                    )
+                )
+        self.layout = WeightLayout(tensors, numbers)
+        for region in regions(self.layout):
+            if region.end > self._storages[region.storage].nbytes():
+                raise NoPlainMemory(f"storage {region.storage} is smaller than what lies in it")
+        if any(storage.device.type == "cuda" for storage in self._storages):
+            # The streams below would not wait for work on other streams, for example for an update that has just begun.
+            torch.cuda.synchronize()
+        self._make_room()
+
+    @classmethod
+    def of(cls, layout: WeightLayout, storages: list[torch.UntypedStorage]) -> WeightMemory:
+        """The memory that an earlier object found. No update of it may be under way."""
+        memory = cls.__new__(cls)
+        memory.layout, memory._storages = layout, storages
+        memory._make_room()
+        return memory
+
+    @property
+    def storages(self) -> list[torch.UntypedStorage]:
+        return self._storages
+
+    def _make_room(self) -> None:
+        #: Host memory through which data goes to and from a GPU. Copies use streams of their own, beside the forward
+        #: passes.
+        self._staging: torch.Tensor | None = None
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+
+    def read(self, piece: Region) -> np.ndarray:
+        """The bytes of a piece. They are valid until the next call. On a CPU, they are the weights themselves."""
+        memory = self._at(piece)
+        if memory.device.type == "cpu":
+            return memory.numpy()
+        torch.cuda.set_device(memory.device)  # a new thread uses the first GPU otherwise
+        staged = self._staged(len(memory))
+        with torch.cuda.stream(self._stream(memory.device)):
+            staged.copy_(memory, non_blocking=True)
+        self._stream(memory.device).synchronize()
+        return staged.numpy()
+
+    def write(self, piece: Region, data: memoryview) -> None:
+        """Replace the bytes of a piece by ``data``, which must have the same length."""
+        memory = self._at(piece)
+        if memory.device.type == "cpu":
+            np.copyto(memory.numpy(), np.frombuffer(data, dtype=np.uint8))
+            return
+        torch.cuda.set_device(memory.device)
+        staged = self._staged(len(memory))
+        np.copyto(staged.numpy(), np.frombuffer(data, dtype=np.uint8))
+        with torch.cuda.stream(self._stream(memory.device)):
+            memory.copy_(staged, non_blocking=True)
+        self._stream(memory.device).synchronize()
+
+    def _at(self, piece: Region) -> torch.Tensor:
+        storage = self._storages[piece.storage]
+        flat = torch.empty(0, dtype=torch.uint8, device=storage.device)
+        return flat.set_(storage, piece.start, (piece.end - piece.start,))
+
+    def _staged(self, size: int) -> torch.Tensor:
+        if self._staging is None:
+            self._staging = torch.empty(PIECE_BYTES, dtype=torch.uint8, pin_memory=True)
+        return self._staging[:size]
+
+    def _stream(self, device: torch.device) -> torch.cuda.Stream:
+        if device not in self._streams:
+            self._streams[device] = torch.cuda.Stream(device)
+        return self._streams[device]
+
+
+class LoadedWeights:
+    """Where a model's weights lay just after they were loaded, and what was known of them then.
+
+    A model that is made like this one can take them over in place of loading. It differs from this one in nothing else:
+    small values that modules and parameters have beside the weights are part of the layout, and so are checksums of the
+    tables that each model makes for itself, such as those of rotary embeddings. Later this model may grow more tensors.
+    """
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        """Raises NoPlainMemory."""
+        memory = WeightMemory({"": model}, just_loaded=True)
+        self._layout = memory.layout
+        # They are not kept alive, because the model may be dropped or its weights replaced.
+        self._storages = [StorageWeakRef(storage) for storage in memory.storages]
+
+    def memory(self) -> WeightMemory:
+        """Raises NoPlainMemory if something has taken the place of the weights."""
+        found = [torch.UntypedStorage._new_with_weak_ptr(storage.cdata) for storage in self._storages]
+        storages = [storage for storage in found if storage is not None]
+        if len(storages) < len(found):
+            raise NoPlainMemory("its weights were replaced after they had been loaded")
+        return WeightMemory.of(self._layout, storages)
+
+
+def tensors_of(model: torch.nn.Module) -> Iterator[torch.Tensor]:
+    """Those of a model that was just loaded, as `WeightMemory` finds them."""
+    for _, value in _state_of(model, "", just_loaded=True):
+        if isinstance(value, torch.Tensor):
+            yield value
+
+
+def _state_of(model: Modules, prefix: str, just_loaded: bool) -> Iterator[tuple[str, torch.Tensor | float]]:
+    for path, module in model.named_modules():
+        before = prefix + (f"{path}." if path else "")
+        for tensors in (module._parameters, module._buffers):
+            for name, value in tensors.items():
+                if value is None:
+                    continue
+                if just_loaded and name in module._non_persistent_buffers_set:
+                    # SGLang may replace it by a longer one later.
+                    yield before + name, float(zlib.crc32(value.cpu().reshape(-1).view(torch.uint8).numpy()))
+                    continue
+                yield before + name, value
+                if just_loaded:
+                    yield from _small_values(f"{before}{name}.", value)
+        if just_loaded:
+            yield from _small_values(before, module)
+        # Other attributes of such a layer belong to LoRA adapters, which each group loads by itself.
+        if not isinstance(module, BaseLayerWithLoRA):
+            for name, value in vars(module).items():
+                yield from _values(before + name, value)
+
+
+def _small_values(prefix: str, owner: Any) -> Iterator[tuple[str, float]]:
+    for name, value in getattr(owner, "__dict__", {}).items():
+        # What a cached property computes, the other model will compute, too. `_values` has the floats of modules.
+        if isinstance(value, int) and not isinstance(getattr(type(owner), name, None), cached_property):
+            yield prefix + name, float(value)
+
+
+def _values(name: str, value: Any) -> Iterator[tuple[str, torch.Tensor | float]]:
+    if isinstance(value, torch.Tensor | float):
+        yield name, value
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            if isinstance(item, torch.Tensor):
+                yield f"{name}[{index}]", item
+
+
+def _check(name: str, tensor: torch.Tensor) -> None:
+    if is_traceable_wrapper_subclass(tensor) or tensor.layout is not torch.strided or tensor.is_quantized:
+        raise NoPlainMemory(f"{name} is a {type(tensor).__name__}, which is not one piece of memory")
+    if tensor.device.type not in ("cpu", "cuda"):
+        raise NoPlainMemory(f"{name} is on device {tensor.device}")

@@ -1,0 +1,86 @@
+"""A weight update that goes from group to group, as each frontend sees it.
+
+`rolling_weights` carries it out. With several frontends the first one does that, and the others follow
+(`shared_port.follower`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from fastapi import HTTPException
+
+from sglang_kevlar.core.dispatcher import NOT_SERVED
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.server.control_requests import ROLLING
+
+if TYPE_CHECKING:
+    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.weights.rolling_plan import Progress
+
+
+class WeightsUnderWay:
+    """What requests notice of an update. Call its methods on the event loop's thread only."""
+
+    def __init__(self, failover: Failover, name_weights: Callable[[], None]) -> None:
+        """``name_weights`` is called when requests begin with other weights."""
+        self._failover = failover
+        self._connected = failover.groups
+        self._requests = failover.requests
+        self._name_weights = name_weights
+        self.under_way = False
+        #: name of the weights that the last update replaces
+        self.old = CHANGING
+        #: the operator's names of the old and the new weights, by our names
+        self._versions: dict[WeightsName, str] = {}
+
+    def version_of(self, weights: WeightsName) -> str | None:
+        """The operator's name of these weights, or None when no update is under way."""
+        return self._versions.get(weights) if self.under_way else None
+
+    def refuse_if_under_way(self) -> None:
+        """Raise HTTPException 409 while an update is under way."""
+        if self.under_way:
+            raise HTTPException(409, ROLLING)
+
+    def status(self) -> dict[str, Any] | None:
+        """The part ``weights`` of /kevlar/status, or None if this frontend has made no update."""
+        return None
+
+    def progress(self) -> Progress | None:
+        """What the other frontends have to know of an update that this one carries out."""
+        return None
+
+    def _fit(self) -> list[Channel]:
+        """The groups that could take requests."""
+        return [c for c in self._connected.channels.values() if c.life.is_up_to_date]
+
+    def _old_requests_here(self) -> int:
+        """How many requests with the old weights are under way. Calls that may still submit more of them count, too."""
+        requests = [request for request in self._requests.in_flight.values() if request.entry.weights == self.old]
+        calls = {c for c in self._requests.calls if c.weights == self.old and not (c.refused or c.answered)}
+        return len(requests) + len(calls - {request.call for request in requests})
+
+    def _begin_with(self, weights: WeightsName, other: WeightsName | None) -> None:
+        """Let requests begin with these weights. ``other``: those with which earlier ones may go on."""
+        journal = self._requests.journal
+        journal.weights, journal.other_weights = weights, other
+        self._requests.begin_with(weights)
+        self._name_weights()
+
+    async def refuse_old(self, member: tuple[int, int] | None) -> None:
+        """Refuse requests with the old weights: all of them, or only those that run on the group ``member``."""
+        if member is None:
+            for call in self._requests.calls:
+                call.refused |= call.weights == self.old
+
+        def cannot_end(entry: Entry) -> bool:
+            here = None if entry.attempt is None else (entry.attempt.group, entry.attempt.epoch)
+            return entry.weights == self.old and member in (None, here)
+
+        why = NOT_SERVED if member is None else "it cannot be moved, and its worker group gets other weights"
+        await self._failover.refuse_running(cannot_end, Failure(500, why, "weights"))

@@ -1,0 +1,315 @@
+"""Loads other weights from disk into one group after the other, while the rest serve (POST /kevlar/weights).
+
+`weights.rolling_plan` decides which step comes next, and this module carries it out. For a while, groups with the old
+weights and groups with the new ones serve side by side. Each request is answered with one set of weights from beginning
+to end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from fastapi import HTTPException
+from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
+
+from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.server.control_requests import NO_ANSWER, ControlRequests, spoiled
+from sglang_kevlar.weights.rolling_plan import (
+    Done,
+    InUse,
+    Progress,
+    Refuse,
+    RollingUpdate,
+    Switch,
+    Take,
+    Wait,
+    version_of,
+)
+from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+from sglang_kevlar.weights.update_log import RunTimeChanges
+
+if TYPE_CHECKING:
+    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+
+logger = logging.getLogger(__name__)
+
+#: seconds between two looks at the requests that a group still runs
+POLL = 0.05
+#: seconds that a group has to end requests after they were refused
+REFUSED = 30.0
+
+
+class _Failed(Exception):
+    """The update has failed and has to be taken back. No group serves the new weights."""
+
+
+class RollingWeights(WeightsUnderWay):
+    """Carries out at most one update at a time. Call its methods on the event loop's thread only."""
+
+    def __init__(
+        self,
+        failover: Failover,
+        groups: WorkerGroups,
+        control: ControlRequests,
+        changes: RunTimeChanges,
+        timeout: float,
+        name_weights: Callable[[], None],
+        others: OtherFrontends | None = None,
+    ) -> None:
+        """``timeout`` is how many seconds to wait for a group. ``others``: the other frontends of this launch."""
+        super().__init__(failover, name_weights)
+        #: the update that is under way, or else the last one
+        self._course: RollingUpdate | None = None
+        self._request: Any = None
+        self._control = control
+        self._groups = groups
+        self._changes = changes
+        self._timeout = timeout
+        self._others = others
+        #: what the other frontends need, by their last answers
+        self._elsewhere = InUse()
+        self._grace = WEIGHTS_GRACE
+        self._began = self._ended = 0.0
+        self._doing = ""
+        #: how many groups were lost while they loaded the new weights
+        self._lost = 0
+        self._failure: str | None = None
+        #: the operator's names of the last weights
+        self._used: deque[str] = deque(maxlen=100)
+
+    def starts_with_old(self) -> bool:
+        """Whether a group that starts now is to get the old weights."""
+        assert self._course is not None
+        return self._course.starts_with(self._serving(), self._old_requests()) == self._course.old
+
+    def start(self, request: UpdateWeightFromDiskReqInput, version: str, grace: float) -> None:
+        """Begin an update, and return at once. `status` then says how the update goes.
+
+        ``version`` is the operator's name of the current weights, and ``grace`` is how many seconds running requests
+        have to end with them. Raises HTTPException 400 if the update is not possible, and 409 if it is not possible
+        now.
+        """
+        self.refuse_if_under_way()
+        channels = [self._connected.channels[group] for group in self._serving()]
+        if self._control.changes_under_way() or self._changes.update_open:
+            raise HTTPException(409, "another change of weights or adapters is under way")
+        if self._changes.paused:
+            raise HTTPException(409, "generation is paused: requests would not end")
+        if draining := [c.group for c in self._fit() if c.life.known.draining]:
+            raise HTTPException(409, f"worker group {draining[0]} is drained: undrain it first")
+        if len(channels) < 2:
+            serve = f"{len(channels)} worker {'group serves' if len(channels) == 1 else 'groups serve'}"
+            raise HTTPException(
+                409, f"{serve}, and one at a time has to be taken out of service: use /update_weights_from_disk"
+            )
+        self._used.append(version)
+        if not request.weight_version:
+            # Otherwise the new weights would go by the name of the old ones, in the status and in all answers.
+            request.weight_version = version_of(request.model_path, self._used)
+        self._used.append(request.weight_version)
+        self._control.check(request, channels)
+        old, replayable = self._changes.content, self._changes.not_replayable is None
+        self._changes.begin_rolling(request)
+        new = self._changes.content
+        self._course, self.old = RollingUpdate(old, new, replayable), old
+        self._request, self._grace, self._failure = request, grace, None
+        self._versions = {old: version, new: request.weight_version}
+        self._began, self._doing, self._lost = time.monotonic(), "", 0
+        self._control.rolling, self.under_way = self, True
+        logger.info("weights of %s, group by group: the update begins", request.model_path)
+        self._failover.spawn(self._run(self._course))
+
+    def status(self) -> dict[str, Any] | None:
+        course = self._course
+        if course is None:
+            return None
+        serving = self._serving()
+        state = "running" if self.under_way else "done" if self._failure is None else "failed"
+        return {
+            "state": state,
+            "error": self._failure,
+            "model_path": self._request.model_path,
+            "weight_version": self._versions[course.new],
+            "switched": course.switched,
+            "doing": self._doing,
+            "groups_done": sorted(group for group, weights in serving.items() if weights == course.new),
+            "groups_left": sorted(group for group, weights in serving.items() if weights == course.old),
+            "requests_left": self._old_requests(),
+            "seconds": round((time.monotonic() if self.under_way else self._ended) - self._began, 3),
+        }
+
+    # ---- the course ----------------------------------------------------------------------------------------------
+
+    async def _run(self, course: RollingUpdate) -> None:
+        try:
+            await self._go_through(course)
+        except _Failed as failure:
+            self._failure = str(failure)
+            logger.error("weights of %s, group by group: taken back: %s", self._request.model_path, failure)
+            self._control.take_back(self._request)
+        finally:
+            self._end()
+            await self._keep_in_step()
+        if self._failure is None:
+            logger.info("weights of %s, group by group: done after %.1f s", self._request.model_path, self._seconds())
+
+    async def _go_through(self, course: RollingUpdate) -> None:
+        progress = time.monotonic()
+        while True:
+            await self._keep_in_step()
+            step = course.next(self._serving(), self._old_requests())
+            if isinstance(step, Done):
+                return
+            if isinstance(step, Take):
+                if await self._take(course, self._connected.channels[step.group], step.last):
+                    progress = time.monotonic()
+                elif time.monotonic() - progress > self._timeout and not self._proven(course):
+                    raise _Failed(f"no worker group can be emptied for {self._timeout:g} s")
+                await asyncio.sleep(POLL)
+            elif isinstance(step, Switch):
+                course.switched = True
+                self._begin_with(course.new, course.old)
+                self._failover.route()
+                logger.info("weights of %s, group by group: requests begin with them", self._request.model_path)
+                progress = time.monotonic()
+            elif isinstance(step, Refuse):
+                await self._refuse_all()
+            elif isinstance(step, Wait):
+                self._doing = step.why
+                waited = time.monotonic() - progress
+                if course.switched and waited > self._grace:
+                    await self._refuse_all()
+                elif not course.switched and waited > self._timeout:
+                    # There must be no await before this: a group with the new weights could begin to serve.
+                    raise _Failed(f"{step.why} for {self._timeout:g} s")
+                await asyncio.sleep(POLL)
+
+    def _proven(self, course: RollingUpdate) -> bool:
+        """Whether a group has loaded the new weights. It may be one that started during the update."""
+        course.proven |= course.new in self._serving().values()
+        return course.proven
+
+    def _serving(self) -> dict[int, WeightsName]:
+        """The weights of each group that could take requests, least busy groups first (for `RollingUpdate.next`)."""
+        running = self._requests.running()
+        fit = sorted(self._fit(), key=lambda c: (c.life.known.role == "active", running[c.group], c.group))
+        return {c.group: c.life.weights for c in fit}
+
+    def _old_requests(self) -> int:
+        return self._old_requests_here() + self._elsewhere.old_requests
+
+    async def _keep_in_step(self) -> None:
+        """Tell the other frontends how far the update is, and learn which requests they have."""
+        if self._others is not None:
+            self._elsewhere = await self._others.have_all_catch_up()
+
+    def progress(self) -> Progress | None:
+        course = self._course
+        if course is None or not self.under_way:
+            return None
+        groups = {c.group: (c.epoch, c.life.weights, c.life.taken) for c in self._fit()}
+        return Progress(course.old, course.new, self._versions, course.switched, groups)
+
+    def _end(self) -> None:
+        self._ended, self._doing = time.monotonic(), ""
+        self._changes.end_rolling()
+        for channel in self._connected.channels.values():
+            channel.life.taken = False
+        self._requests.journal.other_weights = None
+        self._control.rolling, self.under_way = None, False
+        self._failover.route()
+
+    def _seconds(self) -> float:
+        return self._ended - self._began
+
+    # ---- a group -------------------------------------------------------------------------------------------------
+
+    async def _take(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
+        """Empty a group and give it the new weights. Returns whether it took them.
+
+        It does not if it is lost meanwhile, or if it turns out to be the only one left with the old weights.
+        """
+        self._doing = f"worker group {channel.group}: its requests end" + ("" if last else " or move")
+        # The last group with the old weights goes on taking requests that need them, such as the rest of a batch.
+        channel.life.taken = not last
+        self._failover.route()
+        if not await self._emptied(course, channel, last):
+            channel.life.taken = False
+            self._failover.route()
+            return False
+        self._doing = f"worker group {channel.group}: loads the weights"
+        channel.life.taken = False
+        channel.life.leave()
+        self._connected.set_weights([channel], CHANGING)
+        self._failover.route()
+        await self._keep_in_step()
+        reason = await self._control.take_new_weights(channel)
+        if channel.life.is_over:
+            self._lost += 1
+            # One loss may be chance. At the second, the new weights are to blame.
+            if self._lost > 1 and not self._proven(course):
+                raise _Failed(f"{self._lost} worker groups were lost while they loaded them")
+            return False
+        course.proven |= reason is None
+        if reason is None:
+            pass
+        elif self._proven(course) or spoiled(reason) or NO_ANSWER in reason:
+            # The group starts again, and then gets the weights like any new group.
+            self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
+        if reason is not None and not course.proven:
+            self._connected.set_weights([channel], course.old)
+        if not channel.life.is_over and (reason is None or not course.proven):
+            channel.life.join()
+        self._failover.route()
+        if reason is not None and not course.proven:
+            raise _Failed(f"worker group {channel.group}: {reason}")
+        return reason is None
+
+    async def _emptied(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
+        """Wait until the group runs no requests. Returns False if it is lost, or is needed for the old weights."""
+        member = channel.group, channel.epoch
+        deadline = time.monotonic() + self._grace
+        await self._keep_in_step()
+        await self._failover.emptied.move_away(channel.group)  # whatever the grace is
+        while True:
+            await self._keep_in_step()
+            if channel.life.is_over:
+                return False
+            if not last and not self._connected.router.having(course.old):
+                return False
+            left = self._requests.journal.running_on(*member) or self._elsewhere.runs_on(channel.group)
+            if not left and not (last and self._old_requests()) and not self._control.awaits(member):
+                return True
+            if time.monotonic() > deadline + REFUSED:
+                stuck = "it does not get empty for a weight update"
+                if not self._proven(course):
+                    raise _Failed(f"worker group {channel.group}: {stuck}")
+                self._groups.kill(*member, stuck)
+                return False
+            if time.monotonic() > deadline:
+                await self.refuse_old(None if last else member)
+            await asyncio.sleep(POLL)
+
+    # ---- requests that cannot end on their weights ---------------------------------------------------------------
+
+    async def _refuse_all(self) -> None:
+        """Refuse all requests with the old weights, also those that still come, such as the rest of a batch."""
+        until = time.monotonic() + REFUSED
+        while self._old_requests() and time.monotonic() < until:
+            await self.refuse_old(None)
+            await asyncio.sleep(POLL)
+            await self._keep_in_step()  # The other frontends may have refused theirs.
+
+    async def refuse_old(self, member: tuple[int, int] | None) -> None:
+        await super().refuse_old(member)
+        if self._others is not None:
+            await self._others.tell("refuse_old", member)

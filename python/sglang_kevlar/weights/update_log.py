@@ -1,0 +1,478 @@
+"""Remembers the weights and adapters that were changed at run time, so that a group that starts again gets them, too.
+
+A new group starts with the weights of the command line. Before it serves, `server.control_requests` sends it the
+changes that this module remembers. That works for weights from disk, adapters, the weight version's name, settings of
+``/set_internal_state``, a pause, and memory that was released.
+Other updates are received by the running processes only (from tensors, a distributed group or IPC). After such an
+update, a new group copies the weights from a group that has them (`weights.peer_copy`). Until one has, the new
+group does not serve, and /kevlar/status says why. So groups never serve different weights unnoticed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import pickle
+import uuid
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from fastapi import HTTPException
+from sglang.srt.constants import GPU_MEMORY_ALL_TYPES
+from sglang.srt.managers.io_struct import (
+    AddExternalCorpusReqInput,
+    BeginWeightUpdateReqInput,
+    ContinueGenerationReqInput,
+    EndWeightUpdateReqInput,
+    LoadLoRAAdapterFromTensorsReqInput,
+    LoadLoRAAdapterReqInput,
+    PauseGenerationReqInput,
+    ReleaseMemoryOccupationReqInput,
+    RemoveExternalCorpusReqInput,
+    ResumeMemoryOccupationReqInput,
+    SetInternalStateReq,
+    UnloadLoRAAdapterReqInput,
+    UpdateWeightFromDiskReqInput,
+    UpdateWeightVersionReqInput,
+)
+
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
+from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights.messages import LIVE_UPDATES, UPDATES
+
+logger = logging.getLogger(__name__)
+
+#: How many changes can be taken back at most. That is enough, because fewer are ever under way at once.
+_RECENT = 64
+
+
+#: Most tokens of all corpora that are remembered. A group that starts takes them in before it serves.
+MOST_TOKENS = 1 << 20
+
+
+class AddedCorpora:
+    """The texts for NGRAM's drafts that were added at run time, by the id of the corpus.
+
+    Without them, a group gives the same answers, and only takes longer. So no failure here keeps it out of service.
+    """
+
+    def __init__(self, file: str | None) -> None:
+        """``file``: as for `RunTimeChanges`."""
+        self._file = file
+        self._corpora: dict[str, AddExternalCorpusReqInput] = {}
+        #: the request that was recorded last, and the one that had its id before
+        self._last: tuple[Any, AddExternalCorpusReqInput | None] = (None, None)
+        if file is not None:
+            with contextlib.suppress(FileNotFoundError), open(file, "rb") as saved:
+                self._corpora = pickle.load(saved)
+
+    def record(self, request: Any) -> None:
+        """Remember a request that is being sent to the groups, perhaps not for the first time."""
+        if isinstance(request, RemoveExternalCorpusReqInput):
+            self._put(request.corpus_id, None)
+        elif isinstance(request, AddExternalCorpusReqInput) and request is not self._last[0]:
+            name = request.corpus_id or ""
+            self._last = request, self._corpora.get(name)
+            others = (_tokens(corpus) for known, corpus in self._corpora.items() if known != name)
+            fits = _tokens(request) + sum(others) <= MOST_TOKENS
+            if not fits:
+                logger.warning(
+                    "groups that start will not have the corpus %s: only %d tokens are remembered", name, MOST_TOKENS
+                )
+            self._put(name, request if fits else None)
+
+    def retract(self, request: Any) -> None:
+        """To be called when no group has followed ``request``."""
+        if isinstance(request, AddExternalCorpusReqInput) and request is self._last[0]:
+            self._put(request.corpus_id or "", self._last[1])
+
+    def next_one(self, given: Collection[Any]) -> AddExternalCorpusReqInput | None:
+        """A request that a group lacks which was ``given`` these."""
+        return next((one for one in self._corpora.values() if all(one is not other for other in given)), None)
+
+    def _put(self, name: str, corpus: AddExternalCorpusReqInput | None) -> None:
+        if corpus is self._corpora.get(name):
+            return
+        if corpus is None:
+            del self._corpora[name]
+        else:
+            self._corpora[name] = corpus
+        if self._file is not None:
+            try:
+                write_whole(self._file, pickle.dumps(self._corpora))
+            except OSError as error:
+                logger.error("the next frontend will not know which corpora there are: %s", error)
+
+
+def _tokens(corpus: AddExternalCorpusReqInput) -> int:
+    return sum(map(len, corpus.token_chunks or ()))
+
+
+#: the id of a `BeginWeightUpdateReqInput` that the frontend sends for a trainer which neither begins nor ends an update
+FOR_TRAINER = "for the trainer"
+
+
+class OpenUpdateLost:
+    """Recorded when no group is left that has an open update (`begin_weight_update`): its changes are taken back."""
+
+
+def changes_weights(request: Any) -> bool:
+    return isinstance(request, UPDATES)
+
+
+@dataclass(frozen=True)
+class _Changes:
+    """All changes up to one moment."""
+
+    weights: UpdateWeightFromDiskReqInput | None = None
+    #: whether this host had their files when they were loaded
+    had_files: bool = False
+    version: UpdateWeightVersionReqInput | None = None
+    adapters: dict[str, tuple[Any, ...]] = field(default_factory=dict)
+    #: names all settings that were changed
+    settings: SetInternalStateReq | None = None
+    pause: PauseGenerationReqInput | None = None
+    #: names all memory that is released now
+    released: ReleaseMemoryOccupationReqInput | None = None
+    content: WeightsName = AT_START
+    #: why the weights cannot be sent to a new group, or None if they can
+    not_replayable: str | None = None
+    #: the changes before the update that is open (`begin_weight_update`), or None if there is none
+    before: _Changes | None = None
+    #: whether a frontend has to end this update
+    for_trainer: bool = False
+
+
+def _without_files(now: _Changes) -> _Changes:
+    weights, version = now.weights, now.version
+    assert weights is not None
+    why = f"{weights.model_path}, from which the weights came, is gone; update from disk, or restart the server"
+    if version is None and weights.weight_version is not None:
+        version = UpdateWeightVersionReqInput(new_version=weights.weight_version)
+    return replace(now, version=version, not_replayable=why)
+
+
+class RunTimeChanges:
+    """The changes since the start.
+
+    It keeps only those that still matter: one for the weights, and those of adapters.
+    """
+
+    def __init__(self, start_adapters: frozenset[str], file: str | None = None) -> None:
+        """``start_adapters`` are the names from --lora-paths, which every new group has.
+
+        ``file`` is where the changes are written for the next frontend, if this one dies. It is a pickle in the private
+        run directory. Without a file, the changes are forgotten when this process ends.
+        """
+        self.corpora = AddedCorpora(None if file is None else f"{file}.corpora")
+        self._start_adapters = start_adapters
+        self._file = file
+        self._changes = _Changes()
+        #: The groups that this frontend is connected to. Their lives know which have all changes.
+        self.channels: Mapping[int, Channel] = {}
+        #: the same of the other groups, as the file says it: each with the epoch that has all changes
+        self._had: dict[int, int] = {}
+        #: Names of groups that may have taken new weights just when the frontend died.
+        self._doubtful: set[str] = set()
+        #: `_changes` is what `_settled` becomes by the requests in `_recent`. Each of those has the name of the weights
+        #: that it leads to. So a recent request can be taken back.
+        self._settled = self._changes
+        self._recent: deque[tuple[Any, WeightsName]] = deque()
+        #: the file that was read last
+        self._read: tuple[int, int] | None = None
+        #: whether an earlier frontend, or another one, has left changes
+        self.inherited = self.read_again()
+        #: the changes before an update that goes from group to group; None while there is no such update
+        self._old: _Changes | None = None
+        #: whether such an update is under way and no group has taken it yet
+        self._unproven = False
+
+    def read_again(self) -> bool:
+        """Take over what was written into the file since it was read. Returns whether there is a file.
+
+        Of several frontends only the first one writes it, and the others read it.
+        """
+        if self._file is None:
+            return False
+        try:
+            with open(self._file, "rb") as saved:
+                status = os.fstat(saved.fileno())
+                if (read := (status.st_ino, status.st_mtime_ns)) != self._read:
+                    self._changes, self._had, self._doubtful = pickle.load(saved)
+                    self._settled, self._read = self._changes, read
+                    self._recent.clear()
+        except FileNotFoundError:
+            return False
+        return True
+
+    @property
+    def are_none(self) -> bool:
+        """Whether groups are as the command line says."""
+        return self._changes.content == AT_START and not self.replay()
+
+    @property
+    def not_replayable(self) -> str | None:
+        """Why the weights cannot be sent to a new group, which must copy them from another group then. None if they can
+        be sent."""
+        return self._changes.not_replayable
+
+    def is_change(self, request: Any) -> bool:
+        """Whether ``request`` makes the groups that follow it differ from those that do not."""
+        return self._after(self._changes, request, CHANGING) is not self._changes
+
+    def has_all(self, group: int, epoch: int) -> bool:
+        """Whether this epoch of a group had all changes when the file was read."""
+        return self._had.get(group) == epoch
+
+    def save_groups(self) -> None:
+        """To be called when other groups than before have all changes.
+
+        Only the next frontend needs to know that, so this one goes on if it cannot be saved.
+        """
+        try:
+            self._save()
+        except OSError as error:
+            logger.error("the next frontend will not know which changes groups have: %s", error)
+
+    def _save(self) -> None:
+        if self._file is None:
+            return
+        changes = self._old if self._unproven and self._old is not None else self._changes
+        known = {group: channel.life for group, channel in self.channels.items() if not channel.remote}
+        having = {group: epoch for group, epoch in self._had.items() if group not in known}
+        having |= {group: life.epoch for group, life in known.items() if life.has_changes and not life.is_over}
+        write_whole(self._file, pickle.dumps((changes, having, self._doubtful)))
+
+    def record(self, request: Any) -> None:
+        """Remember a request that is being sent to the groups. It is ignored if it changes nothing, or is known.
+
+        Raises HTTPException 507 when the disk is full, but not for a pause. No group may get the request then.
+        """
+        if self.is_recent(request):
+            return
+        content = WeightsName(uuid.uuid4().hex)
+        changes = self._after(self._changes, request, content)
+        if changes is self._changes:
+            return
+        before = self._changes, self._settled, self._recent.copy(), self._had
+        self._recent.append((request, content))
+        if len(self._recent) > _RECENT:
+            self._settled = self._after(self._settled, *self._recent.popleft())
+        self._changes = changes
+        if self._old is None:
+            self._had = {}  # none of these groups gets it now
+        try:
+            self._save()
+        except OSError as error:
+            if isinstance(request, PauseGenerationReqInput | ContinueGenerationReqInput):
+                # A trainer does so at each step. Without this, requests would wait for ever.
+                logger.error("the next frontend will not know whether generation is paused: %s", error)
+                return
+            self._changes, self._settled, self._recent, self._had = before
+            why = f"{type(request).__name__}: it cannot be written down for the next frontend: {error}"
+            raise HTTPException(507, why) from error
+
+    def is_recent(self, request: Any) -> bool:
+        """Whether ``request`` is a change that can still be taken back."""
+        return any(request is recorded for recorded, _ in self._recent)
+
+    def settle(self, under_way: Collection[Any]) -> None:
+        """Let go of requests that cannot fail any more, because they may hold all weights of a model.
+
+        ``under_way`` are those that groups have not answered yet.
+        """
+        while self._recent and all(self._recent[0][0] is not request for request in under_way):
+            self._settled = self._after(self._settled, *self._recent.popleft())
+
+    def look_for_files(self) -> None:
+        """To be called before a group that starts is given the weights. Trainers delete what they had published.
+
+        The group then copies the weights from another one, as after an update that came from no disk.
+        """
+        weights = self._changes.weights
+        if weights is None or self._old is not None or self.is_recent(weights):
+            return
+        if self._changes.not_replayable is None and self._changes.had_files and not os.path.exists(weights.model_path):
+            # Later changes may still be taken back, such as a pause.
+            self._changes, self._settled = (_without_files(changes) for changes in (self._changes, self._settled))
+            self.save_groups()
+
+    def begin_rolling(self, request: UpdateWeightFromDiskReqInput) -> None:
+        """Begin an update that goes from group to group. No other change may come until `end_rolling`.
+
+        If this frontend dies before a group has taken the update, the next frontend does not know of it. If it dies
+        later, the next frontend gives the new weights to all groups: it has no requests that began with the old ones.
+        """
+        assert self._old is None
+        self._old, self._unproven = self._changes, True
+        try:
+            self.record(request)
+        except HTTPException:
+            self._old, self._unproven = None, False
+            raise
+
+    def sent_to(self, name: str) -> None:
+        """To be called when an update that goes from group to group is sent to the group of this name.
+
+        If the frontend dies now, nobody knows which weights this group has.
+        """
+        if self._unproven:
+            self._doubtful.add(name)
+            self._save()
+
+    def is_doubtful(self, name: str) -> bool:
+        """Whether an earlier frontend died while this group was loading weights, so that its weights are not known.
+
+        The group is forgotten by this call, because the caller restarts it.
+        """
+        if self._unproven or name not in self._doubtful:
+            return False
+        self._doubtful.discard(name)
+        self.save_groups()
+        return True
+
+    def proven(self) -> None:
+        """To be called when the first group has taken an update that goes from group to group."""
+        if self._unproven:
+            self._unproven = False
+            self._had = {}
+            for channel in self.channels.values():
+                channel.life.has_changes = False
+            self._doubtful.clear()
+            self.save_groups()
+
+    def end_rolling(self) -> None:
+        self._old, self._unproven = None, False
+        self._doubtful.clear()
+        self.save_groups()
+
+    def retract(self, request: Any) -> None:
+        """Forget ``request``, because no group did what it asked for. Other changes stay, also later ones."""
+        kept = deque(change for change in self._recent if change[0] is not request)
+        if len(kept) == len(self._recent):
+            return
+        self._recent = kept
+        self._changes = self._settled
+        for change in kept:
+            self._changes = self._after(self._changes, *change)
+        self.save_groups()
+
+    def _after(self, now: _Changes, request: Any, content: WeightsName) -> _Changes:
+        """The changes after ``request``. This is the object ``now`` itself if the request changes nothing."""
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            version = now.version if request.weight_version is None else None
+            loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
+            loaded = replace(loaded, had_files=os.path.exists(request.model_path))
+            if now.before is None:
+                return loaded
+            # An update is open. A group that starts has to wait for its end all the same.
+            return replace(loaded, not_replayable=now.not_replayable, before=loaded)
+        if isinstance(request, OpenUpdateLost):
+            if (before := now.before) is None:
+                return now
+            weights, version = before.weights, before.version
+            why, content = before.not_replayable, before.content
+            return replace(now, weights=weights, version=version, content=content, not_replayable=why, before=None)
+        if isinstance(request, LIVE_UPDATES):
+            why = (
+                f"model weights were changed by {type(request).__name__.removesuffix('ReqInput')}, which only the "
+                f"running groups received; update from disk, or restart the server, to bring it back"
+            )
+            version = now.version
+            named = messages_api.weight_version(request)
+            if named is None and version is None and now.weights is not None:
+                named = now.weights.weight_version  # kept by its own request, because `weights` is not sent any more
+            if named is not None:
+                version = UpdateWeightVersionReqInput(new_version=named)
+            before = None if isinstance(request, EndWeightUpdateReqInput) else now.before
+            for_trainer = now.for_trainer
+            if before is None and isinstance(request, BeginWeightUpdateReqInput):
+                before, for_trainer = now, request.rid == FOR_TRAINER
+            changed = replace(now, version=version, content=content, not_replayable=why)
+            return replace(changed, before=before, for_trainer=for_trainer)
+        if isinstance(request, UpdateWeightVersionReqInput):
+            return replace(now, version=request)
+        if isinstance(request, LoadLoRAAdapterReqInput | LoadLoRAAdapterFromTensorsReqInput):
+            name = request.lora_name
+            return replace(now, adapters={**now.adapters, name: (*now.adapters.get(name, ()), request)})
+        if isinstance(request, UnloadLoRAAdapterReqInput):
+            adapters = {name: changes for name, changes in now.adapters.items() if name != request.lora_name}
+            if request.lora_name in self._start_adapters:
+                adapters[request.lora_name] = (request,)
+            return replace(now, adapters=adapters)
+        if isinstance(request, SetInternalStateReq):
+            earlier = {} if now.settings is None else now.settings.server_args
+            return replace(now, settings=SetInternalStateReq(server_args={**earlier, **request.server_args}))
+        if isinstance(request, PauseGenerationReqInput):
+            return replace(now, pause=request if request.mode != "abort" else None)
+        if isinstance(request, ContinueGenerationReqInput):
+            return replace(now, pause=None)
+        if isinstance(request, ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput):
+            return self._after_memory(now, request)
+        return now
+
+    @staticmethod
+    def _after_memory(
+        now: _Changes, request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
+    ) -> _Changes:
+        before = set() if now.released is None else set(now.released.tags)
+        named = set(request.tags or GPU_MEMORY_ALL_TYPES)
+        tags = before | named if isinstance(request, ReleaseMemoryOccupationReqInput) else before - named
+        if tags == before:
+            return now
+        return replace(now, released=ReleaseMemoryOccupationReqInput(tags=sorted(tags)) if tags else None)
+
+    @property
+    def content(self) -> WeightsName:
+        return self._changes.content
+
+    @property
+    def weights(self) -> UpdateWeightFromDiskReqInput | None:
+        return self._changes.weights
+
+    @property
+    def weight_version(self) -> str | None:
+        """The operator's name for the weights, or None if it was never changed."""
+        version, weights = self._changes.version, self._changes.weights
+        return version.new_version if version is not None else weights and weights.weight_version
+
+    @property
+    def paused(self) -> bool:
+        return self._changes.pause is not None
+
+    @property
+    def update_open(self) -> bool:
+        """Whether an update was begun (`begin_weight_update`) and not ended."""
+        return self._changes.before is not None
+
+    @property
+    def trainer_ends_update(self) -> bool:
+        """Whether the update that is open was begun by a trainer, which also ends it."""
+        return self.update_open and not self._changes.for_trainer
+
+    @property
+    def released(self) -> frozenset[str]:
+        """The kinds of memory that are released."""
+        return frozenset(() if self._changes.released is None else self._changes.released.tags)
+
+    @property
+    def adapters(self) -> list[Any]:
+        """The requests that load and unload adapters, in order."""
+        return [change for changes in self._changes.adapters.values() for change in changes]
+
+    def replay(self, old: bool = False) -> list[Any]:
+        """The requests that bring a new group up to date, in order.
+
+        They do not contain the weights when `not_replayable` is set: then the group must copy those first. With
+        ``old``, they lead to the state before the update that goes from group to group now.
+        """
+        assert not old or self._old is not None
+        now = self._old if old and self._old is not None else self._changes
+        weights = now.weights if now.not_replayable is None else None
+        changes = (weights, now.version, *self.adapters, now.settings, now.pause, now.released)
+        return [change for change in changes if change is not None]

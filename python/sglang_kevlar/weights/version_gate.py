@@ -1,0 +1,117 @@
+"""Gives a request only answers of the versions of the weights that it names (`weights.policy_versions`)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import time
+from http import HTTPStatus
+from typing import Any, NoReturn
+
+import fastapi
+
+from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.weights.policy_versions import PublishedVersions, Wish, wish_of
+
+logger = logging.getLogger(__name__)
+
+#: the field of a request's body
+FIELD = "weight_version"
+#: seconds after which a refused client may ask again
+RETRY_AFTER = 1
+#: seconds between two looks whether a client that waits has left
+_LOOK = 1.0
+
+
+class VersionChanged(Unsendable):
+    """Tokens of an answer are of a version that its request does not want."""
+
+
+class PolicyVersions:
+    def __init__(self, first: str, file: str, writes: bool, most_waiting: int) -> None:
+        """``first``: the version at the start. ``file``: keeps their order for the next frontend, if this one
+        ``writes`` it. ``most_waiting``: how many requests may wait for a version."""
+        self._versions = PublishedVersions([first])
+        self._file = file
+        self._writes = writes
+        self._most_waiting = most_waiting
+        self._waiting = 0
+        self._changed = asyncio.Event()
+        with contextlib.suppress(FileNotFoundError), open(file, encoding="utf-8") as saved:
+            self._versions = PublishedVersions(json.load(saved))
+
+    def publish(self, version: str) -> None:
+        if self._versions.publish(version):
+            self._changed.set()
+            self._changed = asyncio.Event()
+            if self._writes:
+                try:
+                    write_whole(self._file, json.dumps(self._versions.order).encode())
+                except OSError as error:
+                    logger.error("the next frontend will not know in which order versions came: %s", error)
+
+    async def admit(self, request: fastapi.Request | None) -> Wish | None:
+        """Wait until the request may begin, if it wishes for a version. Raises Unsendable when it may not."""
+        # Starlette keeps a JSON body's bytes here. SGLang drops the parsed body, so it may have to be parsed again.
+        if request is None or FIELD.encode() not in getattr(request, "_body", b""):
+            return None
+        body = await request.json()
+        if not isinstance(body, dict) or body.get(FIELD) is None:
+            return None
+        try:
+            wish = wish_of(body[FIELD])
+        except ValueError as error:
+            self._refuse(request, Failure(HTTPStatus.BAD_REQUEST, str(error), "invalid"))
+        if wish is not None and not self._versions.grants(wish):
+            await self._wait(wish, request)
+        return wish
+
+    async def _wait(self, wish: Wish, request: fastapi.Request) -> None:
+        if wish.wait and self._waiting >= self._most_waiting:
+            full = f"{self._waiting} requests wait for another version of the weights already (--hold-queue)"
+            self._refuse(request, Failure(HTTPStatus.SERVICE_UNAVAILABLE, full, "queue_full", RETRY_AFTER))
+        until = time.monotonic() + wish.wait
+        self._waiting += 1
+        try:
+            while not self._versions.grants(wish):
+                left = until - time.monotonic()
+                if left <= 0 or await request.is_disconnected():
+                    self._refuse(request, self._not_ready(wish, self._versions.now))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(left, _LOOK)):
+                        await self._changed.wait()
+        finally:
+            self._waiting -= 1
+
+    def check(self, wish: Wish, output: Any, request: fastapi.Request) -> None:
+        """Raise VersionChanged if a token is of another version. Note in the answer which its first and last are of.
+
+        The weights may have changed after the request was let in, if generation was paused meanwhile.
+        """
+        for answer in output if isinstance(output, list) else [output]:
+            meta_info = answer["meta_info"]
+            if not meta_info.get("completion_tokens"):
+                continue  # aborted before the first one
+            spans = meta_info.get("weight_versions") or [{"version": meta_info[FIELD]}]
+            for span in spans:
+                if not self._versions.grants(wish, span["version"]):
+                    failure = self._not_ready(wish, span["version"])
+                    if (outcome := outcome_of(request)) is not None:
+                        outcome.fail(failure)
+                    raise VersionChanged(failure.message)
+            meta_info.update(weight_version_start=spans[0]["version"], weight_version_end=spans[-1]["version"])
+
+    @staticmethod
+    def _not_ready(wish: Wish, served: str) -> Failure:
+        said = f"weight_version: the request wants {wish}, and version {served} serves; ask again"
+        return Failure(HTTPStatus.CONFLICT, said, "weights", RETRY_AFTER)
+
+    @staticmethod
+    def _refuse(request: fastapi.Request, failure: Failure) -> NoReturn:
+        if (outcome := outcome_of(request)) is not None:
+            outcome.fail(failure)
+        raise Unsendable(failure.message)

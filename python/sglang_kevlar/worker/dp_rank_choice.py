@@ -1,0 +1,60 @@
+"""Which part of a group gets a request, where attention is data-parallel and each part has requests of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.prefix_index import PromptMemory
+
+
+class PartLoad(NamedTuple):
+    part: int
+    #: when the part said this, by its own clock
+    at: float
+    requests: int
+    tokens: int
+
+
+class PartChoice:
+    """The least busy part gets a request, or the one that has computed its beginning. What parts have said is older
+    than what was given to them since, so that counts too."""
+
+    def __init__(self, parts: int, args: KevlarArgs | None = None) -> None:
+        self._args = args or KevlarArgs()
+        self._parts = range(parts)
+        #: what each part has probably cached
+        self.prompts = [PromptMemory() for _ in self._parts]
+        self._load = [PartLoad(part, 0.0, 0, 0) for part in self._parts]
+
+    def observe(self, loads: Iterable[PartLoad]) -> None:
+        for load in loads:
+            if load.at != self._load[load.part].at:
+                self._load[load.part] = load
+
+    def choose(self, tokens: int, wanted: int | None = None, blocks: Sequence[int] = ()) -> int:
+        """For a request with so many tokens. ``wanted``: the part that its client asks for. ``blocks``: its prompt, if
+        parts are to be preferred that have computed a part of it (`prompt_memory.block_hashes`).
+
+        Raises ValueError if there is no such part.
+        """
+        if wanted is not None and wanted not in self._parts:
+            raise ValueError(f"there is no data-parallel rank {wanted}: the ranks are 0 to {len(self._parts) - 1}")
+        part = self._best(blocks) if wanted is None else wanted
+        self.prompts[part].remember(blocks)
+        before = self._load[part]
+        self._load[part] = before._replace(requests=before.requests + 1, tokens=before.tokens + tokens)
+        return part
+
+    def _best(self, blocks: Sequence[int]) -> int:
+        least = min(self._parts, key=lambda part: self._load[part][2:])
+        matched = [memory.matched(blocks) for memory in self.prompts]
+        best = max(self._parts, key=lambda part: (matched[part], part == least))
+        is_busy = much_busier(self._load[best].requests, self._load[least].requests, self._args)
+        return least if is_busy else best
+
+
+def much_busier(busy: int, idle: int, args: KevlarArgs) -> bool:
+    """Whether one place has so many more requests than another one that cached prompts do not count."""
+    return busy - idle > args.balance_abs_threshold and busy > args.balance_rel_threshold * idle

@@ -1,5 +1,0 @@
-"""Copies the weights of a running group into a group that starts, rank by rank (`frontend.weight_transfers`).
-
-Start reading in `rank`, which the scheduler calls. `source` sends weights, `target` fetches them, `memory` finds them
-in a model, and `sockets` connects the two ranks.
-"""
