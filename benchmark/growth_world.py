@@ -38,14 +38,14 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths  # noqa: E402
-from sglang_kevlar.core.dispatcher import Requests  # noqa: E402
+from sglang_kevlar.core.dispatcher import Dispatcher  # noqa: E402
 from sglang_kevlar.core.failover import Failover  # noqa: E402
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef  # noqa: E402
 from sglang_kevlar.core.groups import WorkerGroups  # noqa: E402
 from sglang_kevlar.core.membership import Event, GroupMembership, GroupReady  # noqa: E402
 from sglang_kevlar.core.outcome import RequestOutcome  # noqa: E402
 from sglang_kevlar.core.output_processor import FENCED_RID  # noqa: E402
-from sglang_kevlar.core.response_sink import ClientSide  # noqa: E402
+from sglang_kevlar.core.response_sink import ResponseSink  # noqa: E402
 from sglang_kevlar.core.routing import RequestRouter  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import ShadowCounters  # noqa: E402
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect  # noqa: E402
@@ -271,7 +271,7 @@ class Healthy(WorkerGroups):
     kill = on_internal_error = staticmethod(unasked)
 
 
-class Frontend(ClientSide):
+class Frontend(ResponseSink):
     def __init__(self, point: Point, directory: str, commands: Connection) -> None:
         self._point = point
         self._commands = commands
@@ -292,7 +292,7 @@ class Frontend(ClientSide):
         self._late: list[float] = []
         self._count = 0
 
-    # -- ClientSide
+    # -- ResponseSink
 
     async def deliver(self, batch: Any) -> None:
         if (text := batch.output_strs[0]).startswith(AT):
@@ -514,13 +514,13 @@ class Watcher:
         requests = {str(i): SimpleNamespace(entry=entry) for i, entry in enumerate(attempts)}
         channels = {group: SimpleNamespace(load=lambda: None) for group in range(self._groups)}
         known = SimpleNamespace(in_flight=requests, hold=())
-        known.running = partial(Requests.running, known)
+        known.running = partial(Dispatcher.running, known)
         failover = SimpleNamespace(
             requests=known,
             groups=SimpleNamespace(channels=channels, router=RequestRouter(), have_roles=False),
             events=events,
             outages=Outages(),
-            standstills=SimpleNamespace(status=dict),
+            stalls=SimpleNamespace(status=dict),
         )
         manager = SimpleNamespace(
             paths=Paths("/tmp"),

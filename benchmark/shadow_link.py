@@ -43,7 +43,7 @@ torchvision_shim.install()
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
-from sglang_kevlar.kv.replication.links import Lines  # noqa: E402
+from sglang_kevlar.kv.replication.links import Links  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, StoreAddress  # noqa: E402
 from sglang_kevlar.kv.replication.sender import ShadowSender  # noqa: E402
@@ -97,7 +97,7 @@ def source(directory: str, transport_name: str, host: str, endpoint: str, megaby
     network = Network(keys.load(f"{directory}/key"))
     counters = ShadowCounters()
     launch = secrets.token_hex(4)
-    lines = Lines(KevlarArgs(shadow_transport=transport_name, advertise=host), network)
+    lines = Links(KevlarArgs(shadow_transport=transport_name, advertise=host), network)
     sender = ShadowSender(launch, (0, 1, 0), LAYOUT, 0.0, lines, counters)
     sender.start()
     sender.retarget(StoreAddress("1", 1, endpoint))

@@ -29,7 +29,7 @@ from sglang_kevlar.config.support_served import SERVED
 from sglang_kevlar.config.support_table import REFUSED
 from sglang_kevlar.upstream import patches, state
 from sglang_kevlar.upstream.contract import Seam, declarations, judge
-from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED, UpstreamMismatch
+from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED, UpstreamMismatchError
 from source_tree import SourceTree
 
 #: An index that does not answer is an error, not a wait.
@@ -146,7 +146,7 @@ def _patch_problem(root: Path, file: patches.FilePatch) -> str | None:
     source = root / file.path
     try:
         file.apply(source.read_bytes() if source.is_file() else b"")
-    except UpstreamMismatch as mismatch:
+    except UpstreamMismatchError as mismatch:
         return str(mismatch)
     return None
 

@@ -22,8 +22,8 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan  # noqa: E402
 from sglang_kevlar.core import dispatcher, drain, failover, kv_discards, output_processor, retry  # noqa: E402
-from sglang_kevlar.core.group_lifecycle import GroupLife  # noqa: E402
-from sglang_kevlar.core.group_source import ChannelFull, QueuedChannel  # noqa: E402
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle  # noqa: E402
+from sglang_kevlar.core.group_source import ChannelFullError, QueuedChannel  # noqa: E402
 from sglang_kevlar.core.membership import GroupReady  # noqa: E402
 from sglang_kevlar.kv.disaggregation import handoff  # noqa: E402
 from sglang_kevlar.kv.replication.partners import Place  # noqa: E402
@@ -121,16 +121,16 @@ class FakeGroups:
 
     def open(self, ready: GroupReady) -> FakeChannel:
         place = Place(
-            str(ready.group), standby=ready.life.known.role == "standby", endpoints=tuple(ready.shadow_endpoints)
+            str(ready.group), standby=ready.lifecycle.known.role == "standby", endpoints=tuple(ready.shadow_endpoints)
         )
-        return FakeChannel(self._world, ready.life, place)
+        return FakeChannel(self._world, ready.lifecycle, place)
 
 
 class FakeChannel(QueuedChannel):
     """A channel without sockets. The world it is made for sees what is sent and puts what arrives."""
 
-    def __init__(self, world: Any, life: GroupLife, place: Place) -> None:
-        super().__init__(life, place)
+    def __init__(self, world: Any, lifecycle: GroupLifecycle, place: Place) -> None:
+        super().__init__(lifecycle, place)
         self.world = world
         self.full = False
         world.opened(self)
@@ -142,7 +142,7 @@ class FakeChannel(QueuedChannel):
         if self.closed:
             return
         if self.full:
-            raise ChannelFull(f"worker group {self.group} (epoch {self.epoch}) does not read its input")
+            raise ChannelFullError(f"worker group {self.group} (epoch {self.epoch}) does not read its input")
         self.world.sent(self, message)
 
 

@@ -4,21 +4,25 @@ from __future__ import annotations
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import EpochWatch
-from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup, State
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup, State
 
 ARGS = KevlarArgs()
 
 
-def begin(known: KnownGroup, epoch: int = 1, state: State = "joining", weights: str = "") -> GroupLife:
+def begin(known: KnownGroup, epoch: int = 1, state: State = "joining", weights: str = "") -> GroupLifecycle:
     """The next life of a group, up to this state."""
-    life = known.life = GroupLife(known, epoch, EpochWatch(ARGS, 0.0))
-    life.weights = weights
-    for wanted, step in (("joining", life.become_ready), ("resting", life.join), ("serving", life.serve)):
-        if life.state != state:
+    lifecycle = known.lifecycle = GroupLifecycle(known, epoch, EpochWatch(ARGS, 0.0))
+    lifecycle.weights = weights
+    for wanted, step in (
+        ("joining", lifecycle.become_ready),
+        ("resting", lifecycle.join),
+        ("serving", lifecycle.serve),
+    ):
+        if lifecycle.state != state:
             step()
-        assert life.state == state or life.state == wanted
-    return life
+        assert lifecycle.state == state or lifecycle.state == wanted
+    return lifecycle
 
 
-def life(group: int = 0, epoch: int = 1, state: State = "joining", weights: str = "") -> GroupLife:
+def lifecycle(group: int = 0, epoch: int = 1, state: State = "joining", weights: str = "") -> GroupLifecycle:
     return begin(KnownGroup(group, "active", ARGS), epoch, state, weights)

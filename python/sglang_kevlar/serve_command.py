@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from sglang_kevlar.config import cli, flag_errors
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.launcher import signals
-from sglang_kevlar.upstream.releases import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 
 def launch_flags(argv: Sequence[str]) -> list[str]:
@@ -36,7 +36,7 @@ def _with_cookbook(flags: list[str]) -> list[str]:
         return flags
     try:
         from sglang_kevlar.upstream.adapter import flags_api
-    except UpstreamMismatch:  # the launcher says more of that
+    except UpstreamMismatchError:  # the launcher says more of that
         return flags
     if (command := flags_api.cookbook_command(flags[1])) is None:
         return flags

@@ -31,7 +31,7 @@ WINDOW = 0.08
 def busiest_rank(url: str, gathered: bool) -> int | None:
     """Its pid. Exits when this is no rank of ours."""
     try:
-        from sglang_kevlar.chaos.processes import NotHere, Processes
+        from sglang_kevlar.chaos.processes import NotLocalError, Processes
     except ImportError as error:
         sys.exit(f"{error}; first type: . .venv/bin/activate")
     try:
@@ -49,8 +49,8 @@ def busiest_rank(url: str, gathered: bool) -> int | None:
     try:
         pid = Processes(pids["supervisor"]).find(name, pids["ranks"][0]).pid
         if os.stat(f"/proc/{pid}").st_uid != os.getuid():
-            raise NotHere(f"{name} (pid {pid}) belongs to another user")
-    except (OSError, NotHere) as error:
+            raise NotLocalError(f"{name} (pid {pid}) belongs to another user")
+    except (OSError, NotLocalError) as error:
         sys.exit(f"nothing was killed: {error}")
     print(f"SIGKILL for rank 0 of worker group {busiest['id']} at {url}, pid {pid}", flush=True)
     return pid

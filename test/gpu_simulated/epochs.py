@@ -15,7 +15,7 @@ from driven_scheduler import DrivenScheduler, requests, run, server_args
 
 from sglang_kevlar.reform import communicators, teardown
 from sglang_kevlar.reform.epoch_loop import EpochLoop, EpochOver
-from sglang_kevlar.reform.retained_model import KeptModel
+from sglang_kevlar.reform.retained_model import RetainedModel
 
 #: In the second epoch the rank is asked to leave before this step, while requests run.
 LEAVES = 7
@@ -24,7 +24,7 @@ LEAVES = 7
 def main() -> None:
     args = server_args(sys.argv[1])
     teardown.prepare()
-    names, kept, loop = teardown.Names(), KeptModel(), EpochLoop()
+    names, kept, loop = teardown.Names(), RetainedModel(), EpochLoop()
     kept.load(args, 0, 0, 0)
     gc.collect()
     gc.freeze()

@@ -12,7 +12,7 @@ import torch
 from sglang_kevlar.kv.persistent.device_memory import DeviceMemory
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
 from sglang_kevlar.kv.persistent.device_reader import DeviceReader
-from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.replication import pool_rows
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.runtime.processes import persistent_memory
@@ -75,7 +75,7 @@ def writes_are_not_waited_for() -> None:
 
 def numbers_are_not_compared() -> None:
     """A rank believes names of pages that were given out again before the last one was killed."""
-    DevicePool._agree = KeptPool._agree  # type: ignore[method-assign]
+    DevicePool._agree = PersistentPool._agree  # type: ignore[method-assign]
 
 
 def nobody_keeps_descriptors() -> None:

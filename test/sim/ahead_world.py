@@ -11,7 +11,7 @@ from faults import Faults, play
 from group_world import QUIT_WITHIN, SEATS, GroupProcess, GroupWorld, Supervisor, Warmth
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.runtime.supervisor.controller import EpochEnd, GroupLifeCycle
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
 
 ARGS = KevlarArgs(
     worker_groups=1, start_timeout=40.0, restart_backoff=0.5, restart_backoff_max=4.0,
@@ -100,7 +100,7 @@ class Process(GroupProcess):
     def on_serving(self) -> None: ...
 
 
-class Group(Supervisor, GroupLifeCycle[Process]):
+class Group(Supervisor, EpochController[Process]):
     def __init__(self, world: World) -> None:
         self.order = (0, False)
         super().__init__(world, Warmth(), makes_next=True, on_device=world.on_device)

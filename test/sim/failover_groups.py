@@ -18,7 +18,7 @@ from frontend_fakes import (
     tokens_of,
 )
 from sglang_kevlar.core.group_messages import COPIES_KV, GroupReportMessage, ProcessRef
-from sglang_kevlar.core.group_source import TokenLine
+from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outcome import RequestOutcome
@@ -95,7 +95,7 @@ class Reader:
     #: tokens read so far, including those that the attempt resumed from
     position: int
     #: cached as in the real channel, so it outlives the attempt's fence
-    line: TokenLine | None = None
+    line: TokenSink | None = None
 
 
 class SimGroup:
@@ -168,7 +168,7 @@ class SimGroup:
         change = self.suspect != bool(self.hung) and chance(0.5)
         if self.phase == "ready" and (change or strike("false suspicion", 0.01)):
             self.suspect = not self.suspect
-            self.sim.membership.groups[self.id].life.watch.suspicions = ("sim",) if self.suspect else ()
+            self.sim.membership.groups[self.id].lifecycle.watch.suspicions = ("sim",) if self.suspect else ()
             event = GroupSuspect(self.id, self.epoch, "sim") if self.suspect else GroupTrusted(self.id, self.epoch)
             self.sim.dispatch([event])
 
@@ -262,7 +262,7 @@ class SimGroup:
         for row in zip(batch.rids, tokens_of(batch), batch.output_strs, batch.finished_reasons, strict=True):
             wire, tokens, text, reason = row
             reader = self.readers[wire]
-            reader.line = reader.line or channel.token_line(wire)
+            reader.line = reader.line or channel.token_sink(wire)
             if reason is not None or reader.line is None or not reader.line.give(text, tokens, reader.position):
                 rest.append(row)
             reader.position += len(tokens)

@@ -1,8 +1,8 @@
 """Streaming HTTP responses in the `failover` world, which drive the fast path (`server.fast_path`).
 
-`DirectStream`, `DirectLine`, `ClientConnection` and uvicorn's flow control are the real ones. SGLang's request state,
-its endpoint and the socket are simulated. The socket parses every write as a client would, and checks the text against
-the oracle.
+`FastPathStream`, `FastPathWriter`, `ClientConnection` and uvicorn's flow control are the real ones. SGLang's request
+state, its endpoint and the socket are simulated. The socket parses every write as a client would, and checks the text
+against the oracle.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.server.fast_path import ClientConnection, DirectLine, DirectStream, synced_state
+from sglang_kevlar.server.fast_path import ClientConnection, FastPathStream, FastPathWriter, synced_state
 
 if TYPE_CHECKING:
     from failover_groups import Client
@@ -65,7 +65,7 @@ class Connection:
     def write(self, data: bytes) -> None:
         try:
             self._receive(data)
-        except Exception as error:  # the caller may be a task of `DirectStream` whose result is never read
+        except Exception as error:  # the caller may be a task of `FastPathStream` whose result is never read
             self._sim.errors.append(error)
 
     def _receive(self, data: bytes) -> None:
@@ -99,7 +99,7 @@ class Stream:
         self.state = ResponseState(client)
         self.connection = Connection(sim, client, self._text_field)
         self._client_connection = ClientConnection(self.connection.send)
-        self.direct = DirectStream(self._client_connection, self._text_field.encode())
+        self.direct = FastPathStream(self._client_connection, self._text_field.encode())
         #: steps until the client reads again
         self._paused_steps = 0
         #: steps until the server notices that the client has disconnected
@@ -166,8 +166,8 @@ class Stream:
             self._sim.errors.append(error)
 
 
-class ObservedLine(DirectLine):
-    """The real `DirectLine`. It reports the tokens that it accepts, since a connection carries only their text."""
+class ObservedLine(FastPathWriter):
+    """The real `FastPathWriter`. It reports the tokens that it accepts, since a connection carries only their text."""
 
     def __init__(self, sim: Sim, *args: Any) -> None:
         super().__init__(*args)

@@ -39,7 +39,7 @@ class Update:
 
 
 class SimWeights:
-    """`ControlRequests` and `RunTimeChanges` as `RollingWeights` sees them. Weights are numbers."""
+    """`ControlRequests` and `UpdateLog` as `RollingWeights` sees them. Weights are numbers."""
 
     def __init__(self, sim: Sim) -> None:
         self.sim = sim
@@ -76,7 +76,7 @@ class SimWeights:
         rolling = self.rolling
         return self.before if rolling is not None and rolling.starts_with_old() else self.sim.weights
 
-    # -- RunTimeChanges
+    # -- UpdateLog
 
     def begin_rolling(self, update: Update) -> None:
         self.before = self.sim.weights
@@ -107,7 +107,7 @@ class SimWeights:
         finally:
             del self.asked[member]
         if success:
-            channel.life.weights = str(self.sim.weights)
+            channel.lifecycle.weights = str(self.sim.weights)
         return None if success else "cannot be loaded"
 
     def answer(self, group: int, epoch: int, reply: Rolled) -> None:
@@ -123,5 +123,7 @@ class SimWeights:
     def take_back(self, update: Update) -> None:
         self.sim.faults.counts["weights taken back"] += 1
         self.sim.weights = self.before
-        up = [channel for channel in self.sim.failover.groups.channels.values() if channel.life.is_up_to_date]
-        assert {channel.life.weights for channel in up} <= {str(self.before)}, "weights that were taken back are served"
+        up = [channel for channel in self.sim.failover.groups.channels.values() if channel.lifecycle.is_up_to_date]
+        assert {channel.lifecycle.weights for channel in up} <= {str(self.before)}, (
+            "weights that were taken back are served"
+        )

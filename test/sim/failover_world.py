@@ -45,7 +45,7 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
 from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.core.output_processor import FENCED_RID
-from sglang_kevlar.core.response_sink import ClientSide
+from sglang_kevlar.core.response_sink import ResponseSink
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server import fast_path as direct_stream_module
@@ -84,7 +84,7 @@ class CheckedEvents(FailoverEvents):
         return self.sim.failover.requests.weights_for(self.sim.failover.requests.in_flight[rid].entry)
 
 
-class Sim(ClientSide):
+class Sim(ResponseSink):
     """The world: groups, clients, and the frontend's surroundings (Host, monitor, channels)."""
 
     def __init__(self, seed: int, actor: type[Failover] = Failover, only: frozenset[str] | None = None) -> None:
@@ -105,7 +105,7 @@ class Sim(ClientSide):
         self.rid_to_state: dict[str, ResponseState] = {}
         #: errors raised in tasks that the actor does not watch
         self.errors: list[BaseException] = []
-        #: tokens by the path that they took: "endpoint", "fast" (from `Outputs`) or "router" (from a channel)
+        #: tokens by the path that they took: "endpoint", "fast" (from `OutputProcessor`) or "router" (from a channel)
         self.tokens_by_path: Counter[str] = Counter()
         #: how often the fast path met each situation that the tests require
         self.coverage: Counter[str] = Counter()
@@ -161,7 +161,7 @@ class Sim(ClientSide):
             assert message.resume.output_ids.tolist() == client.tokens, (
                 f"{client.rid} is not continued where its client is"
             )
-        group.input.append((message, channel.life.weights))
+        group.input.append((message, channel.lifecycle.weights))
 
     async def prepare_group(self, channel: FakeChannel) -> str | None:  # type: ignore[override]
         known = 0
@@ -169,7 +169,7 @@ class Sim(ClientSide):
             known = wanted
             self.failover.groups.send(channel, ("weights", known))
             await asyncio.sleep(self.random.choice([0, 0, 0.1]))
-        channel.life.weights = str(known)
+        channel.lifecycle.weights = str(known)
         return "sim" if self.faults.strike("cannot be brought up to date", 0.02) else None
 
     async def deliver(self, batch: BatchStrOutput) -> None:  # type: ignore[override]
@@ -212,7 +212,7 @@ class Sim(ClientSide):
     def finish_aborted(self, abort: AbortReq) -> None:
         client = self.open[abort.rid or ""]
         if client.stream is not None:
-            client.stream.direct.close()  # as `AnswerSide.finish_aborted` does
+            client.stream.direct.close()  # as `OutputMixin.finish_aborted` does
             client.stream.add_output("", [])
         reason = (abort.finished_reason or {}).get("err_type")
         if reason == "weights":
@@ -328,7 +328,7 @@ class Sim(ClientSide):
         if self.control.rolling is None and strike("weight update", 0.004):
             self.weights = self.newest = self.newest + 1
             self.updates += 1
-            up_to_date = [c for c in self.failover.groups.channels.values() if c.life.is_up_to_date]
+            up_to_date = [c for c in self.failover.groups.channels.values() if c.lifecycle.is_up_to_date]
             self.failover.groups.set_weights(up_to_date, "")
             for channel in up_to_date:
                 self.failover.groups.send(channel, ("weights", self.weights))
@@ -423,7 +423,7 @@ class Sim(ClientSide):
             for request in self.failover.requests.in_flight.values()
             if request.entry.attempt
         }
-        channels = [channel for channel in self.failover.groups.channels.values() if channel.life.is_up_to_date]
+        channels = [channel for channel in self.failover.groups.channels.values() if channel.lifecycle.is_up_to_date]
         if channels and not live & set(rids) and self.strike("output of a fenced attempt", 0.1):
             rows = zip(rids, tokens_of(message), message.output_strs, message.finished_reasons, strict=True)
             self.random.choice(channels).put(str_batch(*[(r, list(ids), s, f) for r, ids, s, f in rows]))
@@ -456,7 +456,7 @@ class Sim(ClientSide):
         self.nowhere = nowhere
         assert self.open.keys() <= actor.requests.in_flight.keys(), "a client waits for a request that nobody has"
         for group, load in actor.groups.router._loads.items():
-            assert load.requests == per_group.get((group, load.life.epoch), 0), f"group {group} has another load"
+            assert load.requests == per_group.get((group, load.lifecycle.epoch), 0), f"group {group} has another load"
         new, moved = (held_of(actor.requests.hold, moved) for moved in (False, True))
         assert len(new) <= self.args.hold_queue, "too many wait"
         for held_request in [*new.values(), *moved.values()]:

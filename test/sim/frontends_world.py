@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from faults import Faults
 
 from invariants import check_books
-from sglang_kevlar.streams.peers.directory import Directory, Here, NotContinuable, Nowhere, TakeUp, There, Unsure
+from sglang_kevlar.streams.peers.directory import Adopt, Directory, Local, NotContinuable, NotFound, Remote, Unknown
 from sglang_kevlar.streams.peers.protocol import (
     CompleteMessage,
     DroppedMessage,
@@ -103,34 +103,34 @@ class SimFrontend:
     # -- what the frontend does; the decisions are the directory's
 
     def ask(self, client: SimClient, passed_on: bool = False) -> SimRun | str | None:
-        """The run to read from, None to try again, or why not. As `KeptPeers.answer` does it."""
+        """The run to read from, None to try again, or why not. As `PeerTakeover.answer` does it."""
         now, begun = self.world.faults.step, client.last is not None
         asked: set[str] = set()
         unsure = False
         while True:
             principal = client.identity[0]
             found = self.directory.find(client.identity, None, principal, client.last, now, asked, begun, passed_on)
-            if isinstance(found, Here):
+            if isinstance(found, Local):
                 return self.runs[found.rid]
-            if isinstance(found, TakeUp):
+            if isinstance(found, Adopt):
                 return self.take_up(found)
-            if isinstance(found, Unsure):
+            if isinstance(found, Unknown):
                 return UNSURE if passed_on else None
-            if unsure and not isinstance(found, There):
+            if unsure and not isinstance(found, Remote):
                 return None
-            if isinstance(found, There) and passed_on:
+            if isinstance(found, Remote) and passed_on:
                 return None
-            if isinstance(found, Nowhere) and not begun and not passed_on:
+            if isinstance(found, NotFound) and not begun and not passed_on:
                 return self.open(SimRun(f"r{next(self.world.rids)}", client.identity, Lineage(self.tag), client.wanted))
             why = found.why if isinstance(found, NotContinuable) else "unknown"
-            if passed_on or (asked and not isinstance(found, There)):
+            if passed_on or (asked and not isinstance(found, Remote)):
                 return why
             # One may have more of it, or may just have taken it up, or may not know yet that it should.
-            for name in [found.name] if isinstance(found, There) else self.directory.peers:
+            for name in [found.name] if isinstance(found, Remote) else self.directory.peers:
                 if not isinstance(answer := self.forward(client, name), str):
                     return answer
                 unsure = unsure or answer == UNSURE
-            if not isinstance(found, There):
+            if not isinstance(found, Remote):
                 return None if unsure else why
             asked.add(found.name)
 
@@ -149,7 +149,7 @@ class SimFrontend:
         self.publish(OpenedMessage(rid=run.rid, principal=principal, key=key, before=before, request=REQUEST))
         return run
 
-    def take_up(self, found: TakeUp) -> SimRun:
+    def take_up(self, found: Adopt) -> SimRun:
         record = found.record
         identity = (record.opened.principal, record.opened.key)
         run = SimRun(record.opened.rid, identity, found.lineage, self.world.wanted[identity])
@@ -229,7 +229,7 @@ class SimFrontend:
     def is_safe(self, position: int) -> bool:
         return self.replication.safe > position
 
-    def go_on(self, taken: list[TakeUp]) -> None:
+    def go_on(self, taken: list[Adopt]) -> None:
         for each in taken:
             self.world.faults.counts["taken up"] += 1
             self.take_up(each)

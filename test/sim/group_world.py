@@ -26,7 +26,7 @@ STOPPED_WITHIN, FOUND_WITHIN = 1.5, 7.0
 
 
 class GroupProcess:
-    """The truth about one, and what the group's supervisor has in hand of it (`life_cycle.Occupant`)."""
+    """The truth about one, and what the group's supervisor has in hand of it (`life_cycle.MemberState`)."""
 
     def __init__(self, world: GroupWorld, pid: int, name: str, state: str, longest: float) -> None:
         """``longest``: most seconds that it takes before it is of use."""
@@ -107,7 +107,7 @@ class Warmth:
 
 
 class Supervisor:
-    """What a simulated supervisor adds to a `life_cycle.GroupLifeCycle`."""
+    """What a simulated supervisor adds to a `life_cycle.EpochController`."""
 
     def __init__(self, world: Any, warmth: Warmth, **how: Any) -> None:
         self.world, self.warm = world, warmth
@@ -274,7 +274,7 @@ class GroupWorld:
             self.strike(process)
         elif process.in_epoch and faults.strike("SIGQUIT", self.quits):
             self.strike(process)
-            if not course._ending and not course._doomed:  # else one of the last epoch may have sent it
+            if not course._ending and not course._terminating:  # else one of the last epoch may have sent it
                 self.overdue.ask(course._epoch, self.now)
             course._on_quit()
             course.wakes_at = 0.0
@@ -315,7 +315,7 @@ class GroupWorld:
 
     def calm(self) -> bool:
         """Nothing is under way in a group that serves."""
-        waits = self.course._signs or self.overdue.asked
+        waits = self.course._pending_failures or self.overdue.asked
         return self.serves() and not waits and not any(member.outbox for member in self.course._members.values())
 
     def ends_when_told(self) -> None:

@@ -16,7 +16,7 @@ LOADS, BINDS, LEAVES = 4.0, 1.0, 0.1
 
 
 class Process(GroupProcess):
-    """What the supervisor has in hand is a `reforming_group.LeavingOccupant`.
+    """What the supervisor has in hand is a `reforming_group.LeavingMemberState`.
 
     It is loading, waiting, binding, serving, leaving; dead, reaped.
     """

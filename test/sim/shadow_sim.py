@@ -138,7 +138,7 @@ class ShadowWorld:
 
     def crash(self, group: int) -> None:
         dead = self.ranks.pop(group)
-        heir = self.plans.targets.get(group)
+        preferred_group = self.plans.targets.get(group)
         dead.end()
         place = self.channel(group, dead.epoch, "")
         del self.network.stores[place]
@@ -147,8 +147,8 @@ class ShadowWorld:
         self.say(f"group {group} dies")
         self.tell()
         for req in dead.running:
-            if heir in self.ranks and len(req.tokens) < LONGEST:
-                self.submit(self.ranks[heir], req.tokens, req.origin, req.max_new - len(req.output_ids))
+            if preferred_group in self.ranks and len(req.tokens) < LONGEST:
+                self.submit(self.ranks[preferred_group], req.tokens, req.origin, req.max_new - len(req.output_ids))
 
     def tell(self) -> None:
         """Who shadows to whom, as the frontend says it."""
@@ -158,7 +158,7 @@ class ShadowWorld:
                 group=group,
                 epoch=rank.epoch,
                 place=self.place(group),
-                life=SimpleNamespace(weights=weights),
+                lifecycle=SimpleNamespace(weights=weights),
                 tells_plans=lambda: True,
             )
             for group, rank in self.ranks.items()

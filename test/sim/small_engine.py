@@ -9,7 +9,7 @@ from typing import Any
 from frontend_fakes import AbortReq, TokenizedGenerateReqInput, str_batch
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, QueuedChannel
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
@@ -35,7 +35,7 @@ class SmallEngine(GroupSource):
     def close(self) -> None: ...
 
     def open(self, ready: GroupReady) -> SmallChannel:
-        return SmallChannel(ready.life, Place(str(ready.group)), self._answer)
+        return SmallChannel(ready.lifecycle, Place(str(ready.group)), self._answer)
 
     def end(self, order: KillGroupMessage) -> None:
         asyncio.get_running_loop().call_later(RESTART, self._begin, order.group)
@@ -54,8 +54,8 @@ class SmallEngine(GroupSource):
 
 
 class SmallChannel(QueuedChannel):
-    def __init__(self, life: GroupLife, place: Place, answer: Callable[[Any, int], int]) -> None:
-        super().__init__(life, place)
+    def __init__(self, lifecycle: GroupLifecycle, place: Place, answer: Callable[[Any, int], int]) -> None:
+        super().__init__(lifecycle, place)
         self._answer = answer
         self._runs: dict[str, asyncio.Task[None]] = {}
 

@@ -14,7 +14,7 @@ from faults import Faults, known
 from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.core import failure_detection
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
@@ -149,7 +149,7 @@ def test_takeovers_that_are_given_up_for_good_are_noticed():
     class Resigned(Group):
         def __init__(self, world: World) -> None:
             super().__init__(world)
-            self._next._trust = Breaker(2, 1e9, 1e9)
+            self._next._trust = CircuitBreaker(2, 1e9, 1e9)
 
     caught("there is no next epoch", Resigned, first=2, often={"start hangs": 10.0, "killed while serving": 3.0})
 

@@ -22,12 +22,12 @@ from frontend_fakes import (
 from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core import failover as failover_module
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.dispatcher import Requests
+from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.output_processor import Outputs
-from sglang_kevlar.server.fast_path import DirectLine, DirectStream
+from sglang_kevlar.core.output_processor import OutputProcessor
+from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter
 from sglang_kevlar.weights.rolling_plan import Done, RollingUpdate, Switch
 from sglang_kevlar.weights.rolling_update import RollingWeights
 
@@ -104,14 +104,14 @@ def test_a_message_handled_twice_is_noticed(monkeypatch):
 
     monkeypatch.setattr(Failover, "_lost", lost)
     # The ids of the first handling are in the message already: the second must be under the wire ids again.
-    original = Outputs._deliver
+    original = OutputProcessor._deliver
 
-    async def deliver(self: Outputs, channel: Any, batch: Any) -> None:
+    async def deliver(self: OutputProcessor, channel: Any, batch: Any) -> None:
         wires = list(batch.rids)
         await original(self, channel, batch)
         batch.rids = wires
 
-    monkeypatch.setattr(Outputs, "_deliver", deliver)
+    monkeypatch.setattr(OutputProcessor, "_deliver", deliver)
     caught("other tokens")
 
 
@@ -127,12 +127,12 @@ def test_a_resume_one_token_late_is_noticed(monkeypatch):
 
 
 def test_a_hand_over_that_leaves_its_load_behind_is_noticed(monkeypatch):
-    def hand_over(self: Requests, request: InFlight, group: int) -> None:
+    def hand_over(self: Dispatcher, request: InFlight, group: int) -> None:
         self.abort_attempt(request)
         self.journal.hand_over(request.entry)
         self._dispatch(request, group)
 
-    monkeypatch.setattr(Requests, "hand_over", hand_over)
+    monkeypatch.setattr(Dispatcher, "hand_over", hand_over)
     caught("has another load", first=3)
 
 
@@ -182,10 +182,10 @@ def test_new_requests_that_come_while_many_are_moved_and_go_first_are_noticed(mo
 
 
 def test_many_that_are_moved_and_then_forgotten_are_noticed(monkeypatch):
-    async def once(self: Requests) -> None:
+    async def once(self: Dispatcher) -> None:
         pass
 
-    monkeypatch.setattr(Requests, "_pump_rest", once)
+    monkeypatch.setattr(Dispatcher, "_pump_rest", once)
     caught("and then no more")
 
 
@@ -256,24 +256,24 @@ def mutate(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, old: str, 
 #: name: (class, method, source to replace, replacement, expected error)
 FAST_PATH_BUGS = {
     "overtakes queued tokens": (
-        DirectLine, "give", "len(delivered) != behind", "False", "other tokens|connection got wrong text",
+        FastPathWriter, "give", "len(delivered) != behind", "False", "other tokens|connection got wrong text",
     ),
     "tokens not journaled": (
-        DirectLine, "give", "self._journal.deliver(entry, tokens)", "pass", "token ids differ|not continued where",
+        FastPathWriter, "give", "self._journal.deliver(entry, tokens)", "pass", "token ids differ|not continued where",
     ),
     "text not written": (
-        DirectLine, "give", "stream.write(text)", "pass", "connection got wrong text|connection lacks text",
+        FastPathWriter, "give", "stream.write(text)", "pass", "connection got wrong text|connection lacks text",
     ),
-    "close drops text": (DirectStream, "close", "state.append_text(text)", "pass", "SGLang's text differs"),
-    "close drops token ids": (DirectStream, "close", "state.output_ids.extend", "list", "token ids differ"),
-    "endpoint repeats text": (DirectStream, "close", "self._passed += len(text)", "pass", "connection got wrong text"),
+    "close drops text": (FastPathStream, "close", "state.append_text(text)", "pass", "SGLang's text differs"),
+    "close drops token ids": (FastPathStream, "close", "state.output_ids.extend", "list", "token ids differ"),
+    "endpoint repeats text": (FastPathStream, "close", "self._passed += len(text)", "pass", "connection got wrong text"),
     "buffered text dropped": (
-        DirectStream, "write", "self._waiting.append(text)", "pass", "connection got wrong text|connection lacks text",
+        FastPathStream, "write", "self._waiting.append(text)", "pass", "connection got wrong text|connection lacks text",
     ),
-    "no backpressure": (DirectStream, "write", " or cycle.flow.write_paused", "", "write to a paused connection"),
-    "writes after disconnect": (DirectStream, "write", "not cycle.disconnected", "True", "write to a closed"),
-    "wrong chunk size": (DirectStream, "write", "len(json)", "len(text)", "malformed HTTP chunk"),
-    "not closed before the endpoint writes": (Outputs, "_deliver", "request.direct.close()", "pass", "differ|wrong"),
+    "no backpressure": (FastPathStream, "write", " or cycle.flow.write_paused", "", "write to a paused connection"),
+    "writes after disconnect": (FastPathStream, "write", "not cycle.disconnected", "True", "write to a closed"),
+    "wrong chunk size": (FastPathStream, "write", "len(json)", "len(text)", "malformed HTTP chunk"),
+    "not closed before the endpoint writes": (OutputProcessor, "_deliver", "request.direct.close()", "pass", "differ|wrong"),
 }  # fmt: skip
 
 
@@ -285,5 +285,5 @@ def test_a_bug_in_the_fast_path_is_caught(monkeypatch, bug):
 
 
 def test_a_fast_path_without_the_fence_check_is_caught(monkeypatch):
-    mutate(monkeypatch, DirectLine, "give", "entry.attempt is not self._attempt", "False")
+    mutate(monkeypatch, FastPathWriter, "give", "entry.attempt is not self._attempt", "False")
     caught("fenced attempt|runs nowhere", first=19)

@@ -15,7 +15,7 @@ from reform_process import Process
 from reform_world import Group, simulate
 from seeds import find_out, simulate_from_run_seed
 
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.reform.controller import BlamedEnd
 from sglang_kevlar.reform.policy import ASK_AGAIN, Reforming
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
@@ -184,7 +184,7 @@ def test_an_operators_restart_that_does_not_forget_what_failed_is_noticed(monkey
 
     def but_for(self: Reforming, now: float) -> bool:
         kept = getattr(self, what)
-        setattr(self, what, Breaker(1, 1.0, 1.0))
+        setattr(self, what, CircuitBreaker(1, 1.0, 1.0))
         aside = forget(self, now)
         setattr(self, what, kept)
         return aside
@@ -259,13 +259,13 @@ def test_forks_that_are_tried_with_what_failed_before_are_noticed(monkeypatch):
 
 
 def test_a_time_that_does_not_double_is_noticed(monkeypatch):
-    failed = Breaker.failed
+    failed = CircuitBreaker.failed
 
-    def always_the_first(self: Breaker, now: float) -> None:
+    def always_the_first(self: CircuitBreaker, now: float) -> None:
         self._length = self._shortest
         failed(self, now)
 
-    monkeypatch.setattr(Breaker, "failed", always_the_first)
+    monkeypatch.setattr(CircuitBreaker, "failed", always_the_first)
     caught("set aside|must not be used again|not loaded as they must be|before its time", first=26)
 
 

@@ -19,7 +19,7 @@ from sglang_kevlar.kv.replication.keys import root_key
 from sglang_kevlar.kv.replication.link_state import ShadowLink
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.server import ShadowServer
-from sglang_kevlar.kv.replication.store import DamagedBlock, ShadowStore
+from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore
 
 SEEDS = 12
 
@@ -89,7 +89,7 @@ def test_an_acknowledgement_before_storing_is_noticed(monkeypatch):
     real = ShadowStore.put
 
     def put(self: ShadowStore, *args: Any) -> list[bytes]:
-        with contextlib.suppress(DamagedBlock):
+        with contextlib.suppress(DamagedBlockError):
             real(self, *args)
         return []
 

@@ -11,7 +11,7 @@ from small_engine import SmallEngine
 
 from frontend_fakes import AbortReq, VirtualLoop, plan, run_virtual, tokenized, tokens_of
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.failover import Failover, ResponseSink
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
@@ -23,7 +23,7 @@ def answer(prompt: Any, position: int) -> int:
     return prompt[0] * 1000 + position
 
 
-class Clients(ClientSide):
+class Clients(ResponseSink):
     def __init__(self) -> None:
         self.tokens: dict[str, list[int]] = {}
         self.text: dict[str, str] = {}

@@ -105,15 +105,15 @@ class Frontend:
             self._watched = members
             for _ in range(1 + self._faults.strike("report doubled", 0.02)):
                 self._act(self.membership.on_report(said, self._world.now))
-        life = self.membership.groups[0].life
+        lifecycle = self.membership.groups[0].lifecycle
         for name, process in list(self._watched.items()):
             if not process.alive and self._world.now >= process.died_at + process.shows_after:
                 del self._watched[name]
-                self._act(self.membership.on_process_exit(0, life.epoch, name, self._world.now))
+                self._act(self.membership.on_process_exit(0, lifecycle.epoch, name, self._world.now))
         # As the monitor does, it looks less often while nothing seems wrong.
-        if life.is_ready and (life.suspicions or self._faults.step % 2):
+        if lifecycle.is_ready and (lifecycle.suspicions or self._faults.step % 2):
             seen = self._observation()
-            self._act(self.membership.on_observation(0, life.epoch, seen, self._world.now))
+            self._act(self.membership.on_observation(0, lifecycle.epoch, seen, self._world.now))
 
     def _observation(self) -> Observation:
         alive = {name: process for name, process in self._watched.items() if process.alive}
@@ -127,8 +127,8 @@ class Frontend:
         )
 
     def sees_it_serve(self) -> bool:
-        course, life = self._world.course, self.membership.groups[0].life
-        return course._phase == "ready" and life.epoch == course._epoch and life.is_ready
+        course, lifecycle = self._world.course, self.membership.groups[0].lifecycle
+        return course._phase == "ready" and lifecycle.epoch == course._epoch and lifecycle.is_ready
 
     def restart(self) -> None:
         """An operator asks for another epoch."""

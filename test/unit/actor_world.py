@@ -21,7 +21,7 @@ from frontend_fakes import (
 from invariants import check_books
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.failover import Failover, ResponseSink
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE
 from sglang_kevlar.core.journal import Attempt
@@ -35,7 +35,7 @@ ARGS = KevlarArgs(worker_groups=2, hold_timeout=10.0, hold_queue=2)
 LENGTH = {"type": "length"}
 
 
-class World(ClientSide):
+class World(ResponseSink):
     """Groups that do nothing by themselves, and the clients' side."""
 
     def __init__(self, loop: VirtualLoop, args: KevlarArgs) -> None:
@@ -90,7 +90,7 @@ class World(ClientSide):
 
     async def prepare_group(self, channel: Any) -> str | None:
         await asyncio.sleep(0.1)
-        channel.life.weights = self.actor.requests.journal.weights
+        channel.lifecycle.weights = self.actor.requests.journal.weights
         return self.unprepared
 
     async def deliver(self, batch: Any) -> None:
@@ -133,17 +133,17 @@ class World(ClientSide):
 
     def kill(self, group: int, epoch: int, cause: str) -> None:
         self.killed.append((group, epoch, cause))
-        self.known[group].life.end(cause)
+        self.known[group].lifecycle.end(cause)
 
     def suspect(self, group: int, why: str = "why") -> None:
-        life = self.known[group].life
-        life.watch.suspicions = (why,)
-        self.actor.on_event(GroupSuspect(group, life.epoch, why, life.held_up))
+        lifecycle = self.known[group].lifecycle
+        lifecycle.watch.suspicions = (why,)
+        self.actor.on_event(GroupSuspect(group, lifecycle.epoch, why, lifecycle.held_up))
 
     def trust(self, group: int) -> None:
-        life = self.known[group].life
-        life.watch.suspicions = ()
-        self.actor.on_event(GroupTrusted(group, life.epoch))
+        lifecycle = self.known[group].lifecycle
+        lifecycle.watch.suspicions = ()
+        self.actor.on_event(GroupTrusted(group, lifecycle.epoch))
 
     def drain(self, *groups: int, moves_at: float = math.inf) -> None:
         """Of all groups, these are drained now."""
@@ -152,7 +152,7 @@ class World(ClientSide):
 
     def lose(self, group: int, epoch: int = 1, kind: Any = "exit") -> None:
         if self.known[group].epoch == epoch:
-            self.known[group].life.end("cause")
+            self.known[group].lifecycle.end("cause")
         self.actor.on_event(GroupLost(group, epoch, "cause", kind, 0.0))
 
     def submit(self, rid: str = "a", prompt: int = 3, outcome: RequestOutcome | None = None, **fields: Any) -> None:

@@ -14,8 +14,8 @@ from asgi_exchange import Exchange
 from sglang_kevlar.core.outcome import Failure, outcome_of
 from sglang_kevlar.server.middleware import OutcomeMiddleware
 from sglang_kevlar.streams.resumable import endpoints
-from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import Run
 
 KEY = {"Idempotency-Key": "k"}
@@ -26,7 +26,7 @@ class World:
     """An endpoint ``/generate`` that streams what it is given with `put`, and the app around it."""
 
     def __init__(self, retention: float = 60.0, memory: int = MIB) -> None:
-        self.runs = KeptRuns(retention, memory)
+        self.runs = ResumableStreams(retention, memory)
         self.started = 0
         self.aborted = 0
         self.ended = 0
@@ -35,7 +35,7 @@ class World:
         self.taken = 0
         self.app = FastAPI()
         self.app.user_middleware.append(
-            Middleware(KeptMiddleware, runs=self.runs, routes=[self._route("/generate", self._generate)])
+            Middleware(ResumableStreamMiddleware, runs=self.runs, routes=[self._route("/generate", self._generate)])
         )
         self.app.user_middleware.append(Middleware(OutcomeMiddleware))
         endpoints.install(self.app, self.runs)

@@ -21,10 +21,10 @@ from starlette.middleware import Middleware
 from sglang_kevlar.core.outcome import Failure, outcome_of
 from sglang_kevlar.server.middleware import OutcomeMiddleware
 from sglang_kevlar.streams.peers.records import PeerRecords
-from sglang_kevlar.streams.peers.takeover import KeptPeers
+from sglang_kevlar.streams.peers.takeover import PeerTakeover
 from sglang_kevlar.streams.resumable import endpoints
-from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 KEY = made_key()
 
@@ -32,7 +32,7 @@ KEY = made_key()
 class Node:
     def __init__(self, name: str, names: str, instance: str = "1", retention: float = 60.0) -> None:
         self.name = name
-        self.runs = KeptRuns(retention, 1 << 24)
+        self.runs = ResumableStreams(retention, 1 << 24)
         #: what the endpoint is to say, by the "prompt" of the request; None: the end
         self.say: dict[str, asyncio.Queue[str | None]] = defaultdict(asyncio.Queue)
         self.started: list[str] = []
@@ -42,7 +42,7 @@ class Node:
         for path in ("/generate", "/v1/responses"):
             self.app.add_api_route(path, self._generate, methods=["POST"])
             routes.append(self.app.router.routes[-1])
-        self.app.user_middleware.append(Middleware(KeptMiddleware, runs=self.runs, routes=routes))
+        self.app.user_middleware.append(Middleware(ResumableStreamMiddleware, runs=self.runs, routes=routes))
         self.app.user_middleware.append(Middleware(OutcomeMiddleware))
         endpoints.install(self.app, self.runs)
         self.socket = socket.create_server(("127.0.0.1", 0))
@@ -50,7 +50,7 @@ class Node:
         others = [other for other in names if other != name]
         self.records = PeerRecords(name, f"{name}{instance}", others, 1 << 24, retention)
         self.frontend = Frontend(name, KEY, handler=self.records, url=self.url, instance=f"{name}{instance}")
-        self.peers: KeptPeers
+        self.peers: PeerTakeover
         config = uvicorn.Config(self.app, log_level="critical", lifespan="on", timeout_graceful_shutdown=1)
         self.server = uvicorn.Server(config)
         self.serving = asyncio.ensure_future(self.server._serve([self.socket]))
@@ -59,7 +59,7 @@ class Node:
         self.frontend.link(addresses)
         assert self.frontend.links is not None
         self.records.links = self.frontend.links
-        self.peers = KeptPeers(self.runs, self.records, self.frontend.links, self.app)
+        self.peers = PeerTakeover(self.runs, self.records, self.frontend.links, self.app)
         self.records.take_up, self.records.abandon = self.peers.take_up_all, self.runs.abandon
         self.runs.recorder, self.runs.elsewhere = self.records, self.peers
 

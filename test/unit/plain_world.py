@@ -14,15 +14,15 @@ from frontend_fakes import AbortReq, plan, tokenized, tokens_of
 from invariants import check_books
 from plain_stand_in import Letters, StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import ClientSide, Failover
+from sglang_kevlar.core.failover import Failover, ResponseSink
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.source import PlainServers
+from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import named_by_flags
-from sglang_kevlar.router.frontend import ServersOfFrontend
+from sglang_kevlar.router.frontend import FrontendWorkerRegistry
 from sglang_kevlar.router.relay.targets import RelayTargets
 
 #: what `PlainWorld.ask` takes that is no sampling parameter
@@ -51,7 +51,7 @@ class Client:
         self.ended.set()
 
 
-class PlainWorld(ClientSide):
+class PlainWorld(ResponseSink):
     def __init__(self, servers: Sequence[StandIn], run_dir: Any, key: str | None = None, **flags: Any) -> None:
         args = KevlarArgs(worker_groups=0, worker_urls=tuple(server.url for server in servers), **flags)
         self.args = args
@@ -67,7 +67,7 @@ class PlainWorld(ClientSide):
         #: the id and the headers that the client of each request has given
         self.client_rid: str | None = None
         self.headers: list[tuple[bytes, bytes]] = []
-        plain = PlainServers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
+        plain = ExternalWorkers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
         self.paths = Paths(str(run_dir))
         self.groups = WorkerGroups(plan(args), self.paths, self._on_event, None, plain)
         self.actor = Failover(
@@ -77,7 +77,7 @@ class PlainWorld(ClientSide):
 
         # what `router.frontend` needs of a manager
         self.failover, self.served_model_name, self.server_args = self.actor, "m", SimpleNamespace(api_key=key)
-        self.servers = ServersOfFrontend(self, plain, RelayTargets(plain.table.groups, self.load))
+        self.servers = FrontendWorkerRegistry(self, plain, RelayTargets(plain.table.groups, self.load))
 
     def _client_request(self, _: str) -> ClientRequest:
         return ClientRequest(self.original, self.client_rid, self.headers)
@@ -118,7 +118,7 @@ class PlainWorld(ClientSide):
         return self.clients[rid].text
 
     async def prepare_group(self, channel: Any) -> str | None:
-        channel.life.weights = self.actor.requests.journal.weights
+        channel.lifecycle.weights = self.actor.requests.journal.weights
         return None
 
     def group_lost(self, group: int, epoch: int) -> None: ...

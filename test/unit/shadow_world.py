@@ -44,7 +44,7 @@ from sglang_kevlar.kv.replication.store import ShadowStore  # noqa: E402
 from sglang_kevlar.kv.transport import Transport, checksum, digest  # noqa: E402
 
 if TYPE_CHECKING:
-    from sglang_kevlar.kv.replication.sender import Harm
+    from sglang_kevlar.kv.replication.sender import FaultInjector
 
 TOKENS = 4
 ORIGIN = ("adapter", "salt")
@@ -105,7 +105,7 @@ class Source:
         group: int = 0,
         epoch: int = 1,
         bandwidth: float = 0.0,
-        harm: Harm | None = None,
+        harm: FaultInjector | None = None,
         network: Network | None = None,
     ) -> None:
         self.counters = ShadowCounters()
@@ -131,7 +131,7 @@ class Source:
         return self.sender._last_window - (os.getpid() << 32)
 
     def transport_to(self, endpoint: str) -> Transport:
-        """As `lines.Lines`, with `dial`."""
+        """As `lines.Links`, with `dial`."""
         return self._transport
 
     def to(self, store: Store | Proxy | None, epoch: int = 1, endpoint: str = "") -> Source:

@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 
 FIRST, LONGEST = 300.0, 86400.0
 #: seconds after it is allowed, or at once, and whether it works
@@ -15,7 +15,7 @@ _TRIES = st.lists(st.tuples(st.floats(0.0, 1e6), st.booleans()), max_size=60)
 
 
 def test_it_opens_for_twice_as_long_each_time_and_closes_for_good_when_it_worked() -> None:
-    breaker = Breaker(2, FIRST, LONGEST)
+    breaker = CircuitBreaker(2, FIRST, LONGEST)
     now, lengths = 0.0, []
     for _ in range(12):
         breaker.failed(now)
@@ -34,7 +34,7 @@ def test_it_opens_for_twice_as_long_each_time_and_closes_for_good_when_it_worked
 def test_it_is_open_only_after_so_many_failures_in_a_row_and_never_for_long(
     tries: list[tuple[float, bool]], failures: int
 ) -> None:
-    breaker = Breaker(failures, FIRST, LONGEST)
+    breaker = CircuitBreaker(failures, FIRST, LONGEST)
     now, in_a_row, since = 0.0, 0, 0.0
     for pause, works in tries:
         now = max(now, breaker.open_until) + pause
@@ -55,7 +55,7 @@ def test_it_is_open_only_after_so_many_failures_in_a_row_and_never_for_long(
 @given(st.lists(st.floats(0.0, 3600.0), min_size=1, max_size=200))
 def test_what_never_works_is_tried_a_few_times_and_then_once_in_the_longest_time(pauses: list[float]) -> None:
     """Whenever something dies: it is tried, or not."""
-    breaker = Breaker(2, FIRST, LONGEST)
+    breaker = CircuitBreaker(2, FIRST, LONGEST)
     now, tries = 0.0, 0
     for pause in pauses * 5:
         now += pause

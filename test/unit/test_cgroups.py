@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sglang_cpu import cgroups, threads
-from sglang_kevlar.config.group_count import HostRoom
+from sglang_kevlar.config.group_count import HostCapacity
 
 GIB = 1 << 30
 
@@ -47,7 +47,7 @@ def limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Limits:
 
 def seen() -> tuple[int, int, float]:
     """Threads of the only rank, and the cores and GiB that a launch finds."""
-    room = HostRoom("cpu")
+    room = HostCapacity("cpu")
     return threads.compute_threads(1), room.cores, room.memory / GIB
 
 

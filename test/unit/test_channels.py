@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from frontend_fakes import AbortReq, plan
-from lives import life
+from lives import lifecycle
 from sglang_kevlar.cluster.gateway.local_group import LocalGroup
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
@@ -21,13 +21,13 @@ from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.runtime.monitor import channels
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.loads import LoadFile
-from sglang_kevlar.runtime.monitor.local_groups import GroupsOfThisHost
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.process import identify
 
 
 def channel_of(paths: Paths, epoch: int) -> GroupChannel:
     sockets = EpochSockets(zmq.Context(), paths, 0, epoch)
-    return GroupChannel(sockets, life(epoch=epoch), Place("0"), LoadFile(plan(KevlarArgs()), 0, epoch))
+    return GroupChannel(sockets, lifecycle(epoch=epoch), Place("0"), LoadFile(plan(KevlarArgs()), 0, epoch))
 
 
 def test_a_channel_keeps_a_message_until_it_is_taken_and_drains_it_first():
@@ -81,7 +81,7 @@ def test_a_group_that_never_connects(monkeypatch):
         with tempfile.TemporaryDirectory() as directory:
             channel = channel_of(Paths(directory), 1)
             assert not await channel.connected()
-            with pytest.raises(channels.ChannelFull):
+            with pytest.raises(channels.ChannelFullError):
                 channel.send(SimpleNamespace)
             channel.close()
 
@@ -94,7 +94,7 @@ def test_the_next_epoch_is_connected_when_it_goes_on(tmp_path) -> None:
 
     async def main() -> None:
         paths = Paths(str(tmp_path))
-        groups = GroupsOfThisHost(plan(KevlarArgs()), paths, lambda _: None)
+        groups = LocalGroups(plan(KevlarArgs()), paths, lambda _: None)
         me = ProcessRef("supervisor", *identify(os.getpid()))
 
         def report(epoch: int, waits: int | None) -> GroupReportMessage:
@@ -107,7 +107,7 @@ def test_the_next_epoch_is_connected_when_it_goes_on(tmp_path) -> None:
         waiting = zmq.Context().socket(zmq.PULL)
         waiting.connect(paths.requests(0, 3))
         groups._watch(report(3, None))
-        channel = groups.open(GroupReady(life(epoch=3), {}))
+        channel = groups.open(GroupReady(lifecycle(epoch=3), {}))
         assert await channel.connected()
         channel.close()
         waiting.close()

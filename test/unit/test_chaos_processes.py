@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from chaos_world import FakeServer
 
-from sglang_kevlar.chaos.processes import NotHere, Processes, send
+from sglang_kevlar.chaos.processes import NotLocalError, Processes, send
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, record
 
 
@@ -27,24 +27,24 @@ def test_the_servers_own_are_found(server: FakeServer) -> None:
     assert send(rank, signal.SIGKILL)
     assert server._children["g1.rank0"].wait(10) == -signal.SIGKILL
     assert not send(rank, signal.SIGKILL)
-    with pytest.raises(NotHere, match="has ended"):
+    with pytest.raises(NotLocalError, match="has ended"):
         processes.find("g1.rank0", rank.pid)
 
 
 def test_a_pid_that_is_no_supervisor_here() -> None:
-    with pytest.raises(NotHere, match="server's own host"):
+    with pytest.raises(NotLocalError, match="server's own host"):
         Processes(os.getpid())
     gone = subprocess.Popen(["true"])
     gone.wait()
-    with pytest.raises(NotHere, match="server's own host"):
+    with pytest.raises(NotLocalError, match="server's own host"):
         Processes(gone.pid)
 
 
 def test_a_pid_that_is_not_on_record(server: FakeServer) -> None:
     processes = Processes(server.pid("g0.supervisor"))
-    with pytest.raises(NotHere, match="the status says"):
+    with pytest.raises(NotLocalError, match="the status says"):
         processes.find("g0.rank0", os.getpid())
-    with pytest.raises(NotHere, match="not on record"):
+    with pytest.raises(NotLocalError, match="not on record"):
         processes.find("g0.rank7", os.getpid())
 
 
@@ -56,7 +56,7 @@ def test_a_pid_that_was_given_to_another(server: FakeServer) -> None:
         assert now is not None
         before = ProcessId(now.pid, now.start_ticks - 1)
         record(server.paths.processes, "g0.rank0", before)
-        with pytest.raises(NotHere, match="another's"):
+        with pytest.raises(NotLocalError, match="another's"):
             processes.find("g0.rank0", bystander.pid)
         assert not send(before, signal.SIGKILL)
         assert bystander.poll() is None

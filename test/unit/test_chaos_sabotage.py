@@ -13,8 +13,8 @@ import zmq
 from shadow_line import World, make_world
 from shadow_world import sequence
 
-from sglang_kevlar.chaos.fault_injection import OrderTaker, Sabotage
-from sglang_kevlar.chaos.processes import Disobeyed, ask
+from sglang_kevlar.chaos.fault_injection import FaultInjectionServer, InjectedError
+from sglang_kevlar.chaos.processes import InjectionError, ask
 from sglang_kevlar.chaos.protocol import HARMS, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
 from waiting import eventually
 
@@ -30,10 +30,10 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 
 def test_the_loop_raises_once_and_only_when_it_was_ordered_to(endpoint: str) -> None:
-    orders = OrderTaker(endpoint)
+    orders = FaultInjectionServer(endpoint)
     orders.obey()
     ask(endpoint, RaiseOrder())
-    with pytest.raises(Sabotage):
+    with pytest.raises(InjectedError):
         orders.obey()
     orders.obey()
     ask(endpoint, SleepOrder(seconds=0.01))
@@ -59,7 +59,7 @@ def test_the_loop_raises_once_and_only_when_it_was_ordered_to(endpoint: str) -> 
     ],
 )
 def test_what_is_no_order_is_refused_and_changes_nothing(endpoint: str, message: bytes) -> None:
-    orders = OrderTaker(endpoint)
+    orders = FaultInjectionServer(endpoint)
     with zmq.Context.instance().socket(zmq.REQ) as socket:
         socket.setsockopt(zmq.LINGER, 0)
         socket.connect(endpoint)
@@ -72,7 +72,7 @@ def test_what_is_no_order_is_refused_and_changes_nothing(endpoint: str, message:
 
 def test_nobody_there(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sglang_kevlar.chaos.processes.PATIENCE", 50)
-    with pytest.raises(Disobeyed, match="no answer"):
+    with pytest.raises(InjectionError, match="no answer"):
         ask(endpoint, RaiseOrder())
 
 
@@ -82,7 +82,7 @@ def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, m
     monkeypatch.setattr(
         "sglang_kevlar.kv.replication.sender.SILENCE", 0.3
     )  # a frame that was dropped is missed by nobody else
-    orders = OrderTaker(endpoint)
+    orders = FaultInjectionServer(endpoint)
     store = world.store()
     source = world.source(harm=orders.frames).to(store).linked()
     source.send(sequence(1, 4))

@@ -8,7 +8,7 @@ from actor_world import World, play
 from frontend_fakes import AbortReq
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.server import client_sessions
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from steps import growth, steps
 
 from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqInput, SessionParams  # isort: skip
@@ -51,7 +51,7 @@ def test_it_ends_with_its_group() -> None:
         await world.ready(group, epoch=2)
         assert world.refusals() == {"waits": "not_continuable", "runs": "not_continuable"}
         assert "and with it the request's session" in world.aborted[-1].finished_reason["message"]
-        with pytest.raises(Unsendable, match=rf"session s was in worker group {group}, which was lost"):
+        with pytest.raises(InvalidRequestError, match=rf"session s was in worker group {group}, which was lost"):
             turn(world, "late")
         opened(world)  # the client may use the name again
         turn(world, "new")
@@ -88,7 +88,7 @@ def test_a_drained_group_keeps_the_turns_it_has_and_gets_no_more() -> None:
         world.drain(group, moves_at=0)
         world.actor.route()
         assert await world.actor.emptied.move_away(group) == 1
-        with pytest.raises(Unsendable, match="being emptied"):
+        with pytest.raises(InvalidRequestError, match="being emptied"):
             turn(world, "late")
 
     play(script)
@@ -104,7 +104,7 @@ def test_a_session_that_is_closed_or_was_never_opened() -> None:
         sessions.close(CloseSessionReqInput(session_id="s"))
         assert isinstance(world.inputs[group][-1], CloseSessionReqInput | AbortReq)
         sessions.close(CloseSessionReqInput(session_id="s"))  # once more harms nobody
-        with pytest.raises(Unsendable, match="there is no session s"):
+        with pytest.raises(InvalidRequestError, match="there is no session s"):
             turn(world, "late")
 
     play(script)
@@ -122,7 +122,7 @@ def test_of_too_many_sessions_the_one_that_was_not_used_for_longest_is_closed(mo
         assert [one.session_id for one in world.inputs[0] if isinstance(one, CloseSessionReqInput)] == ["two"]
         for session in ("one", "three"):
             turn(world, f"b-{session}", session=session)
-        with pytest.raises(Unsendable, match="closed to make room: 2 others were used later"):
+        with pytest.raises(InvalidRequestError, match="closed to make room: 2 others were used later"):
             turn(world, "late", session="two")
 
     play(script)

@@ -23,7 +23,7 @@ from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import (
     CLUSTER_VERSION,
-    BadFrame,
+    BadFrameError,
     BeatMessage,
     Identity,
     JoinMessage,
@@ -408,7 +408,7 @@ GOOD = [
 @settings(max_examples=150)
 def test_no_frame_does_anything_but_decode_or_be_named_bad(data: bytes) -> None:
     for decoder in (from_group, to_group):
-        with contextlib.suppress(BadFrame):
+        with contextlib.suppress(BadFrameError):
             decode(decoder, data)
     version_of(data)
 
@@ -420,7 +420,7 @@ def test_a_damaged_frame_is_bad_or_still_within_all_limits(frame: bytes, data: s
     damaged = frame[:at] + data.draw(st.binary(max_size=3)) + frame[at + data.draw(st.integers(0, 3)) :]
     try:
         message = decode(from_group, damaged)
-    except BadFrame as problem:
+    except BadFrameError as problem:
         assert 0 < len(str(problem)) <= 200
         return
     assert encode(decode(from_group, encode(message))) == encode(message)

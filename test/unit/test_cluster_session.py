@@ -28,6 +28,7 @@ from sglang_kevlar.cluster.sessions import link as session_module
 from sglang_kevlar.cluster.sessions.frontend_session import MAX_GROUPS, Sessions
 from sglang_kevlar.cluster.sessions.group_session import BACKOFF_CAP, CONNECT_TIME, JOIN_TIME, GroupSession
 from sglang_kevlar.cluster.sessions.link import (
+    BacklogFullError,
     Dial,
     Effect,
     Ended,
@@ -35,7 +36,6 @@ from sglang_kevlar.cluster.sessions.link import (
     Joined,
     Link,
     NotJoined,
-    NotRead,
     Send,
     Suspect,
     Trusted,
@@ -313,7 +313,7 @@ def test_unread_bytes_are_bounded_and_counted(sends: list[tuple[int, int]]) -> N
             try:
                 link.number(size)
                 sizes.append(size)
-            except NotRead:
+            except BacklogFullError:
                 assert sum(sizes[seen:]) + size > 100
             seen = min(len(sizes), seen + taken)
             assert link.on_beat(BeatMessage(session="s", number=0, seen=seen)) is None

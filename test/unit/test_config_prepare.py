@@ -155,7 +155,7 @@ def test_ranks_may_each_have_a_daemon_of_their_own(done):
 def test_tracing_needs_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     checks.tracing(False)
-    with pytest.raises(prepare.LaunchRefused, match="pip install"):
+    with pytest.raises(prepare.LaunchRefusedError, match="pip install"):
         checks.tracing(True)
 
 
@@ -163,10 +163,10 @@ def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
     for args in (KevlarArgs(), KevlarArgs(advertise="127.0.0.1")):
         checks.shadow(args)
-    with pytest.raises(prepare.LaunchRefused, match=r"--advertise 10\.0\.0\.1: .*--cluster-key-file"):
+    with pytest.raises(prepare.LaunchRefusedError, match=r"--advertise 10\.0\.0\.1: .*--cluster-key-file"):
         checks.shadow(KevlarArgs(advertise="10.0.0.1"))
     file = tmp_path / "key"
-    with pytest.raises(prepare.LaunchRefused, match="cannot read the cluster key"):
+    with pytest.raises(prepare.LaunchRefusedError, match="cannot read the cluster key"):
         checks.shadow(KevlarArgs(cluster_key_file=str(file)))
     file.touch(0o600)
     file.write_text(keys.generate())
@@ -178,7 +178,7 @@ def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.M
 def test_events_that_another_frontend_would_not_make_again() -> None:
     peers = KevlarArgs(peers="a=127.0.0.1:7000,b=127.0.0.1:7001", frontend_name="a")
     for size in (0, 1):
-        with pytest.raises(prepare.LaunchRefused, match=rf"--batch-notify-size {size}: with --peers"):
+        with pytest.raises(prepare.LaunchRefusedError, match=rf"--batch-notify-size {size}: with --peers"):
             checks.peers(peers, size)
         checks.peers(KevlarArgs(), size)
     checks.peers(peers, 2)
@@ -196,9 +196,11 @@ def test_devices():
 
 
 def test_too_few_devices_are_refused_with_the_numbers():
-    with pytest.raises(prepare.LaunchRefused, match=r"--worker-groups 3 .*needs 12 GPU\(s\).*torch sees 8; one group"):
+    with pytest.raises(
+        prepare.LaunchRefusedError, match=r"--worker-groups 3 .*needs 12 GPU\(s\).*torch sees 8; one group"
+    ):
         assign(3, 4)
-    with pytest.raises(prepare.LaunchRefused, match=r"needs 32 GPU\(s\), but torch sees 8$"):
+    with pytest.raises(prepare.LaunchRefusedError, match=r"needs 32 GPU\(s\), but torch sees 8$"):
         assign(2, 16)
-    with pytest.raises(prepare.LaunchRefused, match=r"up to index 8 .*--base-gpu-id 5.*torch sees 8"):
+    with pytest.raises(prepare.LaunchRefusedError, match=r"up to index 8 .*--base-gpu-id 5.*torch sees 8"):
         assign(2, 2, base=5)

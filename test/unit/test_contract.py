@@ -17,7 +17,7 @@ from release_lines import LINE
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.upstream import adapter, contract, releases, state
 from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
-from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatch
+from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatchError
 from source_tree import SourceTree
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -133,7 +133,7 @@ def test_both_readers_agree_on_the_installed_version(tree):
 def test_a_mismatch_stops_with_every_finding(monkeypatch):
     gone = tuple(Seam(target=f"sglang.srt.server_args:Gone{i}", roles=("rank",)) for i in range(2))
     monkeypatch.setattr(contract, "declarations", lambda version: gone)
-    with pytest.raises(UpstreamMismatch, match=r"(?s)Gone0: does not exist.*Gone1: does not exist"):
+    with pytest.raises(UpstreamMismatchError, match=r"(?s)Gone0: does not exist.*Gone1: does not exist"):
         contract.check("rank")
     contract.check("frontend")  # nothing of it is this role's
 
@@ -170,7 +170,9 @@ def test_an_untested_release_has_to_keep_what_the_nearest_supported_one_has(monk
     assert releases.is_untested() and releases.tested_version() == tested
     gone = Seam(target="sglang.srt.server_args:Gone", roles=("rank",))
     monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
-    with pytest.raises(UpstreamMismatch, match=re.escape(f"SGLang {found} has changed") + "(?s:.)*Gone: does not") as e:
+    with pytest.raises(
+        UpstreamMismatchError, match=re.escape(f"SGLang {found} has changed") + "(?s:.)*Gone: does not"
+    ) as e:
         contract.check("rank")
     assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {SUPPORTED[-1]}" in str(e.value)
 
@@ -178,7 +180,7 @@ def test_an_untested_release_has_to_keep_what_the_nearest_supported_one_has(monk
 @pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
 def test_another_version_is_refused_by_name(monkeypatch, found):
     monkeypatch.setattr(releases, "version", lambda name: found)
-    with pytest.raises(UpstreamMismatch, match=f"SGLang {found} is installed"):
+    with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is installed"):
         contract.check("rank")
 
 

@@ -15,10 +15,10 @@ from test_calls import manager as manager
 from test_long_prompts import Client, run, until
 from test_ports import free, to_itself
 
-from sglang_kevlar.server.fan_out import LostMeanwhile
+from sglang_kevlar.server.fan_out import GroupLostError
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_guards import refuse_while_released, why_refused
-from sglang_kevlar.weights.update_log import RunTimeChanges
+from sglang_kevlar.weights.update_log import UpdateLog
 
 # isort: split
 from fastapi import HTTPException
@@ -52,7 +52,7 @@ def resume(*tags: str) -> Any:
 
 
 def refusal(request: Any, *earlier: Any) -> str | None:
-    changes = RunTimeChanges(frozenset())
+    changes = UpdateLog(frozenset())
     for each in earlier:
         changes.record(each)
     return asyncio.run(why_refused(request, changes, longest_step=30))
@@ -107,14 +107,14 @@ def test_ranks_do_not_wait_for_a_trainer_that_is_not_there(monkeypatch: pytest.M
     join.master_port = free()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # uvloop connects without Python's sockets
-        refused = runner.run(why_refused(join, RunTimeChanges(frozenset()), longest_step=30))
+        refused = runner.run(why_refused(join, UpdateLog(frozenset()), longest_step=30))
     assert "no trainer listens" in str(refused)
     join.master_port = -1
     assert "port must be" in str(refusal(join))
 
 
 def test_without_memory_no_request_reaches_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    changes = RunTimeChanges(frozenset())
+    changes = UpdateLog(frozenset())
     changes.record(release("weights", "kv_cache"))
     monkeypatch.setattr(control_guards, "saves_memory", lambda: False)
     refuse_while_released(changes)  # nothing was really released
@@ -235,7 +235,7 @@ def test_mistakes_about_logs_and_profiles_are_the_client_s(manager: Any) -> None
 )
 def test_memory_is_released_and_resumed_once(released: str, call: Any, left: list[str]) -> None:
     """Whatever a trainer sends, and how often."""
-    changes = RunTimeChanges(frozenset())
+    changes = UpdateLog(frozenset())
     if released:
         changes.record(release(*released.split()))
     call = type(call)(tags=call.tags)
@@ -250,7 +250,7 @@ def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:
         async def answer(request: Any) -> list[Any]:
             if lives[name]:
                 lives[name] -= 1
-                raise LostMeanwhile(name, "0")
+                raise GroupLostError(name, "0")
             manager.changes.record(request)
             return [SimpleNamespace(success=True, message=name)]
 
@@ -264,7 +264,7 @@ def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:
             lives[name] = 1
             assert await manager.update_weights_from_tensor(TENSORS) == (True, "update_weights_from_tensor")
             lives[name] = 2
-            with pytest.raises(LostMeanwhile):
+            with pytest.raises(GroupLostError):
                 await manager.update_weights_from_tensor(TENSORS)
 
     run(manager, test)

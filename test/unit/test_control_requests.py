@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from lives import life
+from lives import lifecycle
 from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
@@ -48,7 +48,7 @@ from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.server.control_requests import ControlRequests  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
-from sglang_kevlar.weights.update_log import RunTimeChanges  # noqa: E402
+from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
 from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
 
@@ -72,7 +72,7 @@ class World:
         self.flushing = False
         #: groups have nothing to do, and say so at once
         self.idle = True
-        self.changes = RunTimeChanges(frozenset())
+        self.changes = UpdateLog(frozenset())
         self.control = ControlRequests(
             self,  # type: ignore[arg-type]
             SimpleNamespace(  # type: ignore[arg-type]
@@ -102,7 +102,7 @@ class World:
 
     def set_weights(self, channels: Any, weights: str) -> None:
         for channel in channels:
-            channel.life.weights = weights
+            channel.lifecycle.weights = weights
 
     def send(self, channel: Any, message: Any) -> bool:
         if self.idle and isinstance(message, FlushCacheReqInput):
@@ -115,7 +115,7 @@ class World:
         self.channels[group] = SimpleNamespace(
             group=group,
             epoch=epoch,
-            life=life(group, epoch, "resting" if up_to_date else "joining", weights="0"),
+            lifecycle=lifecycle(group, epoch, "resting" if up_to_date else "joining", weights="0"),
             closed=False,
             remote=False,
             place=Place("here"),
@@ -126,7 +126,7 @@ class World:
     def lose(self, group: int) -> None:
         channel = self.channels.pop(group)
         channel.closed = True
-        channel.life.end("lost")
+        channel.lifecycle.end("lost")
         self.control.group_lost((group, channel.epoch))
 
     def answer(self, group: int, answer: Any) -> None:
@@ -213,7 +213,7 @@ def test_what_all_failed_is_taken_back_and_half_changed_weights_are_not_served(s
         w.answer(0, done(False, said))
         assert not any(answer.success for answer in await call)
         assert w.changes.replay() == [] and w.killed == ([(0, 1)] if spoiled else [])
-        assert [group for group, _ in w.sent] == [0] and w.channels[1].life.weights == "0"
+        assert [group for group, _ in w.sent] == [0] and w.channels[1].lifecycle.weights == "0"
 
     play(script)
 
@@ -228,7 +228,7 @@ def test_a_group_that_started_with_a_change_that_then_failed_starts_again() -> N
         assert w.sent[-1] == (1, update)
         w.answer(1, done())
         assert await preparing is None
-        late.life.join()
+        late.lifecycle.join()
         w.answer(0, done(False))
         await call
         assert w.killed == [(1, 1)] and w.changes.replay() == []
@@ -270,7 +270,7 @@ def test_a_group_that_goes_on_with_the_current_weights_is_not_sent_them_again() 
         async def next_epoch(epoch: int, found: str) -> asyncio.Task[Any]:
             w.lose(0)
             w.sent.clear()
-            w.channel(0, epoch, up_to_date=False).life.weights = found
+            w.channel(0, epoch, up_to_date=False).lifecycle.weights = found
             return await begin(w.control.prepare(w.channels[0]))
 
         preparing = await next_epoch(2, w.changes.content)
@@ -284,7 +284,7 @@ def test_a_group_that_goes_on_with_the_current_weights_is_not_sent_them_again() 
         for _ in range(2):
             w.answer(0, UpdateWeightVersionReqOutput())
             await steps()
-        assert await preparing is None and w.channels[0].life.has_changes
+        assert await preparing is None and w.channels[0].lifecycle.has_changes
 
     play(script)
 
@@ -532,11 +532,11 @@ def test_a_call_on_a_full_disk_fails_with_its_cause_and_changes_nothing(monkeypa
 
     async def script(w: World) -> None:
         for group in (0, 1):
-            w.channel(group).life.has_changes = True
+            w.channel(group).lifecycle.has_changes = True
         monkeypatch.setattr(w.changes, "_save", full)
         with pytest.raises(HTTPException, match=r"507: .*No space"):
             await w.lora(load())
-        assert not w.sent and all(channel.life.has_changes for channel in w.channels.values())
+        assert not w.sent and all(channel.lifecycle.has_changes for channel in w.channels.values())
 
     play(script)
 
@@ -673,8 +673,8 @@ def test_a_group_is_idle_before_it_gets_other_weights() -> None:
         await asyncio.sleep(0.01)
         assert [message for _, message in w.sent[1:]] == [update], "it has the adapter"
         w.answer(0, done())
-        assert await taking is None and taken.life.weights == w.changes.content
-        assert taken.life.has_changes
+        assert await taking is None and taken.lifecycle.weights == w.changes.content
+        assert taken.lifecycle.has_changes
 
         busy = await begin(w.control.take_new_weights(w.channel(1, up_to_date=False)))
         w.answer(1, FlushCacheReqOutput(success=False, message="Timed out"))
@@ -687,13 +687,13 @@ def test_a_group_that_starts_meanwhile_gets_the_weights_that_are_needed() -> Non
     async def script(w: World) -> None:
         update = rolling(w, needed=True)
         old = w.channel(0, up_to_date=False)
-        assert await w.control.prepare(old) is None and old.life.weights == "0" and not old.life.has_changes
+        assert await w.control.prepare(old) is None and old.lifecycle.weights == "0" and not old.lifecycle.has_changes
         w.control.rolling.needed = False
         new = w.channel(1, up_to_date=False)
         preparing = await begin(w.control.prepare(new))
         assert w.sent == [(1, update)]
         w.answer(1, done())
-        assert await preparing is None and new.life.weights == w.changes.content
+        assert await preparing is None and new.lifecycle.weights == w.changes.content
 
     play(script)
 
@@ -713,11 +713,11 @@ def test_what_changes_groups_is_refused_while_weights_go_around() -> None:
 
 def test_an_update_that_is_taken_back_leaves_the_groups_as_they_were() -> None:
     async def script(w: World) -> None:
-        w.channel(0).life.weights = w.channel(1).life.weights = "0"
+        w.channel(0).lifecycle.weights = w.channel(1).lifecycle.weights = "0"
         update = rolling(w)
         w.control.take_back(update)
         assert w.changes.content == w.journal.weights == "0" and not w.killed
-        assert all(channel.life.has_changes for channel in w.channels.values())
+        assert all(channel.lifecycle.has_changes for channel in w.channels.values())
 
     play(script)
 

@@ -16,7 +16,7 @@ import pytest
 
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Moves
-from sglang_kevlar.ctl.server import Failed, KeyRefused, Server, Unreachable
+from sglang_kevlar.ctl.server import CommandError, KeyRefused, Server, Unreachable
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -179,7 +179,7 @@ def test_restart_all_goes_one_after_the_other(fake: Fake) -> None:
 
 def test_a_rolling_restart_stops_at_the_first_that_does_not_come_back(fake: Fake) -> None:
     fake.lost.add(0)
-    with pytest.raises(Failed, match=r"group 0 is not back after 5 s.*restarted: 0 of 2; left alone: 1"):
+    with pytest.raises(CommandError, match=r"group 0 is not back after 5 s.*restarted: 0 of 2; left alone: 1"):
         moves(fake, []).restart_all()
     assert all("groups/0" in path for path in fake.asked)
 
@@ -193,7 +193,7 @@ def test_a_group_that_hangs_while_it_starts_is_restarted_at_once(fake: Fake) -> 
 
 def test_a_group_that_does_not_get_empty_goes_on_serving(fake: Fake) -> None:
     fake.stuck.add(0)
-    with pytest.raises(Failed, match="1 requests still run there"):
+    with pytest.raises(CommandError, match="1 requests still run there"):
         moves(fake, []).restart(0)
     assert fake.asked[-1] == "/kevlar/groups/0/undrain" and fake.groups[0]["state"] == "ready"
     assert moves(fake, [], force=True).restart(0)["epoch"] == 2, "--force does not restart it"
@@ -201,7 +201,7 @@ def test_a_group_that_does_not_get_empty_goes_on_serving(fake: Fake) -> None:
 
 def test_a_group_that_is_lost_while_it_drains_serves_when_it_is_back(fake: Fake) -> None:
     fake.dies.add(0)
-    with pytest.raises(Failed, match="it is down"):
+    with pytest.raises(CommandError, match="it is down"):
         moves(fake, []).restart(0)
     assert fake.asked[-1] == "/kevlar/groups/0/undrain"
 
@@ -209,7 +209,7 @@ def test_a_group_that_is_lost_while_it_drains_serves_when_it_is_back(fake: Fake)
 @pytest.mark.parametrize("act", ["drain", "restart"])
 def test_a_frontend_that_has_forgotten_a_drain_is_not_taken_for_an_empty_group(fake: Fake, act: str) -> None:
     fake.forgets.add(0)
-    with pytest.raises(Failed, match="group 0 drains no more"):
+    with pytest.raises(CommandError, match="group 0 drains no more"):
         getattr(moves(fake, []), act)(0)
     assert "/kevlar/groups/0/restart" not in fake.asked
 
@@ -217,9 +217,9 @@ def test_a_frontend_that_has_forgotten_a_drain_is_not_taken_for_an_empty_group(f
 def test_the_last_group_is_not_emptied_unless_told_so(fake: Fake) -> None:
     fake.groups[1]["state"] = "down"
     for act in (moves(fake, []).restart, moves(fake, []).drain):
-        with pytest.raises(Failed, match="no other group serves"):
+        with pytest.raises(CommandError, match="no other group serves"):
             act(0)
-    with pytest.raises(Failed, match="group 1 is down"):
+    with pytest.raises(CommandError, match="group 1 is down"):
         moves(fake, []).restart(1)
     assert not fake.asked
     moves(fake, [], force=True).drain(0)
@@ -256,7 +256,7 @@ def test_what_is_wrong_is_said_with_a_status_of_its_own(fake: Fake) -> None:
     assert "--grace: invalid seconds value: 'soon'" in ctl(fake, "drain", "1", "--grace", "soon").stderr
     assert ctl(fake, "restart").returncode == 2
     fake.groups[0]["state"] = "down"
-    with pytest.raises(Failed, match="it is down"):
+    with pytest.raises(CommandError, match="it is down"):
         Server(fake.url, None, None).maintain(0, "restart")
     for answer in (b"<html>", b"[1]", b'{"groups": 1}'):
         fake.answer = answer
@@ -315,10 +315,10 @@ def test_weights_that_are_not_taken(fake: Fake) -> None:
     assert failed.returncode == 1 and "no group has the weights: worker group 0: not found" in failed.stderr
     assert "group by group: failed, 1" in ctl(fake, "status").stdout
     fake.updates = [None]
-    with pytest.raises(Failed, match="restarted during the update"):
+    with pytest.raises(CommandError, match="restarted during the update"):
         moves(fake, []).roll_weights("/new", None, None)
     fake.updates = [update("running", doing="waits")]
-    with pytest.raises(Failed, match="nothing has changed for 6 s: waits"):
+    with pytest.raises(CommandError, match="nothing has changed for 6 s: waits"):
         moves(fake, []).roll_weights("/new", None, None)
 
 

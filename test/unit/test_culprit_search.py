@@ -12,10 +12,10 @@ import pytest
 
 from frontend_fakes import tokenized
 from release_lines import IS_0_5
-from sglang_kevlar.core.resume_state import CULPRIT
+from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker import poison_bisect
 from sglang_kevlar.worker.poison_bisect import (
-    CulpritSearch,
+    PoisonBisect,
     Req,
     ScheduleBatch,
     forget_requests,
@@ -101,7 +101,7 @@ def batch_of(*requests: Req) -> ScheduleBatch:
 
 
 def search(scheduler: Scheduler, *requests: Req) -> list[Any]:
-    CulpritSearch(scheduler, scheduler.loop).run(error_in(compute, batch_of(*requests)))  # type: ignore[arg-type]
+    PoisonBisect(scheduler, scheduler.loop).run(error_in(compute, batch_of(*requests)))  # type: ignore[arg-type]
     return scheduler.sent
 
 
@@ -117,7 +117,7 @@ def test_the_culprit_is_told_and_nobody_gets_a_token_of_the_trials(tokens: int) 
     requests = [made_of(tokenized(name, [1, 2]), tokens + n) for n, name in enumerate(("a", "b", "bad", "c"))]
     scheduler = Scheduler(lambda req: req.rid == "bad" and len(req.output_ids) >= tokens)
     (abort,) = search(scheduler, *requests)
-    assert abort.rid == "bad" and abort.finished_reason["err_type"] == CULPRIT
+    assert abort.rid == "bad" and abort.finished_reason["err_type"] == POISON_ERR_TYPE
     assert "ValueError: fault" in abort.finished_reason["message"]
     assert scheduler.tried == ["a b", "bad", "harmless bad"]
 

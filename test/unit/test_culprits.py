@@ -12,8 +12,8 @@ from actor_world import World, play
 
 from frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
 from sglang_kevlar.core import poison_cache
-from sglang_kevlar.core.group_source import CannotSend
-from sglang_kevlar.core.resume_state import CULPRIT
+from sglang_kevlar.core.group_source import CannotSendError
+from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 
@@ -24,7 +24,7 @@ async def end_of(w: World, rid: str) -> None:
     for request in w.actor.requests.in_flight.values():
         channel.put(StartedReqOutput(rid=request.entry.attempt.wire_rid, recomputed_tokens=0))
     said = f"Request {attempt.wire_rid} ends the scheduler that computes it: ValueError: x"
-    reason = {"type": "abort", "status_code": 500, "message": said, "err_type": CULPRIT}
+    reason = {"type": "abort", "status_code": 500, "message": said, "err_type": POISON_ERR_TYPE}
     channel.put(AbortReq(rid=attempt.wire_rid, finished_reason=reason))
     w.lose(attempt.group, attempt.epoch)
     await asyncio.sleep(0.01)
@@ -67,7 +67,7 @@ def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None
 
 def test_so_many_are_remembered_and_the_oldest_is_forgotten(monkeypatch: Any) -> None:
     monkeypatch.setattr(poison_cache, "MOST", 3)
-    known = poison_cache.Culprits()
+    known = poison_cache.PoisonCache()
     for length in range(1, 5):
         known.add(tokenized("r", [1] * length), str(length), 0.0)
     assert [known.find(tokenized("new", [1] * length), 0.0) for length in range(1, 5)] == [None, "2", "3", "4"]
@@ -82,7 +82,7 @@ def test_a_moved_request_that_cannot_be_sent_on_is_no_mistake_of_its_client() ->
 
         def refuse(message: Any) -> None:
             if isinstance(message, TokenizedGenerateReqInput):
-                raise CannotSend("too large")
+                raise CannotSendError("too large")
 
         channel.send = refuse
         w.lose(0)
@@ -102,6 +102,6 @@ def test_a_culprit_with_images_is_known_by_them() -> None:
             "r", [1], mm_inputs=SimpleNamespace(mm_items=[SimpleNamespace(pad_values=(image,), f=feature)])
         )
 
-    known = poison_cache.Culprits()
+    known = poison_cache.PoisonCache()
     known.add(about(5), "told", 0.0)
     assert [known.find(request, 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == ["told", None, None]

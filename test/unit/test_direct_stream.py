@@ -25,11 +25,11 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
-from sglang_kevlar.observability.stalls import LEAST
+from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.server import fast_path_hooks
-from sglang_kevlar.server.fast_path import ClientConnections, DirectLine, synced_state
-from sglang_kevlar.streams.resumable.registry import KeptRuns
-from sglang_kevlar.weights.policy_versions import Wish
+from sglang_kevlar.server.fast_path import ClientConnections, FastPathWriter, synced_state
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.weights.policy_versions import VersionConstraint
 from waiting import eventually
 
 WORDS = [" one", ' "two"', "", " drei\n", " 四", " five", " six", " seven"]
@@ -91,7 +91,7 @@ class Manager(StubManager):
 @pytest.fixture(scope="module")
 def served() -> Iterator[tuple[str, Manager]]:
     manager = Manager()
-    with serving(manager, KeptRuns(0, 1 << 20)) as app:
+    with serving(manager, ResumableStreams(0, 1 << 20)) as app:
         build = app.build_middleware_stack
         ClientConnections.install(app, keep_alive_s=0)
         fast_path_hooks.install()
@@ -156,7 +156,7 @@ def test_each_token_is_looked_at_if_its_weights_matter(
     manager = manager_of(models / "llama-f32", tmp_path)
 
     async def test() -> None:
-        for wish in (None, Wish(exact="1")):
+        for wish in (None, VersionConstraint(exact="1")):
             monkeypatch.setattr(manager.policy_versions, "admit", AsyncMock(return_value=wish))
             client = Client(manager, text="a")
             client.outcome.direct = direct = MagicMock(watch=MagicMock(side_effect=lambda outputs, *_: outputs))
@@ -203,9 +203,9 @@ def test_a_token_waits_for_those_of_its_own_answer_alone() -> None:
     journal.deliver(entry, [1, 2])
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), holds_back=False)
-    line = DirectLine(journal, request, stream, RollingLatency(), None)
+    line = FastPathWriter(journal, request, stream, RollingLatency(), None)
     assert not line.give(" d", [4], behind=3)  # the third one is on its way as a message
     assert line.give(" c", [3], behind=2) and line.give(" d", [4], behind=3)
     assert entry.delivered.tolist() == [1, 2, 3, 4] and written == [" c", " d"]
-    request.waits_since -= 2 * LEAST
+    request.waits_since -= 2 * STALL_MIN_S
     assert not line.give(" e", [5], behind=4), "what stood still comes as a message"

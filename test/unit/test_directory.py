@@ -11,7 +11,16 @@ from hypothesis import strategies as st
 from peer_messages import P, alone, ended, opened, yielded
 
 from invariants import check_books
-from sglang_kevlar.streams.peers.directory import Directory, Here, NotContinuable, Nowhere, Run, TakeUp, There, Unsure
+from sglang_kevlar.streams.peers.directory import (
+    Adopt,
+    Directory,
+    Local,
+    NotContinuable,
+    NotFound,
+    Remote,
+    Run,
+    Unknown,
+)
 from sglang_kevlar.streams.peers.protocol import CompleteMessage, DroppedMessage, OpenedMessage, TakenMessage
 from sglang_kevlar.streams.peers.replication import Replication
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
@@ -24,7 +33,7 @@ def directory(name: str = "b", expected: str = "", now: float = 0.0) -> Director
     return Directory(name, f"{name}1", expected, now, PATIENCE)
 
 
-def joined(one: Directory, name: str, *records, tag: str | None = None, now: float = 0.0) -> list[TakeUp]:
+def joined(one: Directory, name: str, *records, tag: str | None = None, now: float = 0.0) -> list[Adopt]:
     taken = one.joined(name, tag or f"{name}1", now)
     for record in (*records, CompleteMessage()):
         one.apply(name, record)
@@ -44,9 +53,9 @@ def find(one: Directory, behind: tuple[str, int] | None = None, now: float = 100
 def test_its_own_are_here_for_who_may_see_them() -> None:
     one = directory()
     one.started("r", K)
-    assert find(one) == find(one, identity=None, rid="r") == Here("r")
-    assert find(one, identity=None, rid="r", principal="other") == Nowhere()
-    assert find(one, identity=("other", "key-r"), principal="other") == Nowhere()
+    assert find(one) == find(one, identity=None, rid="r") == Local("r")
+    assert find(one, identity=None, rid="r", principal="other") == NotFound()
+    assert find(one, identity=("other", "key-r"), principal="other") == NotFound()
 
 
 def test_two_clients_may_choose_one_id() -> None:
@@ -58,26 +67,26 @@ def test_two_clients_may_choose_one_id() -> None:
     joined(one, "a")
     assert one.apply("a", opened("r", principal="x")) is None
     one.dropped(first)
-    assert find(one, identity=None, rid="r", principal="q") == Here("r") and find(one) == Nowhere()
+    assert find(one, identity=None, rid="r", principal="q") == Local("r") and find(one) == NotFound()
     assert second.name == ("q", "r")
 
 
 def test_a_peer_answers_for_its_own() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
-    assert find(one) == find(one, ("a1", 99)) == There("a")
-    assert find(one, identity=None, rid="r", principal="other") == Nowhere()
-    assert find(one, refused={"a"}) == Nowhere(), "it was asked, and does not have it any more"
+    assert find(one) == find(one, ("a1", 99)) == Remote("a")
+    assert find(one, identity=None, rid="r", principal="other") == NotFound()
+    assert find(one, refused={"a"}) == NotFound(), "it was asked, and does not have it any more"
 
 
 def test_until_all_are_heard_nothing_is_new() -> None:
     one = directory(expected="ac")
-    assert find(one, now=9.0) == Unsure(("a", "c"))
+    assert find(one, now=9.0) == Unknown(("a", "c"))
     one.joined("a", "a1", 1.0)
-    assert find(one, now=50.0) == Unsure(("a",)), "it is there, and has not said yet what it has"
+    assert find(one, now=50.0) == Unknown(("a",)), "it is there, and has not said yet what it has"
     one.apply("a", CompleteMessage())
-    assert find(one, now=9.0) == Unsure(("c",))
-    assert find(one, now=10.0) == Nowhere(), "c is not coming"
+    assert find(one, now=9.0) == Unknown(("c",))
+    assert find(one, now=10.0) == NotFound(), "c is not coming"
 
 
 # ---- frontends that are lost
@@ -90,7 +99,7 @@ def test_the_heir_goes_on_with_what_had_not_ended() -> None:
     (taken,) = one.lost("a", 0.0)
     check_books(one)
     assert taken.record.opened.rid == "r" and taken.lineage == Lineage("b1", (("a1", 5),))
-    assert isinstance(find(one, identity=(P, "key-s")), TakeUp), "an answer that is complete is read if it is asked for"
+    assert isinstance(find(one, identity=(P, "key-s")), Adopt), "an answer that is complete is read if it is asked for"
     refused = find(one, identity=(P, "key-t"))
     assert isinstance(refused, NotContinuable) and "it is a batch" in refused.why
 
@@ -99,10 +108,10 @@ def test_another_heir_is_asked_and_is_none_any_more_when_it_is_lost_too() -> Non
     one = directory("c")
     joined(one, "b")
     joined(one, "a", opened("r"), yielded("r", 0, 5))
-    assert one.lost("a", 0.0) == [] and find(one) == There("b")
-    assert isinstance(find(one, refused={"b"}), TakeUp), "the heir says that it cannot"
+    assert one.lost("a", 0.0) == [] and find(one) == Remote("b")
+    assert isinstance(find(one, refused={"b"}), Adopt), "the heir says that it cannot"
     assert one.lost("b", 0.0) == []
-    assert isinstance(find(one), TakeUp)
+    assert isinstance(find(one), Adopt)
 
 
 def test_when_the_heir_cannot_all_choose_the_same_next_one() -> None:
@@ -112,16 +121,16 @@ def test_when_the_heir_cannot_all_choose_the_same_next_one() -> None:
         joined(one, "b")
         joined(one, other)
         joined(one, "a", opened("r"), yielded("r", 0, 5))
-        assert one.lost("a", 0.0) == [] and find(one) == There("b")
-    assert isinstance(find(c, refused={"b"}), TakeUp) and find(d, refused={"b"}) == There("c")
-    assert isinstance(find(c, passed_on=True), TakeUp), "c need not ask b again"
+        assert one.lost("a", 0.0) == [] and find(one) == Remote("b")
+    assert isinstance(find(c, refused={"b"}), Adopt) and find(d, refused={"b"}) == Remote("c")
+    assert isinstance(find(c, passed_on=True), Adopt), "c need not ask b again"
 
 
 def test_a_peer_that_cannot_go_on_is_asked_once() -> None:
     one = directory()
     one.started("r", K)
     joined(one, "a")
-    assert find(one, ("a1", 5)) == There("a")
+    assert find(one, ("a1", 5)) == Remote("a")
     assert isinstance(find(one, ("a1", 5), refused={"a"}), NotContinuable)
 
 
@@ -131,17 +140,17 @@ def test_an_heir_that_started_later_never_had_it() -> None:
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     one.lost("a", 0.0)
     joined(one, "b", tag="b2")
-    assert isinstance(find(one), TakeUp)
+    assert isinstance(find(one), Adopt)
 
 
 def test_what_the_client_has_and_nobody_knows_is_refused() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     one.lost("a", 0.0)
-    assert isinstance(find(one, ("a1", 5)), TakeUp)
+    assert isinstance(find(one, ("a1", 5)), Adopt)
     refused = find(one, ("a1", 6))
     assert isinstance(refused, NotContinuable) and "6 tokens" in refused.why and "known here (5)" in refused.why
-    assert find(one, ("a1", 6), now=5.0) == Unsure(("a",)), "a itself may come back and know"
+    assert find(one, ("a1", 6), now=5.0) == Unknown(("a",)), "a itself may come back and know"
 
 
 def test_it_is_taken_up_once_and_is_not_there_for_ever() -> None:
@@ -152,11 +161,11 @@ def test_it_is_taken_up_once_and_is_not_there_for_ever() -> None:
     one.taken_up((P, "r"))
     one.started("r", K, found.lineage)
     check_books(one)
-    assert not one.may_be_taken_up(found) and find(one) == Here("r")
+    assert not one.may_be_taken_up(found) and find(one) == Local("r")
     one.expire(49.0)
-    assert isinstance(find(one, identity=(P, "key-s")), TakeUp)
+    assert isinstance(find(one, identity=(P, "key-s")), Adopt)
     one.expire(50.0)
-    assert find(one, identity=(P, "key-s")) == Nowhere()
+    assert find(one, identity=(P, "key-s")) == NotFound()
 
 
 def test_a_frontend_that_comes_back_in_between_has_its_time_anew() -> None:
@@ -166,9 +175,9 @@ def test_a_frontend_that_comes_back_in_between_has_its_time_anew() -> None:
     joined(one, "a", opened("r"), now=5.0)
     one.lost("a", 50.0)
     one.expire(0.0)
-    assert isinstance(find(one, now=100.0), TakeUp)
+    assert isinstance(find(one, now=100.0), Adopt)
     one.expire(50.0)
-    assert find(one, now=120.0) == Nowhere()
+    assert find(one, now=120.0) == NotFound()
 
 
 def test_what_was_to_be_taken_up_is_not_when_its_frontend_is_back() -> None:
@@ -176,7 +185,7 @@ def test_what_was_to_be_taken_up_is_not_when_its_frontend_is_back() -> None:
     joined(one, "a", opened("r"))
     (found,) = one.lost("a", 0.0)
     joined(one, "a", opened("r"))
-    assert not one.may_be_taken_up(found) and find(one) == There("a")
+    assert not one.may_be_taken_up(found) and find(one) == Remote("a")
 
 
 def test_nor_when_another_peer_has_it_by_now() -> None:
@@ -193,7 +202,7 @@ def test_a_new_incarnation_ends_the_one_before() -> None:
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     (taken,) = joined(one, "a", tag="a2")
     assert taken.record.opened.rid == "r"
-    assert isinstance(find(one, ("a1", 5)), TakeUp)
+    assert isinstance(find(one, ("a1", 5)), Adopt)
 
 
 def test_who_went_on_behind_less_sends_the_client_to_the_one_it_had() -> None:
@@ -203,10 +212,10 @@ def test_who_went_on_behind_less_sends_the_client_to_the_one_it_had() -> None:
     (found,) = one.lost("a", 0.0)
     one.taken_up((P, "r"))
     one.started("r", K, found.lineage)
-    assert find(one, ("a1", 5)) == Here("r")
+    assert find(one, ("a1", 5)) == Local("r")
     assert isinstance(find(one, ("a1", 8), now=100.0), NotContinuable)
     joined(one, "a", opened("r"), yielded("r", 0, 9))
-    assert find(one, ("a1", 8)) == There("a")
+    assert find(one, ("a1", 8)) == Remote("a")
 
 
 # ---- two that begin the same
@@ -253,7 +262,7 @@ class Frontend:
         return self.replication.publish(record)
 
     def begin(self) -> None:
-        if self.run is None and isinstance(self.directory.find((P, "k"), None, P, None, 100.0), Nowhere):
+        if self.run is None and isinstance(self.directory.find((P, "k"), None, P, None, 100.0), NotFound):
             name = self.directory.name
             self.run = self.directory.started(f"r-{name}", (P, "k"))
             self.publish(OpenedMessage(rid=self.run.rid, principal=P, key="k", request=opened("x").request))
@@ -313,7 +322,7 @@ def test_of_two_that_begin_at_once_one_is_abandoned_before_anything_is_read(orde
     a, b = race([("a", "begin"), ("b", "begin"), *order])
     runs = [one.run for one in (a, b) if one.run is not None]
     assert len(runs) == 1 and runs[0].read
-    assert isinstance((a if a.run is None else b).directory.find((P, "k"), None, P, None, 100.0), There)
+    assert isinstance((a if a.run is None else b).directory.find((P, "k"), None, P, None, 100.0), Remote)
 
 
 def test_each_order_of_the_first_steps() -> None:

@@ -16,10 +16,10 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # noqa: E402
 
-from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridNeighbours  # noqa: E402
+from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.kv.persistent.page_hashes import hashes_behind  # noqa: E402
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, Neighbours  # noqa: E402
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES  # noqa: E402
 from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq  # noqa: E402
 
@@ -39,7 +39,7 @@ class World:
         )
         core = SimpleNamespace(match_full_device_prefix=lambda key: (self.here,))
         tree: Any = SimpleNamespace(tree_core=core)
-        self.neighbours = Neighbours(self.pool, None, {}, tree, lambda numbers: numbers)  # type: ignore[arg-type]
+        self.neighbours = PeerPools(self.pool, None, {}, tree, lambda numbers: numbers)  # type: ignore[arg-type]
         pages = np.array(TOKENS[:there]).reshape(-1, PAGE)
         hashes = hashes_behind(Namespace("w", None, "salt").hash, pages)
         known = {each: number for number, each in enumerate(hashes)}
@@ -115,7 +115,7 @@ def test_a_context_that_needs_a_state_is_copied_at_once(usable: int, missing: in
     """As far as there is a state in the other group."""
     world = World(there=100)
     world.pool.auxiliary = SimpleNamespace(usable=lambda source: usable, better_pages=lambda view: None)
-    neighbours = HybridNeighbours(world.pool, None, {}, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]
+    neighbours = HybridPeerPools(world.pool, None, {}, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]
     table = SimpleNamespace(find=lambda hashes, better: np.arange(len(hashes)))
     neighbours._views = {7: SimpleNamespace(has=lambda name: True, look=lambda: table, view=None)}  # type: ignore[dict-item]
     orders = neighbours.with_copies([CopyKvEarlyReq(rid="a", extra_key=None, cache_salt="salt", tokens=TOKENS)])

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from frontend_fakes import tokenized
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.request_validation import check_embeddings, check_generates
 
 # isort: split
@@ -18,7 +18,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 def test_text_of_an_embedding_model_is_refused(wanted: int | None) -> None:
     request = tokenized("mine", [5], sampling_params=SamplingParams(max_new_tokens=wanted))
     check_generates(request, is_generation=True)
-    with pytest.raises(Unsendable, match="request mine: this model makes embeddings"):
+    with pytest.raises(InvalidRequestError, match="request mine: this model makes embeddings"):
         check_generates(request, is_generation=False)
 
 
@@ -31,7 +31,9 @@ def test_embeddings_must_have_the_size_of_the_model_s() -> None:
     check_embeddings(tokenized("a", [5], input_embeds=[[0.5] * 3] * 2), 3)
     overrides = PositionalEmbeds(embeds=torch.zeros(1, 3), positions=[0])
     check_embeddings(tokenized("a", [5], positional_embed_overrides=overrides), 3)
-    with pytest.raises(Unsendable, match="request a: each embedding in input_embeds must have 4 numbers, got 3, 4"):
+    with pytest.raises(
+        InvalidRequestError, match="request a: each embedding in input_embeds must have 4 numbers, got 3, 4"
+    ):
         check_embeddings(tokenized("a", [5], input_embeds=[[0.5] * 3, [0.5] * 4]), 4)
-    with pytest.raises(Unsendable, match="positional_embed_overrides must have 4 numbers, got 3"):
+    with pytest.raises(InvalidRequestError, match="positional_embed_overrides must have 4 numbers, got 3"):
         check_embeddings(tokenized("a", [5], positional_embed_overrides=overrides), 4)

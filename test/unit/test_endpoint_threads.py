@@ -17,7 +17,7 @@ from upstream_app import REGULAR_END, StubManager, serving
 
 from release_lines import only_on
 from sglang_kevlar.server import schema_cache, tokenizer_threads
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 LONG = "some words " * 1000
 MESSAGES = [{"role": "user", "content": LONG}]
@@ -77,7 +77,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
 
     endpoint_threads.install()
     manager = Manager(AutoTokenizer.from_pretrained(models / "llama-f32"))
-    with serving(manager, KeptRuns(60, 1 << 20)) as app:
+    with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         app.state.openai_serving_tokenize = OpenAIServingTokenize(manager, None)
         app.state.openai_serving_detokenize = OpenAIServingDetokenize(manager)
         # Of SGLang 0.5.23, which asks for it before the template of the tokenizer.
@@ -155,13 +155,13 @@ def test_a_long_request_that_is_wrong_gets_upstreams_error(served: Any, path: st
 @pytest.mark.parametrize("path", [*ASKED, *GENERATED])
 def test_more_text_than_there_is_room_for_is_refused(served: Any, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokenizer_threads, "MOST_CHARACTERS", 1)
-    run = tokenizer_threads.TextThreads.run
+    run = tokenizer_threads.TokenizerThreads.run
 
     async def full(threads: Any, *args: Any, **options: Any) -> Any:
         threads._characters = 1
         return await run(threads, *args, **options)
 
-    monkeypatch.setattr(tokenizer_threads.TextThreads, "run", full)
+    monkeypatch.setattr(tokenizer_threads.TokenizerThreads, "run", full)
     response = post(served, path, {**ASKED, **GENERATED}[path], threads=True)
     assert response.status_code == 503
     assert "busy with long texts" in response.text

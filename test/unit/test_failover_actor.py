@@ -23,7 +23,7 @@ from frontend_fakes import (
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import in_flight as in_flight_module
-from sglang_kevlar.core.in_flight import InFlight, TextMismatch
+from sglang_kevlar.core.in_flight import InFlight, TextMismatchError
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.outcome import RequestOutcome
@@ -278,7 +278,7 @@ def test_a_group_is_told_of_changes_from_the_moment_it_was_brought_up_to_date():
         await asyncio.sleep(0.15)
         await w.actor._turn.acquire()
         await asyncio.sleep(0.2)
-        assert w.actor.groups.channels[0].life.is_up_to_date and not w.actor.groups.router.groups
+        assert w.actor.groups.channels[0].lifecycle.is_up_to_date and not w.actor.groups.router.groups
         w.actor._turn.release()
         await asyncio.sleep(0.01)
         assert set(w.actor.groups.router.groups) == {0}
@@ -433,7 +433,7 @@ def test_text_that_comes_again_is_stripped(chunks, delivered, new):
 @pytest.mark.parametrize("chunks", [["help"], ["he", "y you"], ["hello".upper()], ["world hello"]])
 def test_other_text_is_a_mismatch(chunks):
     request = in_flight()
-    with pytest.raises(TextMismatch):
+    with pytest.raises(TextMismatchError):
         for chunk in chunks:
             request.new_text(chunk, "hello")
 
@@ -464,12 +464,12 @@ def test_a_moved_request_goes_to_the_group_that_has_its_shadow() -> None:
         for rid in ("c", "d", "e", "f"):
             world.submit(rid, prompt=3)
         lost = world.attempt("b").group
-        heir = (lost + 1) % 3
+        preferred_group = (lost + 1) % 3
         target = world.plans[lost][-1].target
-        assert target is not None and (target.name, target.epoch) == (str(heir), 1)
+        assert target is not None and (target.name, target.epoch) == (str(preferred_group), 1)
         world.lose(lost)
         world.actor.route()
         await asyncio.sleep(0.1)
-        assert world.attempt("b").group == heir
+        assert world.attempt("b").group == preferred_group
 
     play(script, KevlarArgs(worker_groups=3))

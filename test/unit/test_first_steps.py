@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.server.startup_banner import first_steps, log_first_steps, url_to_type
+from sglang_kevlar.server.startup_banner import first_steps, log_startup_banner, url_to_type
 
 
 def command_in(text: str) -> list[str]:
@@ -52,7 +52,7 @@ def test_the_request_fits_the_model(manager: dict, path: str, caplog: pytest.Log
     server = SimpleNamespace(ssl_certfile="c", host="::", port=1, api_key=None)
     kevlar = KevlarArgs(admin_host="0.0.0.0", admin_port=2)
     with caplog.at_level("INFO"):
-        log_first_steps(
+        log_startup_banner(
             server, kevlar, SimpleNamespace(**{**usual, **manager}), SimpleNamespace(chat_template_name=None)
         )
     assert command_in(caplog.text)[1] == f"https://[::1]:1{path}"

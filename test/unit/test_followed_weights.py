@@ -15,7 +15,7 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.streams.shared_port import siblings
 from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.weights import rolling_update
 from sglang_kevlar.weights.rolling_plan import InUse
 from sglang_kevlar.weights.rolling_update import RollingWeights
@@ -76,7 +76,7 @@ def weights_of(world: World, rid: str) -> tuple[str, str]:
     """Those that a request began with, and those of the group that it is in."""
     return world.actor.requests.in_flight[rid].entry.weights, world.actor.groups.channels[
         world.attempt(rid).group
-    ].life.weights
+    ].lifecycle.weights
 
 
 def test_requests_of_both_end_with_the_weights_that_they_began_with(run: Any) -> None:
@@ -136,7 +136,7 @@ def test_a_frontend_that_says_nothing_may_need_everything(tmp_path: Any, monkeyp
     manager: Any = SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None), is_pause=False)
 
     async def main() -> None:
-        all_of_them = OtherFrontends(manager, SimpleNamespace(frontends=3), Paths(str(tmp_path)))  # type: ignore[arg-type]
+        all_of_them = SiblingFrontends(manager, SimpleNamespace(frontends=3), Paths(str(tmp_path)))  # type: ignore[arg-type]
         assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
         silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
         answer = await all_of_them.have_all_catch_up()

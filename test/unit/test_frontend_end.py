@@ -14,7 +14,7 @@ import pytest
 from upstream_app import StubManager, serving
 
 from sglang_kevlar.server.main import lifespan_with
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 
 class Port:
@@ -31,7 +31,7 @@ class Port:
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit ends a thread quietly
 def test_it_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    with serving(StubManager(), KeptRuns(60, 1 << 20)) as app, socket.socket() as nobody_listens:
+    with serving(StubManager(), ResumableStreams(60, 1 << 20)) as app, socket.socket() as nobody_listens:
         from sglang.srt.entrypoints import http_server
         from sglang.srt.server_args import ServerArgs
 

@@ -12,7 +12,7 @@ import torch
 
 from made_up_gpu import put_gpu
 from sglang_kevlar.config import checks
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.install_engine import driver, host
 from sglang_kevlar.runtime.launcher import engine_environment
 
@@ -37,7 +37,7 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[int], 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
 def test_a_driver_that_is_too_old_is_named_with_both_versions(machine: Callable[[int], None]) -> None:
     machine(12040)
-    with pytest.raises(LaunchRefused) as refusal:
+    with pytest.raises(LaunchRefusedError) as refusal:
         checks.why_no_gpu(None)
     said = str(refusal.value)
     assert "driver 550.54.15 runs CUDA up to 12.4, and CUDA 13.0 is needed" in said and "--device cpu" in said
@@ -54,13 +54,13 @@ def test_a_driver_that_is_new_enough_is_not_blamed(
     machine(13000)
     assert driver.too_old_for("13.2") is None and driver.too_old_for("12.9") is None
     monkeypatch.setattr(torch.cuda, "init", lambda: (_ for _ in ()).throw(RuntimeError("error 802: not yet")))
-    with pytest.raises(LaunchRefused, match="finds none: error 802: not yet"):
+    with pytest.raises(LaunchRefusedError, match="finds none: error 802: not yet"):
         checks.why_no_gpu(None)
 
 
 def test_a_container_without_the_drivers_library_is_told_of_it(machine: Callable[[int], None]) -> None:
     machine(0)
-    with pytest.raises(LaunchRefused, match=r"cannot load libcuda\.so\.1 of the driver 550"):
+    with pytest.raises(LaunchRefusedError, match=r"cannot load libcuda\.so\.1 of the driver 550"):
         checks.why_no_gpu("cuda")
 
 

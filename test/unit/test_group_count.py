@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.group_count import GroupCount, GroupNeeds, choose
 
 GIB = 1 << 30
@@ -40,7 +40,7 @@ def test_as_many_as_the_devices_hold_and_two_at_most(devices: int, ranks: int, g
 
 @pytest.mark.parametrize(("devices", "ranks"), [(0, 1), (1, 2), (2, 8)])
 def test_not_even_one_group_is_refused_unless_others_join(devices: int, ranks: int) -> None:
-    with pytest.raises(LaunchRefused, match=rf"{ranks} rank\(s\) .*torch sees {devices} GPU"):
+    with pytest.raises(LaunchRefusedError, match=rf"{ranks} rank\(s\) .*torch sees {devices} GPU"):
         chosen(MadeUpHost(devices), ranks)
     assert chosen(MadeUpHost(devices), ranks, others_join=True).groups == 0
 
@@ -54,7 +54,7 @@ def test_where_devices_begin_and_how_far_apart_they_are_counts(first: int, step:
 
 
 def test_a_base_behind_the_last_device_is_named() -> None:
-    with pytest.raises(LaunchRefused, match="from --base-gpu-id 8 on"):
+    with pytest.raises(LaunchRefusedError, match="from --base-gpu-id 8 on"):
         chosen(MadeUpHost(8), first_device=8)
 
 
@@ -62,7 +62,7 @@ def test_standbys_need_a_group_beside_them() -> None:
     assert chosen(MadeUpHost(8), standbys=1).groups == 2
     assert chosen(MadeUpHost(8), standbys=2).groups == 3
     for others_join in (False, True):
-        with pytest.raises(LaunchRefused, match="--standby-groups 1 needs 2 worker groups"):
+        with pytest.raises(LaunchRefusedError, match="--standby-groups 1 needs 2 worker groups"):
             chosen(MadeUpHost(1), standbys=1, others_join=others_join)
 
 

@@ -118,7 +118,7 @@ def test_a_message_beside_held_requests_does_not_look_at_all_of_them() -> None:
         async def script(world: World) -> None:
             await world.ready(0, 1, capacity=1000)
             journal = world.actor.requests.journal
-            journal.other_weights = world.actor.groups.channels[1].life.weights = WeightsName("new")
+            journal.other_weights = world.actor.groups.channels[1].lifecycle.weights = WeightsName("new")
             for number in range(held):
                 world.submit(str(number), prompt=400)
             assert len(world.actor.requests.hold) > held - 3

@@ -179,8 +179,8 @@ def test_many_that_wait_for_room_are_not_all_compared_with_all_groups(monkeypatc
         for number in range(50):
             await begin(world, str(number), prompt=600)
         compared: list[int] = []
-        kv_way = world.actor.groups.kv_way
-        monkeypatch.setattr(world.actor.groups, "kv_way", lambda *ends: compared.append(1) or kv_way(*ends))
+        kv_path = world.actor.groups.kv_path
+        monkeypatch.setattr(world.actor.groups, "kv_path", lambda *ends: compared.append(1) or kv_path(*ends))
         world.actor.hand_overs.look()
         assert len(asked(world)) == 1 and len(compared) == 2, "one request with two groups"
 

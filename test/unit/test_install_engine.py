@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 import sglang_cpu
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.install_engine import driver, host, pins, torchvision_hook
-from sglang_kevlar.install_engine.pip_install import PipFailed, activity, pip_install
+from sglang_kevlar.install_engine.pip_install import PipError, activity, pip_install
 from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.upstream.releases import SUPPORTED
@@ -80,7 +80,7 @@ def test_the_cause_of_a_failure_is_one_sentence(line: str, cause: str) -> None:
 
 def test_a_failure_shows_the_end_of_pips_log(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture) -> None:
     monkeypatch.setenv("PIP_NO_INDEX", "1")  # pip's settings apply
-    with pytest.raises(PipFailed) as failure:
+    with pytest.raises(PipError) as failure:
         pip_install("a package", ["sglang-kevlar-has-no-such-package==1"])
     text = str(failure.value)
     assert "a package could not be installed: No matching distribution found for sglang-kevlar-has-no-such-" in text
@@ -99,7 +99,7 @@ def test_what_is_there_already_takes_one_line_and_leaves_no_log(capfd: pytest.Ca
 def test_outside_of_a_virtual_environment_it_says_what_to_do(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(sys, "base_prefix", str(tmp_path))
-    with pytest.raises(host.CannotInstall, match="python3 -m venv"):
+    with pytest.raises(host.CannotInstallError, match="python3 -m venv"):
         host.check("cpu", system=False)
     host.check("cpu", system=True)
     (tmp_path / "conda-meta").mkdir()
@@ -134,7 +134,7 @@ def test_an_environment_keeps_its_device(monkeypatch: pytest.MonkeyPatch) -> Non
     assert (host.device(), host.device("cuda")) == ("cpu", "cuda")
     installed |= {"sglang", "sgl_kernel"}
     assert (host.device(), host.device("cpu")) == ("cuda", "cuda")
-    with pytest.raises(host.CannotInstall, match="has SGLang for a GPU"):
+    with pytest.raises(host.CannotInstallError, match="has SGLang for a GPU"):
         host.check("cpu", system=True)
     installed.remove("sgl_kernel")
     monkeypatch.setattr(driver, "lists_gpu", lambda: True)
@@ -144,7 +144,7 @@ def test_an_environment_keeps_its_device(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_missing_compiler_is_named_before_anything_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "lists_gpu", lambda: False)
     monkeypatch.setattr(host.shutil, "which", lambda name: None if name == "g++" else name)
-    with pytest.raises(host.CannotInstall, match=r"g\+\+.* missing\n.*apt-get install"):
+    with pytest.raises(host.CannotInstallError, match=r"g\+\+.* missing\n.*apt-get install"):
         host.check_for_cuda("13.0")
 
 

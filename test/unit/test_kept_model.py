@@ -96,7 +96,7 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
     loaded = SimpleNamespace(model=model, loader=loader)
     monkeypatch.setattr(model_runner, "load_model_with_memory_saver", lambda **_: loaded)
     monkeypatch.setattr(communicators, "groups", dict)
-    kept = retained_model.KeptModel()
+    kept = retained_model.RetainedModel()
 
     def measure() -> float:
         return float(bootstrap.get_available_gpu_memory("cpu", 0))
@@ -114,7 +114,7 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
 
 def test_ranks_of_which_some_kept_nothing_agree_on_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else their pools would be of different sizes, and they would decide differently."""
-    kept = retained_model.KeptModel.__new__(retained_model.KeptModel)
+    kept = retained_model.RetainedModel.__new__(retained_model.RetainedModel)
     kept._kept = SimpleNamespace(
         model=torch.nn.Linear(1024, 1024, bias=False), loader=SimpleNamespace(preloaded_weights_bytes=0)
     )

@@ -10,9 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.streams.resumable.event_log import EVENT_OVERHEAD, Discarded, EventLog, Position, decode, encode
-from sglang_kevlar.streams.resumable.retention import REQUEST_OVERHEAD, Gone, Kept, KeptRequests, NoRoom, RidTaken
-from sglang_kevlar.streams.resumable.sse import BadId, Splitter, event_id, parse_id, parse_position, with_id
+from sglang_kevlar.streams.resumable.event_log import EVENT_OVERHEAD, DiscardedError, EventLog, Position, decode, encode
+from sglang_kevlar.streams.resumable.retention import (
+    REQUEST_OVERHEAD,
+    Gone,
+    Kept,
+    NoCapacityError,
+    Retention,
+    RidTakenError,
+)
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, parse_position, with_id
 
 # ---- the log
 
@@ -45,7 +52,7 @@ def test_what_is_discarded_cannot_be_read() -> None:
     assert log.discard(2) == 2 * (1 + EVENT_OVERHEAD)
     assert log.discard(1) == 0
     assert log.read(2, 9) == (b"c", 3)
-    with pytest.raises(Discarded):
+    with pytest.raises(DiscardedError):
         log.read(1, 9)
     assert log.behind(Position(1, 0)) == 3 and log.end == 3 and log.size == 1 + EVENT_OVERHEAD
 
@@ -71,7 +78,7 @@ def test_ids() -> None:
     assert parse_id("a:b:7.2", "a:b") == (7, 2)
     assert parse_position("7") == (7, 0)
     for bad in ("b:7.2", "a:b:", "a:b", "a:b:7.", "a:b:7.2.1", "a:b:-7", "a:b:\u0667", ""):
-        with pytest.raises(BadId):
+        with pytest.raises(BadEventIdError):
             parse_id(bad, "a:b")
 
 
@@ -131,12 +138,12 @@ def test_their_memory_does_not_grow_with_the_square_of_their_length() -> None:
 # ---- the requests
 
 
-def kept(requests: KeptRequests, name: str, now: float = 0.0, body: int = 0) -> Kept:
+def kept(requests: Retention, name: str, now: float = 0.0, body: int = 0) -> Kept:
     return requests.add("", name, name, b"", body, now)
 
 
 def test_expiry() -> None:
-    requests = KeptRequests(retention=10, memory=1 << 20)
+    requests = Retention(retention=10, memory=1 << 20)
     one = kept(requests, "one")
     requests.attach(one)
     assert requests.expires(one) is None and requests.expire(1000) == []
@@ -154,17 +161,17 @@ def test_expiry() -> None:
 
 
 def test_principals_do_not_see_each_other() -> None:
-    requests = KeptRequests(retention=10, memory=1 << 20)
+    requests = Retention(retention=10, memory=1 << 20)
     one = requests.add("a", "key", "rid", b"", 0, 0)
     assert requests.find("b", "key") is None and requests.find_rid("b", "rid") is None
     other = requests.add("b", "key", "rid", b"", 0, 0)
     assert requests.find("a", "key") is one and requests.find_rid("b", "rid") is other
-    with pytest.raises(RidTaken):
+    with pytest.raises(RidTakenError):
         requests.add("a", "another", "rid", b"", 0, 0)
 
 
 def test_what_is_forgotten_may_come_again_and_what_is_dropped_is_known() -> None:
-    requests = KeptRequests(retention=10, memory=1 << 20)
+    requests = Retention(retention=10, memory=1 << 20)
     requests.forget(kept(requests, "one"), "refused")
     assert requests.find("", "one") is None and requests.find_rid("", "one") is None
     requests.drop(kept(requests, "one"), "why")
@@ -172,7 +179,7 @@ def test_what_is_forgotten_may_come_again_and_what_is_dropped_is_known() -> None
 
 
 def test_memory_goes_to_the_newest_and_not_from_those_being_read() -> None:
-    requests = KeptRequests(retention=10, memory=4 * REQUEST_OVERHEAD)
+    requests = Retention(retention=10, memory=4 * REQUEST_OVERHEAD)
     first, second, third = (kept(requests, name) for name in ("first", "second", "third"))
     requests.attach(first)
     for one in (first, third, second):
@@ -182,7 +189,7 @@ def test_memory_goes_to_the_newest_and_not_from_those_being_read() -> None:
     assert isinstance(requests.find("", "third"), Gone) and requests.find("", "second") is second
     kept(requests, "sixth")
     assert isinstance(requests.find("", "second"), Gone)
-    with pytest.raises(NoRoom, match="--stream-memory"):
+    with pytest.raises(NoCapacityError, match="--stream-memory"):
         kept(requests, "seventh")
     assert requests.find("", "first") is first
     assert not requests.reserve(1)
@@ -195,10 +202,10 @@ def test_memory_goes_to_the_newest_and_not_from_those_being_read() -> None:
 
 
 def test_number_is_bounded_also_of_those_that_are_gone() -> None:
-    requests = KeptRequests(retention=10, memory=1 << 30, most=3)
+    requests = Retention(retention=10, memory=1 << 30, most=3)
     for number in range(3):
         kept(requests, str(number))
-    with pytest.raises(NoRoom, match="3 requests"):
+    with pytest.raises(NoCapacityError, match="3 requests"):
         kept(requests, "3")
     for number in range(3, 9):
         one = requests.find("", str(number - 3))
@@ -216,14 +223,14 @@ OPERATIONS = ("add", "event", "attach", "detach", "end", "forget", "drop", "expi
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 9), st.integers(0, 3000)), max_size=80))
 def test_what_is_counted_is_what_is_there(steps: list[tuple[str, int, int]]) -> None:
-    requests = KeptRequests(retention=5, memory=60_000, most=6)
+    requests = Retention(retention=5, memory=60_000, most=6)
     known: dict[int, Kept] = {}
     for now, (operation, number, size) in enumerate(steps):
         one = known.get(number)
         if operation == "add" and requests.find("", str(number)) is None:
             try:
                 known[number] = kept(requests, str(number), now, size)
-            except NoRoom:
+            except NoCapacityError:
                 pass
         elif operation == "expire":
             requests.expire(now)

@@ -21,7 +21,7 @@ from asgi_exchange import Exchange, id_of
 from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable import registry
 from sglang_kevlar.streams.resumable.lineage import Lineage
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 KEY = {"Idempotency-Key": "k"}
 SSE = [path for path in REQUESTS if not path.startswith("/api")]
@@ -186,14 +186,14 @@ def body_of(case: str, stream: bool) -> bytes:
 def serve(manager: StubManager, requests: Any, recorder: Any = None, retention: float = 60.0) -> Any:
     """Runs ``requests(app, runs)`` on upstream's app."""
 
-    async def run(app: Any, runs: KeptRuns) -> Any:
+    async def run(app: Any, runs: ResumableStreams) -> Any:
         try:
             return await asyncio.wait_for(requests(app, runs), 60)
         finally:
             for left in list(runs._runs.values()):
                 left.abandon()
 
-    runs = KeptRuns(retention, 1 << 24, recorder)
+    runs = ResumableStreams(retention, 1 << 24, recorder)
     manager.config = {"tool_call_parser": "qwen", "reasoning_parser": "qwen3"}
     with serving(manager, runs) as app:
         return asyncio.run(run(app, runs))
@@ -219,7 +219,7 @@ def timeless(body: bytes) -> bytes:
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("stream", [True, False])
 def test_an_endpoint_run_again_over_the_same_outputs_sends_the_same_events(case: str, stream: bool) -> None:
-    async def once(app: Any, runs: KeptRuns) -> Exchange:
+    async def once(app: Any, runs: ResumableStreams) -> Exchange:
         return await post(app, case, stream).end()
 
     record = Recording()
@@ -240,7 +240,7 @@ def test_an_endpoint_run_again_over_the_same_outputs_sends_the_same_events(case:
 def test_cut_anywhere_each_endpoint_gives_every_event_once(case: str, seed: int) -> None:
     chance = random.Random(seed)
 
-    async def cuts(app: Any, runs: KeptRuns) -> tuple[list[bytes], Exchange]:
+    async def cuts(app: Any, runs: ResumableStreams) -> tuple[list[bytes], Exchange]:
         witness, got = post(app, case), []
         while True:
             exchange = post(app, case, **({"Last_Event_ID": id_of(got[-1])} if got else {}))
@@ -285,7 +285,7 @@ def test_an_endpoint_that_nobody_comes_back_for_is_ended(
     monkeypatch.setattr(registry, "ABORT_GRACE", 0.2)
     monkeypatch.setattr(registry, "SWEEP", 0.05)
 
-    async def leave(app: Any, runs: KeptRuns) -> None:
+    async def leave(app: Any, runs: ResumableStreams) -> None:
         exchange = post(app, path, stream)
         if stream:
             await exchange.until(lambda e: b"Hello" in e.body)
@@ -318,7 +318,7 @@ class Broken(Recording):
 
 @pytest.mark.parametrize("fails", [1, 3])
 def test_what_is_not_recorded_does_not_go_out(fails: int) -> None:
-    async def requests(app: Any, runs: KeptRuns) -> Exchange:
+    async def requests(app: Any, runs: ResumableStreams) -> Exchange:
         exchange = post(app, "/v1/chat/completions")
         await asyncio.wait([exchange.task])
         return exchange
@@ -333,7 +333,7 @@ def test_what_is_not_recorded_does_not_go_out(fails: int) -> None:
 
 
 def test_the_engines_request_has_the_id_of_the_http_request() -> None:
-    async def requests(app: Any, runs: KeptRuns) -> list[str]:
+    async def requests(app: Any, runs: ResumableStreams) -> list[str]:
         body = json.dumps(REQUESTS["/v1/chat/completions"] | {"stream": True}).encode()
         one = await Exchange(app, "POST", "/v1/chat/completions", body, {"Idempotency-Key": "a"}).end()
         body = json.dumps({"text": ["a", "b"], "rid": ["x", "y"], "stream": True}).encode()
@@ -347,7 +347,7 @@ def test_the_engines_request_has_the_id_of_the_http_request() -> None:
 
 
 def test_failures_end_as_each_endpoints_clients_expect() -> None:
-    async def each(app: Any, runs: KeptRuns) -> None:
+    async def each(app: Any, runs: ResumableStreams) -> None:
         for path in SSE:
             body, key = json.dumps({**REQUESTS[path], "stream": True}).encode(), {"Idempotency-Key": path}
             first = await Exchange(app, "POST", path, body, key).end()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvWay, kv_way
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvPath, kv_path
 
 MEMORY = KvEnd("a", reads_memory=True)
 FAR = KvEnd("b", reads_memory=True)
@@ -33,5 +33,5 @@ def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
         (*reversed(ends("network", "network")), False, None),
     ],
 )
-def test_ways(source: KvEnd, target: KvEnd, keeps_shadow: bool, way: KvWay | None) -> None:
-    assert kv_way(source, target, keeps_shadow) == way
+def test_ways(source: KvEnd, target: KvEnd, keeps_shadow: bool, way: KvPath | None) -> None:
+    assert kv_path(source, target, keeps_shadow) == way

@@ -16,10 +16,10 @@ from test_pass_through import frontend
 
 from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.server import connections, graceful_shutdown
-from sglang_kevlar.server.graceful_shutdown import LastRequests
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 
 def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,7 +29,7 @@ def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch)
         w.submit("short"), w.submit("long")
         began = w.loop.time()
         running = w.actor.requests.in_flight
-        last = LastRequests(w.actor, KeptRuns(60, 1 << 20), [], lambda: len(running), 60.0)
+        last = GracefulShutdown(w.actor, ResumableStreams(60, 1 << 20), [], lambda: len(running), 60.0)
         waiting = asyncio.ensure_future(last.end())
         await w.output(0, (w.wire("short"), [1], "x", {"type": "length"}))
         await waiting
@@ -44,7 +44,7 @@ def test_a_new_request_gets_503_and_is_told_to_come_again() -> None:
     outcome = RequestOutcome()
     graceful_shutdown.refuse_while_ending(False, outcome)
     assert outcome.failure is None
-    with pytest.raises(Unsendable, match="shutting down"):
+    with pytest.raises(InvalidRequestError, match="shutting down"):
         graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
 
@@ -61,7 +61,9 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
         monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         monkeypatch.setattr(connections, "are_open", lambda: True)
         generating = [1, 0, 0, 1, 1, 0]
-        last = LastRequests(w.actor, KeptRuns(60, 1 << 20), [], lambda: generating.pop(0) if generating else 0, 60.0)
+        last = GracefulShutdown(
+            w.actor, ResumableStreams(60, 1 << 20), [], lambda: generating.pop(0) if generating else 0, 60.0
+        )
         began = w.loop.time()
         await last.end()
         assert not generating and 1 < w.loop.time() - began < 3
@@ -93,7 +95,7 @@ class Groups:
 
 async def end(node: Node, seconds: float, groups: Any) -> None:
     """As `KevlarTokenizerManager.sigterm_watchdog` does."""
-    last = LastRequests(groups, node.runs, [node.peers.under_way], lambda: 0, seconds)
+    last = GracefulShutdown(groups, node.runs, [node.peers.under_way], lambda: 0, seconds)
     await last.end()
     await node.peers.close()
     node.hangs()  # its sessions end
@@ -156,7 +158,7 @@ def test_what_passes_through_from_a_plain_server() -> None:
             await begun.until(lambda answer: answer.events)
             silent = ours.begin("/generate", {"text": "silent"})
             await eventually(lambda: len(server.asked) == 2)
-            last = LastRequests(Groups(), KeptRuns(60, 1 << 20), [ours.relay.under_way], lambda: 0, 0.3)
+            last = GracefulShutdown(Groups(), ResumableStreams(60, 1 << 20), [ours.relay.under_way], lambda: 0, 0.3)
             ending = asyncio.ensure_future(last.end())
             await asyncio.sleep(0)
             assert (await ours.ask("/generate", {"text": "new"})).status == 503

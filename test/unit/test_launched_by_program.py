@@ -18,7 +18,7 @@ from sglang.srt.server_args import ServerArgs, prepare_server_args  # noqa: E402
 from sglang_kevlar.launch_server import launch_server  # noqa: E402
 from sglang_kevlar.runtime.launcher import embedded  # noqa: E402
 from sglang_kevlar.serve_command import launch_flags  # noqa: E402
-from sglang_kevlar.upstream.server_args_flags import NoSuchFlags, flags_of  # noqa: E402
+from sglang_kevlar.upstream.server_args_flags import NoSuchFlagsError, flags_of  # noqa: E402
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +50,7 @@ def test_adapters_by_name_become_a_list() -> None:
 
 @pytest.mark.parametrize("given", [{"stat_loggers": {"a": int}}, {"watchdog_timeout": None}, {"load_format": "none"}])
 def test_what_no_flag_says_is_refused_by_name(given: dict[str, object]) -> None:
-    with pytest.raises(NoSuchFlags, match=next(iter(given)).replace("_", ".")):
+    with pytest.raises(NoSuchFlagsError, match=next(iter(given)).replace("_", ".")):
         flags_of(ServerArgs(model_path="m", **given))
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from frontend_fakes import plan
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.disaggregation import launch as roles
@@ -48,9 +48,9 @@ def test_groups_read_memory_where_they_can() -> None:
 
 def test_all_groups_of_a_launch_may_compute_prompts_if_others_can_join() -> None:
     assert decided(device=True, prefill=2, others=True)
-    with pytest.raises(LaunchRefused, match="leaves no group for the answers"):
+    with pytest.raises(LaunchRefusedError, match="leaves no group for the answers"):
         decided(device=True, prefill=2)
-    with pytest.raises(LaunchRefused, match="leaves no group for the answers"):
+    with pytest.raises(LaunchRefusedError, match="leaves no group for the answers"):
         decided(device=True, prefill=3, others=True)
 
 
@@ -74,7 +74,7 @@ def test_what_cannot_be_is_refused_if_it_was_asked_for(
     fields: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(roles, "find_spec", lambda name: None)
-    with pytest.raises(LaunchRefused, match=why):
+    with pytest.raises(LaunchRefusedError, match=why):
         decided(MOONCAKE, **fields)
     if "disaggregation_transfer_backend" not in fields:
         assert not decided(device=True, **fields)
@@ -85,6 +85,6 @@ def test_the_message_says_how_to_install_mooncake(monkeypatch: pytest.MonkeyPatc
         raise transport.TransportError("install it")
 
     monkeypatch.setattr(transport, "require", missing)
-    with pytest.raises(LaunchRefused, match="install it"):
+    with pytest.raises(LaunchRefusedError, match="install it"):
         decided(MOONCAKE)
     assert not decided(device=True)

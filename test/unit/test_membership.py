@@ -30,16 +30,16 @@ def report(epoch: int, phase: str, group: int = 0, **fields) -> GroupReportMessa
 
 
 def ready_now(membership: GroupMembership, group: int, epoch: int) -> GroupReady:
-    life = membership.groups[group].life
-    assert life.epoch == epoch
-    return GroupReady(life, {})
+    lifecycle = membership.groups[group].lifecycle
+    assert lifecycle.epoch == epoch
+    return GroupReady(lifecycle, {})
 
 
 def ready(args: KevlarArgs = ARGS, now: float = 100.0) -> GroupMembership:
     membership = GroupMembership(args)
     membership.on_report(report(1, "starting"), now)
     events = membership.on_report(report(1, "ready", init_info={"max_total_num_tokens": 7}), now)
-    assert events == [GroupReady(membership.groups[0].life, {"max_total_num_tokens": 7})]
+    assert events == [GroupReady(membership.groups[0].lifecycle, {"max_total_num_tokens": 7})]
     return membership
 
 
@@ -85,17 +85,21 @@ def lost(events) -> GroupLost:
 def test_ready_once_per_epoch_and_roles():
     membership = ready(KevlarArgs(worker_groups=3, standby_groups=1))
     assert [g.role for g in membership.groups.values()] == ["active", "active", "standby"]
-    assert [g.life.state for g in membership.groups.values()] == ["joining", "starting", "starting"]
+    assert [g.lifecycle.state for g in membership.groups.values()] == ["joining", "starting", "starting"]
     assert membership.on_report(report(1, "ready"), 101) == []
 
 
 def test_a_group_has_one_life_at_a_time():
     table: GroupTable[KnownGroup] = GroupTable(ARGS)
     group = table.groups[0] = KnownGroup(0, "active", ARGS)
-    assert table.begins(group, {}, 100) == [GroupReady(group.life, {})]
-    first = group.life
+    assert table.begins(group, {}, 100) == [GroupReady(group.lifecycle, {})]
+    first = group.lifecycle
     lost, ready = table.begins(group, {}, 101)
-    assert (type(lost), lost.epoch, ready.life) == (GroupLost, 1, group.life) and first.is_over and group.life.is_ready
+    assert (
+        (type(lost), lost.epoch, ready.lifecycle) == (GroupLost, 1, group.lifecycle)
+        and first.is_over
+        and group.lifecycle.is_ready
+    )
 
 
 def test_older_epoch_is_ignored():
@@ -107,7 +111,7 @@ def test_older_epoch_is_ignored():
     assert membership.on_observation(0, 1, Observation({}, frozenset({"rank0"})), 104) == []
     assert membership.on_internal_error(0, 1, 104) == []
     assert membership.declare_lost(0, 1, "late", 104) == []
-    assert membership.groups[0].life.is_ready and membership.groups[0].epoch == 2
+    assert membership.groups[0].lifecycle.is_ready and membership.groups[0].epoch == 2
 
 
 def test_a_lost_epoch_never_comes_back_and_is_killed_again():
@@ -120,7 +124,7 @@ def test_a_lost_epoch_never_comes_back_and_is_killed_again():
     assert membership.on_process_exit(0, 1, "detokenizer", 102) == []
     # the supervisor knows better why, and when it tries again
     assert membership.on_report(report(1, "down", cause="rank0: signal 9", retry_in=2.0), 103) == []
-    assert membership.groups[0].life.cause == "rank0: signal 9"
+    assert membership.groups[0].lifecycle.cause == "rank0: signal 9"
     assert membership.groups[0].retry_in(103.5) == pytest.approx(1.5)
     assert membership.groups[0].retry_in(110) == 0
 
@@ -145,7 +149,7 @@ def test_frontend_that_starts_late_sees_what_is():
     membership = GroupMembership(ARGS)
     assert membership.on_report(report(7, "down", cause="no memory", retry_in=4), 100) == []
     group = membership.groups[0]
-    assert (group.shown, group.life.cause) == ("down", "no memory")
+    assert (group.shown, group.lifecycle.cause) == ("down", "no memory")
     assert membership.on_report(report(1, "ready", group=1), 100) == [ready_now(membership, 1, 1)]
 
 
@@ -185,7 +189,7 @@ def test_drain_stays_through_restarts():
     membership.on_report(report(2, "ready"), 102)
     assert membership.groups[0].shown == "draining"
     membership.groups[0].moves_at = None
-    assert membership.groups[0].life.is_ready
+    assert membership.groups[0].lifecycle.is_ready
 
 
 def test_a_draining_group_is_still_watched():
@@ -211,7 +215,7 @@ def test_stopped_shorter_than_grace():
     for _ in range(20):  # again and again: each stop is judged alone
         assert watcher.watch(ARGS.stop_grace, stopped=["rank0"]) is None
         assert watcher.watch(1.0) is None
-    assert watcher.membership.groups[0].life.is_ready
+    assert watcher.membership.groups[0].lifecycle.is_ready
     assert [type(e) for e in watcher.events] == [GroupSuspect, GroupTrusted] * 20
 
 
@@ -222,7 +226,7 @@ def test_a_debugger_makes_a_process_slow_and_not_dead():
     (suspect,) = watcher.events
     assert suspect.held_up and suspect.why == f"rank0 {HELD_UP}"
     assert watcher.watch(3.0) is None  # the debugger has left it, and it works
-    assert watcher.events[1:] == [GroupTrusted(0, 1)] and watcher.membership.groups[0].life.is_ready
+    assert watcher.events[1:] == [GroupTrusted(0, 1)] and watcher.membership.groups[0].lifecycle.is_ready
 
 
 def test_a_rank_of_another_host_that_is_held_up_is_waited_for():
@@ -233,7 +237,7 @@ def test_a_rank_of_another_host_that_is_held_up_is_waited_for():
     assert watcher.watch(HELD_UP_TIME, report_too=False, beats=beats) is None
     assert next(e.held_up for e in watcher.events if isinstance(e, GroupSuspect))
     watcher.membership.on_report(report(1, "ready"), watcher.now)
-    assert watcher.watch(1.0) is None and watcher.membership.groups[0].life.is_ready
+    assert watcher.watch(1.0) is None and watcher.membership.groups[0].lifecycle.is_ready
 
 
 def test_a_debugger_that_never_leaves_is_a_hang():
@@ -260,7 +264,7 @@ def test_a_process_that_is_stopped_again_and_again_is_slow_and_not_dead(seen_run
         stops = {"stopped": ["rank0"], "runs": {"rank0": turn}}
         assert watcher.watch(3 * OBSERVE_INTERVAL, **stops) is None
         assert watcher.watch(seen_running * OBSERVE_INTERVAL) is None
-    assert watcher.membership.groups[0].life.held_up
+    assert watcher.membership.groups[0].lifecycle.held_up
     assert [e.held_up for e in watcher.events if isinstance(e, GroupSuspect)][-1]
     event = watcher.watch(1.0, stopped=["rank0"], runs={"rank0": 1000})
     assert event is not None and event.kind == "stopped"  # the limiter died, and left it stopped
@@ -271,7 +275,7 @@ def test_stopped_supervisor_is_only_suspect():
     assert watcher.watch(60, report_too=False, stopped=["supervisor"]) is None
     assert watcher.membership.groups[0].shown == "suspect"
     assert watcher.watch(1) is None
-    assert watcher.membership.groups[0].life.is_ready
+    assert watcher.membership.groups[0].lifecycle.is_ready
     assert [type(e) for e in watcher.events] == [GroupSuspect, GroupTrusted]
 
 
@@ -446,14 +450,14 @@ def test_our_own_pause_is_no_evidence(pause):
     watcher.look(beats=beats)
     assert watcher.look(beats=beats, stopped=["rank0"], step=pause) != []  # suspect
     assert [type(e) for e in watcher.look(beats=beats, step=pause)] == [GroupTrusted]
-    assert watcher.membership.groups[0].life.is_ready
+    assert watcher.membership.groups[0].lifecycle.is_ready
 
 
 def test_slow_frontend_still_detects():
     """Every look a second late: stops and hangs are found, after as many looks as a fast loop's would need."""
     watcher = Watcher(ready())
     looks = 0
-    while watcher.membership.groups[0].life.is_ready:
+    while watcher.membership.groups[0].lifecycle.is_ready:
         watcher.look(stopped=["rank0"], step=1.0)
         looks += 1
     assert looks == int(ARGS.stop_grace / MAX_TICK) + 2

@@ -118,7 +118,7 @@ def test_invariants(script):
         for g, epoch in zip(membership.groups.values(), before, strict=True):
             assert g.epoch >= epoch
             serving = (g.id, g.epoch) in checker.ready - checker.lost
-            assert serving == g.life.is_ready
+            assert serving == g.lifecycle.is_ready
             assert g.retry_in(now) >= 0
         # whatever was ready and is not served any more was announced as lost
         current = {(g.id, g.epoch) for g in membership.groups.values()}

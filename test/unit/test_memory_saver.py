@@ -27,5 +27,5 @@ def test_the_preloaded_library_is_noted_and_not_left_in_this_process(monkeypatch
 
 def test_a_missing_package_stops_the_start_with_the_reason(monkeypatch):
     monkeypatch.setattr(adapter, "import_error", ImportError("No module named 'torch_memory_saver'"))
-    with pytest.raises(prepare.LaunchRefused, match=r"--enable-memory-saver: .*No module named"):
+    with pytest.raises(prepare.LaunchRefusedError, match=r"--enable-memory-saver: .*No module named"):
         prepare._memory_saver_environment()

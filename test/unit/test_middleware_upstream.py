@@ -24,13 +24,13 @@ from upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, 
 
 from sglang_kevlar.core.outcome import Failure, RequestOutcome
 from sglang_kevlar.server import body_limit
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[tuple[Any, StubManager]]:
     manager = StubManager()
-    with serving(manager, KeptRuns(60, 1 << 20)) as app:
+    with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         yield app, manager
 
 

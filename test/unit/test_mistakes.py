@@ -12,7 +12,7 @@ import pytest
 from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
 from release_lines import only_on
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 CHAT = REQUESTS["/v1/chat/completions"]
 FUNCTION = {"type": "function", "function": {"name": "f", "parameters": True}}
@@ -23,7 +23,7 @@ FIXED = only_on("v0_5", "later releases serve this request")
 @pytest.fixture(scope="module")
 def served() -> Iterator[tuple[Any, StubManager]]:
     manager = StubManager()
-    with serving(manager, KeptRuns(60, 1 << 20)) as app:
+    with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         yield app, manager
 
 

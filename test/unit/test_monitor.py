@@ -473,7 +473,7 @@ def test_restarted_supervisor_of_the_same_group():
         old.signal("supervisor", signal.SIGKILL)
         await asyncio.sleep(0.5)
         assert not any(isinstance(e, GroupLost) for e in world.events)
-        assert world.monitor.table.groups[0].life.is_ready
+        assert world.monitor.table.groups[0].lifecycle.is_ready
 
     in_world(scenario)
 

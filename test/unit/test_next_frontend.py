@@ -12,7 +12,7 @@ import pytest
 from supervised_group import first_free_file
 
 from sglang_kevlar.runtime.launcher import standby_frontend
-from sglang_kevlar.runtime.launcher.standby_frontend import AGAIN, MOST, ROOM, NextFrontend, Started
+from sglang_kevlar.runtime.launcher.standby_frontend import AGAIN, MOST, ROOM, StandbyFrontend, Started
 from sglang_kevlar.runtime.processes.process import spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
 
@@ -26,7 +26,7 @@ def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
         return Started(spawn("frontend", [sys.executable, "-c", ""]), status, None)
 
     monkeypatch.setattr(standby_frontend.cgroups, "available_memory", lambda: free[0])
-    waiting = NextFrontend(start, watched.__setitem__, watched.pop)
+    waiting = StandbyFrontend(start, watched.__setitem__, watched.pop)
     waiting.make()
     assert not waiting.pids and AGAIN - 1 < waiting.due - time.monotonic() <= AGAIN
     free[0] = ROOM

@@ -8,7 +8,7 @@ import pytest
 
 import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, NodeArgs
-from sglang_kevlar.runtime.launcher.prepare import LaunchRefused, ranks_of_a_node
+from sglang_kevlar.runtime.launcher.prepare import LaunchRefusedError, ranks_of_a_node
 
 from sglang.srt.entrypoints import engine  # isort: skip
 
@@ -38,5 +38,5 @@ def test_as_upstream_does(tp: int, pp: int, nodes: int, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(("tp", "pp", "nodes"), [(2, 1, 3), (2, 3, 2), (3, 2, 4), (1, 1, 2), (4, 3, 4)])
 def test_what_upstream_would_leave_out_is_refused(tp: int, pp: int, nodes: int) -> None:
-    with pytest.raises(LaunchRefused, match=f"--nnodes {nodes}: must divide --pp-size"):
+    with pytest.raises(LaunchRefusedError, match=f"--nnodes {nodes}: must divide --pp-size"):
         ranks_of_a_node(tp, pp, nodes)

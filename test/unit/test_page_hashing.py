@@ -17,7 +17,7 @@ from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToK
 from sglang.srt.model_executor.forward_batch_info import ForwardMode  # noqa: E402
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm  # noqa: E402
 
-from sglang_kevlar.kv.persistent.host_pool import LastingPool  # noqa: E402
+from sglang_kevlar.kv.persistent.host_pool import HostPool  # noqa: E402
 from sglang_kevlar.kv.persistent.memory import PoolMemory  # noqa: E402
 from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, rows_of  # noqa: E402
@@ -41,7 +41,7 @@ class Rank:
             page_size=page, tree_cache=None, token_to_kv_pool_allocator=self.allocator, req_to_token_pool=rows
         )
         scheduler.spec_algorithm = SpeculativeAlgorithm.NONE
-        self.pool = LastingPool(scheduler, PoolMemory(path), "model", lambda numbers: numbers)
+        self.pool = HostPool(scheduler, PoolMemory(path), "model", lambda numbers: numbers)
         self.pool.follow("weights")
         self.rows, self.running = rows, []
         #: by page: the weights that its KV is of

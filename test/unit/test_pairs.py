@@ -121,7 +121,7 @@ def test_a_request_leaves_a_server_that_gets_no_kv(tmp_path) -> None:
         await world.serving(2)
         alone.unreached = True
         await Calls(world).add(second.url)
-        await world.until(lambda: len(world.actor.groups.channels[2].life.partners) == 2)
+        await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
         client = world.ask("a", PROMPT)
         await world.until(lambda: requests(first) or requests(second))
         assert requests(first) and requests(alone)
@@ -135,7 +135,7 @@ def test_a_request_leaves_a_server_that_gets_no_kv(tmp_path) -> None:
 def test_only_the_half_that_hangs_is_lost(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
-        await world.until(lambda: len(world.actor.groups.channels[2].life.partners) == 2)
+        await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
         client = world.ask("a", PROMPT)
         await world.until(lambda: any(map(requests, servers[:2])))
         hangs = next(filter(requests, servers))

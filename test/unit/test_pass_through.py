@@ -20,20 +20,20 @@ from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip
 
 from asgi_exchange import Exchange
-from sglang_kevlar.config.plan import KevlarArgs, Unread
+from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.server_info import fields_of
-from sglang_kevlar.router.external.table import NamedServer, PlainServerTable, named_by_flags
+from sglang_kevlar.router.external.table import ExternalWorkerTable, WorkerAddress, named_by_flags
 from sglang_kevlar.router.relay import middleware, route_table, tokenizer_probe
-from sglang_kevlar.router.relay.compatibility import PlainSide
+from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.server.endpoints import FRONTEND_READY
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 #: no frontend of ours would write them like this
 EVENTS = [b'data: {"new":   "shape"}\n\n', b"data: \xc3", b"\xa9\n\n", b"data: [DONE]\n\n"]
 TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {}}}]
 HEADER = "x-kevlar-unprotected"
-ALL = Unread(all="no files")
+ALL = Unparsed(all="no files")
 
 
 async def answer_json(asked: Asked, write: Write) -> None:
@@ -54,7 +54,7 @@ async def die(asked: Asked, write: Write) -> None:
 
 
 class Frontend:
-    def __init__(self, app: Any, side: PlainSide) -> None:
+    def __init__(self, app: Any, side: WorkerCompatibility) -> None:
         self.app = app
         self.relay = side.relay
         self.side = side
@@ -70,7 +70,7 @@ class Frontend:
 @asynccontextmanager
 async def frontend(
     *urls: str,
-    unread: Unread = ALL,
+    unread: Unparsed = ALL,
     key: str | None = None,
     choose: Any = lambda _: None,
     manager: Any = None,
@@ -84,10 +84,10 @@ async def frontend(
         worker_settings={"chat_template": None, "context_length": None},
         has_own_limits=has_own_limits,
     )
-    table = PlainServerTable(kevlar, 0)
+    table = ExternalWorkerTable(kevlar, 0)
     for named in named_by_flags(kevlar, key):
         table.answers(table.add(named), 1000, 0.0)
-    with serving(manager or StubManager(), KeptRuns(1, 1 << 20)) as app:
+    with serving(manager or StubManager(), ResumableStreams(1, 1 << 20)) as app:
         side = middleware.install(app, plan, NoMetrics(), table.groups, lambda _: 0, choose)
         yield Frontend(app, side)
         await side.close()
@@ -116,7 +116,7 @@ def test_an_answer_comes_back_byte_for_byte():
 def test_probes_ask_the_router_itself():
     """Also where it can read no requests."""
     for path in (FRONTEND_READY, "/ready"):
-        assert route_table.Ways([], ALL, only_routes=True).of(None, path).way is route_table.Way.HERE
+        assert route_table.RouteTable([], ALL, only_routes=True).of(None, path).way is route_table.Handling.HERE
 
 
 def test_only_what_cannot_be_read_passes_through():
@@ -124,13 +124,13 @@ def test_only_what_cannot_be_read_passes_through():
 
     async def main() -> None:
         async with plain_http(answer_json) as server:
-            async with frontend(server.url, unread=Unread(chat="no template")) as ours:
+            async with frontend(server.url, unread=Unparsed(chat="no template")) as ours:
                 for path, body in REQUESTS.items():
                     answer = await ours.ask(path, body)
                     chat = path not in ("/generate", "/v1/completions", "/api/generate")
                     assert answer.headers.get(HEADER) == ("chat" if chat else None), path
                     assert (b"odd" in answer.body) is chat
-            async with frontend(server.url, unread=Unread(tools="no parser")) as ours:
+            async with frontend(server.url, unread=Unparsed(tools="no parser")) as ours:
                 chat = {"model": "m", "messages": MESSAGES}
                 assert HEADER not in (await ours.ask("/v1/chat/completions", chat)).headers
                 assert HEADER not in (await ours.ask("/v1/chat/completions", {**chat, "tools": []})).headers
@@ -143,7 +143,7 @@ def test_only_what_cannot_be_read_passes_through():
 def test_routes_that_upstream_has_not_yet_go_to_a_server():
     async def main() -> None:
         async with plain_http(answer_json) as server:
-            async with frontend(server.url, unread=Unread()) as ours:
+            async with frontend(server.url, unread=Unparsed()) as ours:
                 assert (await ours.ask("/v2/thoughts", {"a": 1})).headers[HEADER] == "route"
                 assert (await ours.ask("/generate", method="DELETE")).headers[HEADER] == "route"
                 assert HEADER not in (await ours.ask("/server_info", method="GET")).headers
@@ -245,15 +245,15 @@ def test_waiting_requests_leave_a_server_alone_until_it_serves():
     async def main() -> None:
         async with plain_http(answer_json) as server, frontend(server.url, hold_timeout=60.0) as ours:
             (target,) = ours.relay.servers.all
-            known, serves = target.server, target.server.life
+            known, serves = target.server, target.server.lifecycle
             lost = copy.copy(serves)
             lost.end("it hangs")
-            for away_since, life in ((1.0, serves), (None, lost)):
-                known.away_since, known.life = away_since, life
+            for away_since, lifecycle in ((1.0, serves), (None, lost)):
+                known.away_since, known.lifecycle = away_since, lifecycle
                 exchange, before = ours.begin("/generate", {"text": "a"}), len(server.asked)
                 await asyncio.sleep(0.1)
                 assert len(server.asked) == before
-                known.away_since, known.life = None, serves
+                known.away_since, known.lifecycle = None, serves
                 assert (await exchange.end()).status == 200
 
     asyncio.run(main())
@@ -274,7 +274,7 @@ def test_a_server_that_hangs_is_given_up_when_the_frontend_knows():
                 await stream.until(lambda answer: answer.events)
                 while len(bad.asked) < 2:
                     await asyncio.sleep(0.01)
-                first.life.end("hangs")
+                first.lifecycle.end("hangs")
                 assert (await other.end()).body == b'{"odd":   "spaces"}'
                 assert b'"error"' in (await stream.end()).body
 
@@ -305,7 +305,7 @@ def test_servers_get_their_own_key_and_clients_do_not_choose_a_host():
 def test_what_changes_one_server_is_refused_and_a_flush_reaches_all():
     async def main() -> None:
         async with plain_http(answer_json) as one, plain_http(answer_json) as other:
-            async with frontend(one.url, other.url, unread=Unread()) as ours:
+            async with frontend(one.url, other.url, unread=Unparsed()) as ours:
                 answer = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
                 assert answer.status == 400 and one.url in answer.message and other.url in answer.message
                 assert (await ours.ask("/load_lora_adapter", {})).status == 400 and not one.asked
@@ -328,7 +328,7 @@ def test_an_abort_ends_no_requests_of_other_routers():
             await write(head(0))
 
         async with plain_http(hang) as server:
-            async with frontend(server.url, unread=Unread()) as ours:  # what runs at the server it has sent itself
+            async with frontend(server.url, unread=Unparsed()) as ours:  # what runs at the server it has sent itself
                 for order in ({"abort_all": True}, {"rid": "a"}, {}):
                     answer = await ours.ask("/abort_request", order)
                     assert answer.status == 200 and not server.asked, answer.body
@@ -353,7 +353,7 @@ def test_a_routing_key_leads_to_its_server():
                     await ours.ask("/generate", {"text": "a"}, **{"x-smg-routing-key": key})
                 assert (len(one.asked), len(other.asked)) == (3, 2)
             manager = StubManager()
-            async with frontend(one.url, unread=Unread(), manager=manager) as ours:
+            async with frontend(one.url, unread=Unparsed(), manager=manager) as ours:
                 await ours.ask("/generate", {"text": "a"}, **{"x-smg-routing-key": "c"})
                 await ours.ask("/generate", {"text": "a"})
                 assert manager.keys == ["c", None]
@@ -404,7 +404,7 @@ def test_a_frontend_that_makes_other_tokens_lets_requests_pass():
             ([1, 2], [3], ["chat"]),
             (None, None, []),
         ):
-            unread = await tokenizer_probe.compare(Unread(), ours, tokenizer(text, chat))
+            unread = await tokenizer_probe.compare(Unparsed(), ours, tokenizer(text, chat))
             assert [name for name in ("all", "chat", "tools") if getattr(unread, name)] == lacks
 
     asyncio.run(main())
@@ -420,7 +420,7 @@ def test_a_server_is_asked_for_its_tokens():
                 body = json.dumps(newer).encode()
             await write(head(len(body)) + body)
 
-        async with plain_http(answer) as server, frontend(server.url, unread=Unread(), key="k") as ours:
+        async with plain_http(answer) as server, frontend(server.url, unread=Unparsed(), key="k") as ours:
             schema = ours.app.openapi()
             known = fields_of(schema)
             assert "routed_dp_rank" in known["/generate"] and "input_ids" in known["/encode"]
@@ -428,7 +428,7 @@ def test_a_server_is_asked_for_its_tokens():
             await ours.side.compare(ours.app)  # the stub says 1 and 2
             assert "--tokenizer-path" in ours.side.status()["because"]["all"]
             assert "dreams" in ours.side.status()["because"]["fields"]
-            ours.side._ways.unread = Unread()
+            ours.side._ways.unread = Unparsed()
             usual = REQUESTS["/v1/completions"]
             for body, header in (
                 (usual, None),
@@ -437,7 +437,7 @@ def test_a_server_is_asked_for_its_tokens():
             ):
                 assert (await ours.ask("/v1/completions", body)).headers.get(HEADER) == header
             assert server.asked[0].path == "/v1/tokenize" and server.asked[0].headers["authorization"] == "Bearer k"
-        async with frontend(dead_url(), unread=Unread()) as ours:
+        async with frontend(dead_url(), unread=Unparsed()) as ours:
             await ours.side.compare(ours.app)
             assert not ours.side.status()["because"]
 
@@ -458,18 +458,18 @@ def answer_with(status: int, body: bytes = b"{}", headers: bytes = b""):
 def test_a_worker_gets_what_the_routers_sglang_refuses(stream):
     async def main() -> None:
         new_value = {"model": "m", "messages": [{"role": "narrator", "content": "a"}], "stream": stream}
-        async with plain_http(answer_json) as accepts, frontend(accepts.url, unread=Unread()) as ours:
+        async with plain_http(answer_json) as accepts, frontend(accepts.url, unread=Unparsed()) as ours:
             answer = await ours.ask("/v1/chat/completions", new_value)
             assert (answer.status, answer.headers[HEADER]) == (200, "refused")
             assert json.loads(accepts.asked[0].body) == new_value and ours.relay.passed == {"refused": 1}
         refusal = answer_with(400, b'{"object": "error", "message": "its own words", "code": 400}')
-        async with plain_http(refusal) as refuses, frontend(refuses.url, unread=Unread()) as ours:
+        async with plain_http(refusal) as refuses, frontend(refuses.url, unread=Unparsed()) as ours:
             answer = await ours.ask("/v1/chat/completions", new_value)
             assert answer.status == 400 and json.loads(answer.body)["error"]["message"] == "its own words"
             assert HEADER not in answer.headers and not ours.relay.passed
-        async with frontend(unread=Unread()) as ours:
+        async with frontend(unread=Unparsed()) as ours:
             assert (await ours.ask("/v1/chat/completions", new_value)).status == 400, "it does not wait for a worker"
-        async with plain_http(answer_json) as lax, frontend(lax.url, unread=Unread(), has_own_limits=True) as ours:
+        async with plain_http(answer_json) as lax, frontend(lax.url, unread=Unparsed(), has_own_limits=True) as ours:
             assert (await ours.ask("/v1/chat/completions", new_value)).status == 400 and not lax.asked
 
     asyncio.run(main())
@@ -522,7 +522,7 @@ def test_no_redirect_leads_past_the_router():
         async def redirect(asked: Asked, write: Write) -> None:
             await answer_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
 
-        async with plain_http(redirect) as server, frontend(server.url, unread=Unread()) as ours:
+        async with plain_http(redirect) as server, frontend(server.url, unread=Unparsed()) as ours:
             assert (await ours.ask("/v2/new/?a=1", {})).headers["location"] == "/v2/new?a=1"
             own = await ours.ask("/v1/chat/completions/", {})
             assert own.status == 307 and server.url not in own.headers["location"] and len(server.asked) == 1
@@ -533,7 +533,7 @@ def test_no_redirect_leads_past_the_router():
 @pytest.mark.parametrize("path", ["/checkpoint/prepare", "/plugin_weight_update", "/unified-cache/external-linker"])
 def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url, unread=Unread()) as ours:
+        async with plain_http(answer_json) as server, frontend(server.url, unread=Unparsed()) as ours:
             assert (await ours.ask(path, {})).status == 400 and not server.asked
 
     asyncio.run(main())
@@ -542,11 +542,11 @@ def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
 def test_chats_pass_through_to_workers_with_another_template():
     async def main() -> None:
         async with plain_http(answer_json) as a, plain_http(answer_json) as b:
-            async with frontend(a.url, b.url, unread=Unread()) as ours:
+            async with frontend(a.url, b.url, unread=Unparsed()) as ours:
 
                 async def marks_after_start(url: str, template: str | None) -> list[str | None]:
                     await ours.side.joins(
-                        NamedServer(url=url), {"version": version("sglang"), "chat_template": template}
+                        WorkerAddress(url=url), {"version": version("sglang"), "chat_template": template}
                     )
                     ours.side.follow_workers()
                     paths = "/v1/chat/completions", "/v1/completions"
@@ -576,7 +576,7 @@ def test_chats_pass_through_to_workers_with_another_template():
 def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, reloads, mark):
     async def main() -> None:
         async with plain_http(answer_json) as a, plain_http(answer_json) as b:
-            async with frontend(a.url, b.url, unread=Unread()) as ours:
+            async with frontend(a.url, b.url, unread=Unparsed()) as ours:
                 applied = []
 
                 async def reload(values) -> None:
@@ -586,9 +586,9 @@ def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, relo
 
                 ours.side.reload = reload
                 for url in (a.url, b.url):
-                    await ours.side.joins(NamedServer(url=url), {"version": version("sglang")})
+                    await ours.side.joins(WorkerAddress(url=url), {"version": version("sglang")})
                 for url, values in zip((a.url, b.url), new, strict=True):
-                    await ours.side.joins(NamedServer(url=url), {"version": version("sglang"), **values})
+                    await ours.side.joins(WorkerAddress(url=url), {"version": version("sglang"), **values})
                     ours.side.follow_workers()
                     await asyncio.sleep(0)
                 chat = await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"])
@@ -621,8 +621,8 @@ def test_no_worker_gets_a_minimum_length_beside_a_grammar(path, grammar, status)
 
 def test_a_later_release_and_its_new_setting_are_named(caplog):
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url, unread=Unread()) as ours:
-            await ours.side.joins(NamedServer(url=server.url), {"version": "9.0.0", "brand_new": "on", "unset": None})
+        async with plain_http(answer_json) as server, frontend(server.url, unread=Unparsed()) as ours:
+            await ours.side.joins(WorkerAddress(url=server.url), {"version": "9.0.0", "brand_new": "on", "unset": None})
             ours.side.follow_workers()
             answer = await ours.ask("/generate", REQUESTS["/generate"])
             assert answer.headers["x-kevlar-sglang-version"] == version("sglang") and HEADER not in answer.headers

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from sglang_kevlar.upstream import patches
-from sglang_kevlar.upstream.releases import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 BEFORE = "import os\n\n\ndef answer():\n    value = 41\n    return value\n\n\ndef other():\n    return 'old'\n"
 AFTER = "import os\n# ours\n\n\ndef answer():\n    value = 42\n    return value\n\n\ndef other():\n    pass\n"
@@ -61,7 +61,7 @@ def test_applying_twice_changes_nothing_more(diff):
 @pytest.mark.parametrize("content", [BEFORE + "\n", BEFORE.replace("41", "40"), AFTER + "\n", ""])
 def test_another_file_is_refused_by_name(diff, content):
     [patch] = parsed(diff)
-    with pytest.raises(UpstreamMismatch, match=r"0001-answer.patch: patched_pkg/mod.py"):
+    with pytest.raises(UpstreamMismatchError, match=r"0001-answer.patch: patched_pkg/mod.py"):
         patch.apply(content.encode())
 
 
@@ -76,13 +76,13 @@ def test_in_memory_at_import_whatever_byte_code_is_cached(package, diff):
 def test_import_of_a_file_that_moved_fails(package, diff):
     (package / "patched_pkg/mod.py").write_text(BEFORE + "# moved\n")
     patches.install_patches(parsed(diff))
-    with pytest.raises(UpstreamMismatch, match="SHA-256 differs"):
+    with pytest.raises(UpstreamMismatchError, match="SHA-256 differs"):
         importlib.import_module("patched_pkg.mod")
 
 
 def test_too_late_to_patch_is_an_error(package, diff):
     importlib.import_module("patched_pkg.mod")
-    with pytest.raises(UpstreamMismatch, match="imported before"):
+    with pytest.raises(UpstreamMismatchError, match="imported before"):
         patches.install_patches(parsed(diff))
 
 
@@ -113,7 +113,7 @@ def test_on_disk_then_in_memory(package, diff):
 def test_on_disk_is_all_or_nothing(package, diff):
     (package / "patched_pkg/second.py").write_text("a = 1\n")
     stale = patches.FilePatch("0002.patch", "patched_pkg/second.py", "0" * 64, [])
-    with pytest.raises(UpstreamMismatch, match=r"0002.patch"):
+    with pytest.raises(UpstreamMismatchError, match=r"0002.patch"):
         patches.apply_to(package, [*parsed(diff), stale])
     assert (package / "patched_pkg/mod.py").read_text() == BEFORE
 
@@ -147,9 +147,9 @@ def test_exactly_the_declared_patches(tmp_path, diff):
     (tmp_path / "1.0").mkdir()
     (tmp_path / "1.0/0001-answer.patch").write_bytes(diff)
     assert len(patches.load(tmp_path, "1.0", ["0001-answer.patch"])) == 1
-    with pytest.raises(UpstreamMismatch):
+    with pytest.raises(UpstreamMismatchError):
         patches.load(tmp_path, "1.0", [])
-    with pytest.raises(UpstreamMismatch):
+    with pytest.raises(UpstreamMismatchError):
         patches.load(tmp_path, "1.0", ["0001-answer.patch", "0002.patch"])
     (tmp_path / "1.0/0002.patch").write_bytes(diff)
     with pytest.raises(ValueError, match="two patches for one file"):

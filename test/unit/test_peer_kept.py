@@ -384,7 +384,7 @@ def test_the_certificate_of_a_peer_may_have_another_name(tmp_path: Path):
         forwarder = forward.Forwarder("b")
         async with await asyncio.start_server(answer, "127.0.0.1", port, ssl=secure):
             assert (await forwarder.ask(identity.url, scope, b"")).status == 204
-            with pytest.raises(forward.Unreachable):
+            with pytest.raises(forward.UnreachableError):
                 await forwarder.ask(f"{identity.url[:-64]}{'0' * 64}", scope, b"")
             await forwarder.close()
 

@@ -14,7 +14,7 @@ from invariants import check_books
 from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.streams.peers import records as records_module
 from sglang_kevlar.streams.peers import replication
-from sglang_kevlar.streams.peers.directory import Here, NotContinuable, Nowhere, TakeUp, There
+from sglang_kevlar.streams.peers.directory import Adopt, Local, NotContinuable, NotFound, Remote
 from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     CompleteMessage,
@@ -39,7 +39,7 @@ class World:
         self.records.take_up = lambda taken: self.taken.extend(taken)
         self.records.abandon = lambda *gone: self.abandoned.append(gone)
         self.sent: dict[str, list[Any]] = {}
-        self.taken: list[TakeUp] = []
+        self.taken: list[Adopt] = []
         self.abandoned: list[tuple[str, str, str]] = []
         self.rejected: list[tuple[str, str]] = []
 
@@ -193,7 +193,7 @@ def test_a_peer_that_has_it_too_and_comes_first():
 
 async def forgotten(w: World) -> None:
     for _ in range(1000):
-        if w.find() == Nowhere():
+        if w.find() == NotFound():
             return
         await asyncio.sleep(0.0097)  # never twice at the same part of a millisecond
     raise AssertionError("not forgotten")
@@ -202,11 +202,11 @@ async def forgotten(w: World) -> None:
 def test_what_a_lost_peer_had_is_taken_up_and_forgotten_in_the_end():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"), yielded("r", 0, 4))
-        assert w.find() == There("b")
+        assert w.find() == Remote("b")
         leaving = w.records.leaving("b")
         w.records.left("b")
         assert leaving.done() and [found.record.offset for found in w.taken] == [4]
-        assert isinstance(w.find(), TakeUp) and w.records.status() == []
+        assert isinstance(w.find(), Adopt) and w.records.status() == []
         await forgotten(w)
 
     play(script, retention=0.5)
@@ -219,7 +219,7 @@ def test_it_is_forgotten_also_when_the_loop_calls_too_early():
         for n in range(30):
             await w.join("b", f"b{n}", opened("r", key="k"))
             w.records.left("b")
-            assert isinstance(w.find(), TakeUp)
+            assert isinstance(w.find(), Adopt)
             await forgotten(w)
 
     play(script, retention=0.03)
@@ -240,13 +240,13 @@ def test_a_key_that_is_used_again_before_the_old_run_was_swept():
         await w.join()
         first = w.begin("r")
         second = w.begin("s")
-        assert w.find() == Here("s")
+        assert w.find() == Local("s")
         first.drop("it was refused")  # the sweep
         first.end(None)
         await first.output([b"late"], 1)
         await first.alone("late")
         w.begin("s", (P, "another"))
-        assert w.find() == Nowhere() and w.find((P, "another")) == Here("s")
+        assert w.find() == NotFound() and w.find((P, "another")) == Local("s")
         second.drop("")
         check_books(w.records.directory)
         await asyncio.sleep(0)
@@ -362,7 +362,7 @@ def test_peers_records_are_bounded_too_and_refused_by_name():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"))
         w.records.arrived("b", [yielded("r", number, number, b"x" * 2_000) for number in range(6)])
-        assert w.find() == There("b")
+        assert w.find() == Remote("b")
         w.records.left("b")
         found = w.find()
         assert isinstance(found, NotContinuable) and "--stream-memory" in found.why and not w.taken
@@ -386,7 +386,7 @@ def test_ended_ones_are_no_burden_to_whoever_takes_up():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"), ended("r"))
         w.records.left("b")
-        assert not w.taken and isinstance(w.find(), TakeUp)
+        assert not w.taken and isinstance(w.find(), Adopt)
 
     play(script)
 

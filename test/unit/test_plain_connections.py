@@ -10,7 +10,7 @@ import pytest
 from plain_http import Asked, Write, chunk, head, plain_http
 
 from sglang_kevlar.router.external import http
-from sglang_kevlar.router.external.http import PlainServerHttp, ServerConnection
+from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 
 EVENTS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
@@ -40,7 +40,7 @@ class Server:
 def talk(server: Server, script: Any) -> None:
     async def main() -> None:
         listening = await asyncio.start_server(server, "127.0.0.1", 0)
-        streams = PlainServerHttp(f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", "key")
+        streams = WorkerHttp(f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", "key")
         try:
             await asyncio.wait_for(script(streams), 20)
         finally:
@@ -67,7 +67,7 @@ def test_one_connection_carries_many_answers(together: bool) -> None:
     pieces = [EVENTS, chunk(b"a"), chunk(b"b"), chunk(b"rest") + b"0\r\n\r\n"]
     server = Server(*[[b"".join(pieces)] if together else pieces] * 5)
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         for _ in range(5):
             async with streams.stream("/", {}) as (status, connection):
                 assert status == 200 and await first(connection, 2) == [b"a", b"b"]
@@ -80,7 +80,7 @@ def test_one_connection_carries_many_answers(together: bool) -> None:
 def test_a_connection_that_the_server_has_closed_is_replaced() -> None:
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"])
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         for _ in range(3):
             async with streams.stream("/", {}) as (_, connection):
                 assert await connection.read() == b"a"
@@ -94,7 +94,7 @@ def test_a_connection_that_the_server_has_closed_is_replaced() -> None:
     [[EVENTS + chunk(b"a")], [b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nab"], [b"HTTP/1.1 200 OK\r\n"], [b"?"], []],
 )
 def test_a_cut_answer_is_an_error(answer: list[bytes]) -> None:
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         with pytest.raises(ConnectionError):
             async with streams.stream("/", {}) as (_, connection):
                 await connection.read()
@@ -103,7 +103,7 @@ def test_a_cut_answer_is_an_error(answer: list[bytes]) -> None:
 
 
 def test_an_answer_without_a_length_ends_with_its_connection() -> None:
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         async with streams.stream("/", {}) as (status, connection):
             assert (status, await connection.read()) == (503, b"full")
 
@@ -113,7 +113,7 @@ def test_an_answer_without_a_length_ends_with_its_connection() -> None:
 def test_who_leaves_in_the_middle_closes_the_connection() -> None:
     server = Server([EVENTS, *[chunk(b"a")] * 10_000])
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         with pytest.raises(ZeroDivisionError):
             async with streams.stream("/", {}) as (_, connection):
                 await first(connection, 2)
@@ -129,7 +129,7 @@ def test_a_request_is_sent_twice_at_most() -> None:
     """However many connections wait, and each of them is closed when it is used again."""
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"], [])
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         async with AsyncExitStack() as together:
             for _ in range(4):
                 _, connection = await together.enter_async_context(streams.stream("/", {}))
@@ -146,7 +146,7 @@ def test_so_many_connections_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(http, "MOST_IDLE", 2)
     server = Server(*[[EVENTS + chunk(b"a") + b"0\r\n\r\n"]] * 2)
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         for connections in (4, 6):  # of the second four, two use those that wait
             async with AsyncExitStack() as together:
                 for _ in range(4):
@@ -163,7 +163,7 @@ def test_a_proxy_may_have_each_server_under_a_path() -> None:
 
     async def main() -> None:
         async with plain_http(answer) as server:
-            at = PlainServerHttp(f"{server.url}/engine", None)
+            at = WorkerHttp(f"{server.url}/engine", None)
             assert await at.ask("/model_info") == (200, {})
             async with at.stream("/generate", {}) as (_, connection):
                 await connection.read()
@@ -175,7 +175,7 @@ def test_a_proxy_may_have_each_server_under_a_path() -> None:
 def test_an_interim_response_is_not_taken_for_the_answer() -> None:
     hints = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 
-    async def script(streams: PlainServerHttp) -> None:
+    async def script(streams: WorkerHttp) -> None:
         assert await streams.ask("/generate", body={}) == (200, [1])
 
     talk(Server([hints, EVENTS, chunk(b"[1]") + b"0\r\n\r\n"]), script)

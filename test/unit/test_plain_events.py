@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from sglang_kevlar.router.external.events import BadEvent, EventReader, Failed
+from sglang_kevlar.router.external.events import BadEventError, EventReader, Failed
 
 PIECES = ["He", "llo", ' "quoted"', "\n\n", "\\", '","output_ids":[', "é", "中文", "", "},", "😀", "</s>"]
 
@@ -70,7 +70,7 @@ def test_tokens_that_an_event_has_before_it_counts_them_come_once_with_their_log
 def test_tokens_that_a_server_leaves_out_are_noticed() -> None:
     """Old versions did that when two steps became one event."""
     events = stream(9, repeats=False)[0].split(b"\n\n")
-    with pytest.raises(BadEvent, match="says that it made"):
+    with pytest.raises(BadEventError, match="says that it made"):
         read(b"\n\n".join([events[0], *events[2:]]), 10_000)
 
 
@@ -92,7 +92,7 @@ def test_errors_and_nonsense() -> None:
     error = b'data: {"error":{"message":"no such adapter","code":400}}\n\ndata: [DONE]\n\n'
     assert read(error, 5) == [Failed("no such adapter", 400)]
     for data in (b"<html>\n\n", b"data: {\n\n", b'data: {"text":"a"}\n\n', b'data: {"text":1,"output_ids":[]}\n\n'):
-        with pytest.raises(BadEvent):
+        with pytest.raises(BadEventError):
             read(data, 10_000)
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 import xgrammar
 
-from sglang_kevlar.router.external.grammar import NotExpressible, Rules, rest_of
+from sglang_kevlar.router.external.grammar import NotExpressibleError, Rules, rest_of
 
 _LETTERS = [*map(chr, range(32, 127)), "\n", "é", "ü", "中", "<f=", "a>", '{"', '": ', "red", "</f>", "123", "th", "ab"]
 VOCABULARY = ["</s>", *_LETTERS]
@@ -81,13 +81,13 @@ def test_the_whole_grammar_is_what_xgrammar_makes_of_it() -> None:
 
 
 def test_what_cannot_be_written_says_why() -> None:
-    with pytest.raises(NotExpressible, match="within a character"):
+    with pytest.raises(NotExpressibleError, match="within a character"):
         rest_of(params(regex="a*"), "a\N{REPLACEMENT CHARACTER}", {})
-    with pytest.raises(NotExpressible, match="character 2"):
+    with pytest.raises(NotExpressibleError, match="character 2"):
         rest_of(params(regex="a*"), "ab", {})
-    with pytest.raises(NotExpressible, match="begins with itself"):
+    with pytest.raises(NotExpressibleError, match="begins with itself"):
         Rules('root ::= (("a") | (root "b"))\n').behind("ab")
-    with pytest.raises(NotExpressible, match="cannot be read here"):
+    with pytest.raises(NotExpressibleError, match="cannot be read here"):
         rest_of(params(regex="(a"), "a", {})
 
 

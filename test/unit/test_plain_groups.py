@@ -20,7 +20,7 @@ from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MOVED
 from sglang_kevlar.router.external import channel, source, table, tls
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.prefill_throttle import AT_ONCE, PromptTurns
+from sglang_kevlar.router.external.prefill_throttle import AT_ONCE, PrefillThrottle
 from sglang_kevlar.router.external.wire_ids import WireIds
 
 #: a prompt that begins with this token ends a server
@@ -61,7 +61,7 @@ def test_two_routers_have_the_same_servers(tmp_path) -> None:
         try:
             await other.serving(1)
             theirs = [other.ask(f"r{i}", [i, 7], 300) for i in range(8)]
-            await world.until(lambda: world.groups.known(0).life.elsewhere == 8)
+            await world.until(lambda: world.groups.known(0).lifecycle.elsewhere == 8)
             ours = [world.ask(f"r{i}", [i, 7], 300) for i in range(6)]
             await world.until(lambda: all(client.tokens for client in ours))
             assert (world.load(0), world.load(1)) == (0, 6)
@@ -345,7 +345,7 @@ def test_a_drawn_answer_with_a_presence_penalty_gets_it_anew_in_parts(tmp_path) 
 
 def test_moved_prompts_are_computed_one_after_the_other_and_the_shortest_first() -> None:
     async def main() -> None:
-        turns, order = PromptTurns(), []
+        turns, order = PrefillThrottle(), []
 
         async def compute(tokens: int) -> None:
             await turns.begin(tokens)
@@ -402,7 +402,7 @@ def test_a_full_server_is_asked_again(tmp_path, whole) -> None:
 
 def test_a_full_server_gets_moved_requests_first(monkeypatch) -> None:
     monkeypatch.setattr(channel, "BUSY_PAUSE", 0.01)
-    one, order = object.__new__(channel.PlainServerChannel), []
+    one, order = object.__new__(channel.ExternalWorkerChannel), []
     one._without_room = set()
 
     async def wait(rid: str) -> None:
@@ -424,7 +424,7 @@ def test_a_full_server_is_asked_again_for_an_embedding(monkeypatch) -> None:
         return said.pop(0)
 
     monkeypatch.setattr(channel, "BUSY_PAUSE", 0)
-    one = object.__new__(channel.PlainServerChannel)
+    one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
     one._known_as, one._wire_ids = {}, WireIds()
     asyncio.run(one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest()))

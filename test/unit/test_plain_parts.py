@@ -10,10 +10,10 @@ import pytest
 from sglang.srt.managers.io_struct import GenerateReqInput
 
 from frontend_fakes import SamplingParams, TokenizedGenerateReqInput
-from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.external.body import asked
-from sglang_kevlar.router.external.continuation import CannotGoOn, next_part
+from sglang_kevlar.router.external.continuation import CannotResumeError, next_segment
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
 from sglang_kevlar.worker.messages import as_resumed
@@ -52,7 +52,7 @@ def request(sampling=None, **fields):
 
 def part(message, tokens=(), server=SERVER, **how):
     tokens = [ord(token) if isinstance(token, str) else token for token in tokens]
-    return next_part(message, asked(message, None, server), tokens, MODEL, server, **how)
+    return next_segment(message, asked(message, None, server), tokens, MODEL, server, **how)
 
 
 def test_a_new_request_has_what_its_client_gave_and_no_defaults() -> None:
@@ -80,7 +80,7 @@ def test_every_field_of_the_api_is_known_by_its_name() -> None:
 
 def test_what_a_server_does_not_know_is_not_dropped() -> None:
     old = ServerFacts("0.5.10", 1000, {}, fields={"/generate": frozenset({"rid"})})
-    with pytest.raises(CannotSend, match=r"extra_key: SGLang 0\.5\.10 does not know it"):
+    with pytest.raises(CannotSendError, match=r"extra_key: SGLang 0\.5\.10 does not know it"):
         asked(request(extra_key="a"), None, old)
 
 
@@ -119,7 +119,7 @@ def test_a_grammar_goes_on_in_the_middle() -> None:
     assert "regex" not in given and given["ebnf"].startswith("root ::= ")
     unread = ServerFacts("0.5.23", 1000, {}, reads_ebnf=False)
     assert part(request({"regex": "abc*"}), "ab", unread).behind == 0
-    with pytest.raises(CannotGoOn, match="does not read"):
+    with pytest.raises(CannotResumeError, match="does not read"):
         part(request({"regex": "abc*", "temperature": 1.0}), "ab", unread)
 
 
@@ -156,7 +156,7 @@ def test_a_grammar_may_end_before_min_new_tokens() -> None:
 def test_what_only_the_lost_server_had_ends_clearly() -> None:
     message = request(return_routed_experts=True)
     assert part(message).behind == 0
-    with pytest.raises(CannotGoOn, match="return_routed_experts"):
+    with pytest.raises(CannotResumeError, match="return_routed_experts"):
         part(message, "a")
 
 

@@ -18,10 +18,10 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from frontend_fakes import SamplingParams, tokenized
 from release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
-from sglang_kevlar.router.external.continuation import Part
+from sglang_kevlar.router.external.continuation import Segment
 from sglang_kevlar.router.external.events import Event, Meta
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.response import Answer, Row
+from sglang_kevlar.router.external.response import Row, WorkerResponse
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import as_resumed
 
@@ -86,8 +86,8 @@ def rows(tokenizer, prompt: list[int], before: list[int], rest: list[int], size:
     message = tokenized("r", prompt, sampling_params=params)
     if before:
         message = as_resumed(message, ResumeState(output_ids=array("q", before)))
-    answer = Answer(message, Model(tokenizer))
-    answer.begin(Part({}, behind=len(before)))
+    answer = WorkerResponse(message, Model(tokenizer))
+    answer.begin(Segment({}, behind=len(before)))
     made = []
     texts, count = server(tokenizer, [*prompt, *before], rest, size), 0
     for ids, new in zip(steps(rest, size), texts, strict=True):
@@ -161,7 +161,7 @@ def test_an_answer_of_no_tokens_has_chances(tokenizer) -> None:
     """SGLang makes scores of them."""
     params = SamplingParams(max_new_tokens=0)
     params.normalize(tokenizer)
-    answer = Answer(tokenized("r", [5, 6], sampling_params=params, return_logprob=True), Model(tokenizer))
+    answer = WorkerResponse(tokenized("r", [5, 6], sampling_params=params, return_logprob=True), Model(tokenizer))
     chances = [[(-0.5, 20, None), (-1.0, 30, None)]]
     row = answer.read(Event("", [], Meta(0, {"type": "length", "length": 0}, output_token_ids_logprobs=chances)))
     assert row is not None and row.logprobs["output_token_ids_logprobs"] == chances
@@ -172,8 +172,8 @@ def test_an_ignored_stop_token_is_counted_from_the_first_token_before_a_failover
     params = SamplingParams(max_new_tokens=4, ignore_eos=True, stop_token_ids=[stop])
     params.normalize(tokenizer)
     message = tokenized("r", [5, 6], sampling_params=params)
-    answer = Answer(as_resumed(message, ResumeState(output_ids=array("q", [20, 21]))), Model(tokenizer))
-    answer.begin(Part({}, 2))
+    answer = WorkerResponse(as_resumed(message, ResumeState(output_ids=array("q", [20, 21]))), Model(tokenizer))
+    answer.begin(Segment({}, 2))
     of_worker = {"type": "length", "length": 2, "ignored_stop": {"position": 2} if stop == 23 else None}
     row = answer.read(Event("", [22, 23], Meta(2, of_worker)))
     assert row.reason == {"type": "length", "length": 4, "ignored_stop": position and {"position": position}}

@@ -18,7 +18,7 @@ from sglang_kevlar.router.discovery import pod_watch
 from sglang_kevlar.router.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.discovery.pod_types import Pod, PodList
 from sglang_kevlar.router.discovery.pod_watch import PodWatch
-from sglang_kevlar.router.external.table import NamedServer
+from sglang_kevlar.router.external.table import WorkerAddress
 
 HERE = "127.0.0.1"
 Script = Callable[[PlainWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]
@@ -141,7 +141,7 @@ def test_the_cluster_is_not_reached(tmp_path, caplog) -> None:
 
 def test_pods_with_other_labels_are_left_alone(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
-        world.servers.come(NamedServer(servers[1].url, None, "models/b", "app=other"))
+        world.servers.come(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
         await world.serving(2)
         cluster.cut()
         cluster.forget_changes()

@@ -11,10 +11,10 @@ import fastapi
 import pytest
 
 from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.weights import version_gate
 from sglang_kevlar.weights.policy_versions import MOST, PublishedVersions, wish_of
-from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChanged
+from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_a_version_counts_also_when_the_disk_is_full(tmp_path: Path) -> None:
 def test_a_refusal_says_that_the_client_may_ask_again(tmp_path: Path) -> None:
     async def refusal(versions: PolicyVersions, **wish: Any) -> tuple[int, int | None]:
         request, outcome = asking(**wish)
-        with pytest.raises(Unsendable, match="weight"):
+        with pytest.raises(InvalidRequestError, match="weight"):
             await versions.admit(request)
         assert outcome.failure is not None
         return outcome.failure.status, outcome.failure.retry_after
@@ -143,7 +143,7 @@ def test_a_client_that_has_left_waits_no_longer(tmp_path: Path, monkeypatch: pyt
         await asyncio.sleep(0.03)
         assert not waiting.done()
         left.set()
-        with pytest.raises(Unsendable):
+        with pytest.raises(InvalidRequestError):
             await asyncio.wait_for(waiting, 5)
 
     asyncio.run(test())
@@ -163,7 +163,7 @@ def test_no_answer_has_tokens_of_another_version(tmp_path: Path) -> None:
         spans = [{"version": "1", "start": 0, "end": 2}, {"version": "2", "start": 2, "end": 3}]
         mixed = {"meta_info": {"weight_version": "2", "weight_versions": spans, "completion_tokens": 3}}
         versions.check(wish, {"meta_info": {"weight_version": "2", "completion_tokens": 0}}, request)
-        with pytest.raises(VersionChanged):
+        with pytest.raises(VersionChangedError):
             versions.check(wish, mixed, request)
         assert outcome.failure is not None and outcome.failure.status == 409
 

@@ -20,7 +20,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.runtime.launcher import main
 from sglang_kevlar.runtime.launcher.listeners import known_listeners
 from sglang_kevlar.runtime.processes import held_ports, port_probe
-from sglang_kevlar.runtime.processes.held_ports import HeldPorts, Listener, PortTaken, shared_sockets
+from sglang_kevlar.runtime.processes.held_ports import HeldPorts, Listener, PortTakenError, shared_sockets
 
 
 def free() -> int:
@@ -47,7 +47,7 @@ def port() -> Iterator[int]:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "localhost", ""])
 def test_of_two_servers_that_start_one_gets_the_port(port: int, host: str) -> None:
-    with pytest.raises(PortTaken, match=f"--port {port}: .*another server of SGLang-Kevlar"):
+    with pytest.raises(PortTakenError, match=f"--port {port}: .*another server of SGLang-Kevlar"):
         HeldPorts().keep([("--port", host, port)])
 
 
@@ -62,7 +62,7 @@ def test_only_what_is_needed_is_held() -> None:
     for listeners in ([first], [first, then], [then]):
         server.keep(listeners)
     other.keep([first])
-    with pytest.raises(PortTaken):
+    with pytest.raises(PortTakenError):
         other.keep([then])
     server.keep([])
     other.keep([then])
@@ -73,7 +73,7 @@ def test_another_program_listens() -> None:
     with socket.socket() as program:
         program.bind(("127.0.0.1", 0))
         program.listen()
-        with pytest.raises(PortTaken, match="Address already in use"):
+        with pytest.raises(PortTakenError, match="Address already in use"):
             HeldPorts().keep([("--port", "127.0.0.1", program.getsockname()[1])])
 
 
@@ -90,7 +90,7 @@ def test_one_address_of_a_host_is_enough(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(held_ports, "_addresses", lambda _, port: [(socket.AF_INET, 1, 6, ("127.0.0.1", port))] * 2)
     HeldPorts().keep([listener])
     missing += [True, True]
-    with pytest.raises(PortTaken, match="cannot listen on localhost: Permission denied"):
+    with pytest.raises(PortTakenError, match="cannot listen on localhost: Permission denied"):
         HeldPorts().listen(listener)
 
 
@@ -159,7 +159,7 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
 
     def launch(kevlar: KevlarArgs, *_: object) -> int:
         assert (kevlar.hang_timeout, kevlar.lease) == (7, 8)
-        with pytest.raises(PortTaken):
+        with pytest.raises(PortTakenError):
             HeldPorts().keep([("--port", "127.0.0.1", port)])
         seen.append(port)
         return 0
@@ -180,6 +180,6 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
 def test_a_group_that_waits_for_its_frontend_does_not_answer_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "is_loopback", lambda _: True)
     port = free()
-    with zmq.Context() as context, pytest.raises(query.NoAnswer, match="nobody listens"):
+    with zmq.Context() as context, pytest.raises(query.NoReplyError, match="nobody listens"):
         # ZMQ binds the connection to what follows the semicolon.
         query.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=query.session()))

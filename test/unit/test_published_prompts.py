@@ -18,10 +18,10 @@ from sglang.srt.disaggregation.kv_events import (
     ZmqEventPublisher,
 )
 
-from sglang_kevlar.core.prefix_index import BLOCK, PromptMemory, block_hashes
+from sglang_kevlar.core.prefix_index import BLOCK, PrefixIndex, block_hashes
 from sglang_kevlar.router.external import published_prefixes
 from sglang_kevlar.router.external.kv_events import publishers_of
-from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrompts
+from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrefixes
 
 PROMPT = [number % 200 for number in range(4 * BLOCK)]
 
@@ -46,8 +46,8 @@ def described(port, **changes):
 
 @pytest.mark.parametrize("size", [16, 48, 64, 256])
 def test_blocks_of_any_size_become_ours_and_go_again(size) -> None:
-    memory = PromptMemory()
-    published = PublishedPrompts([memory])
+    memory = PrefixIndex()
+    published = PublishedPrefixes([memory])
     tokens = PROMPT[: len(PROMPT) // size * size]
     half = len(tokens) // size // 2 * size
     tell(published, stored(tokens[:half], size), stored(tokens[half:], size, half // size + 1, half // size or None))
@@ -60,8 +60,8 @@ def test_blocks_of_any_size_become_ours_and_go_again(size) -> None:
 
 
 def test_what_is_only_copied_elsewhere_stays() -> None:
-    memory = PromptMemory()
-    published = PublishedPrompts([memory])
+    memory = PrefixIndex()
+    published = PublishedPrefixes([memory])
     tell(published, stored(PROMPT, 64), stored(PROMPT, 64, medium="CPU_PINNED"), BlockRemoved([4], "GPU"))
     assert memory.matched(block_hashes(PROMPT)) == 4
     tell(published, BlockRemoved([4], "CPU_PINNED"))
@@ -69,8 +69,8 @@ def test_what_is_only_copied_elsewhere_stays() -> None:
 
 
 def test_what_cannot_be_told_is_left_out(monkeypatch) -> None:
-    memory = PromptMemory()
-    published = PublishedPrompts([memory])
+    memory = PrefixIndex()
+    published = PublishedPrefixes([memory])
     tell(
         published, stored(PROMPT, 64, parent=99), stored(PROMPT, 64, cache_salt="a"), stored(PROMPT, 64, lora_name="b")
     )

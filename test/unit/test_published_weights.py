@@ -50,7 +50,9 @@ class Manager:
 
     @property
     def channels(self) -> dict[int, Any]:
-        return {n: SimpleNamespace(life=SimpleNamespace(is_up_to_date=n < self.serving)) for n in range(self.known)}
+        return {
+            n: SimpleNamespace(lifecycle=SimpleNamespace(is_up_to_date=n < self.serving)) for n in range(self.known)
+        }
 
     async def roll_weights(self, update: Any, deadline: float) -> None:
         if self.serving < 2:

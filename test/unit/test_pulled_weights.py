@@ -13,7 +13,7 @@ import xxhash
 from safetensors.numpy import load_file, save_file
 
 from sglang_kevlar.weights import pulled as pulled_weights
-from sglang_kevlar.weights.pulled import INDEX, CannotPull, newest, pull
+from sglang_kevlar.weights.pulled import INDEX, PullError, newest, pull
 
 Tensors = dict[str, np.ndarray]
 
@@ -105,17 +105,17 @@ def test_a_version_that_groups_load_stays_as_it_is(tmp_path: Path, versions: lis
 def test_a_delta_that_does_not_fit_leaves_nothing_behind(tmp_path: Path, versions: list[Tensors]) -> None:
     source = tmp_path / "source"
     (source / "weight_v000001").rename(source / "aside")
-    with pytest.raises(CannotPull, match="weight_v000001 is not there"):
+    with pytest.raises(PullError, match="weight_v000001 is not there"):
         pulled(tmp_path, 2)
     delta(source / "weight_v000001", 1, versions[3], versions[2], "xor")
-    with pytest.raises(CannotPull, match="another checksum"):
+    with pytest.raises(PullError, match="another checksum"):
         pulled(tmp_path, 2)
     assert [path.name for path in (tmp_path / "local").iterdir()] == [".lock"]
 
 
 def test_what_a_checksum_needs_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "blake3", None)
-    with pytest.raises(CannotPull, match="pip install blake3"):
+    with pytest.raises(PullError, match="pip install blake3"):
         pulled_weights._checksum("blake3", b"")
 
 

@@ -20,7 +20,7 @@ from sglang_kevlar.streams.peers.protocol import (
     why_not_recorded,
     without_content,
 )
-from sglang_kevlar.streams.peers.record_store import Contradiction, Source, heir, make_room
+from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, make_room, preferred_group
 from steps import exponent
 
 
@@ -64,7 +64,7 @@ def test_two_clients_may_choose_one_id() -> None:
     ],
 )
 def test_what_cannot_follow_is_a_contradiction(records, why: str) -> None:
-    with pytest.raises(Contradiction, match=why):
+    with pytest.raises(ContradictionError, match=why):
         source(*records)
 
 
@@ -149,8 +149,10 @@ def test_what_peers_take_is_not_held_back() -> None:
 
 
 def test_the_next_by_name_is_the_heir() -> None:
-    assert heir("b", "abc") == "c" and heir("c", "abc") == "a" and heir("b", "a") == "a"
-    assert heir("a", "a") is None and heir("a", "") is None
+    assert (
+        preferred_group("b", "abc") == "c" and preferred_group("c", "abc") == "a" and preferred_group("b", "a") == "a"
+    )
+    assert preferred_group("a", "a") is None and preferred_group("a", "") is None
     for _ in range(20):
         names = random.sample("abcdefgh", 5)
-        assert heir(names[0], names) == heir(names[0], sorted(names))
+        assert preferred_group(names[0], names) == preferred_group(names[0], sorted(names))

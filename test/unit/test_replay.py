@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from lives import life
+from lives import lifecycle
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -32,7 +32,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 )
 
 from sglang_kevlar.weights import update_log  # noqa: E402
-from sglang_kevlar.weights.update_log import AddedCorpora, RunTimeChanges, changes_weights  # noqa: E402
+from sglang_kevlar.weights.update_log import AddedCorpora, UpdateLog, changes_weights  # noqa: E402
 
 START = frozenset({"start"})
 
@@ -57,15 +57,15 @@ def version(name: str) -> Any:
     return UpdateWeightVersionReqInput(new_version=name)
 
 
-def after(*requests: Any) -> RunTimeChanges:
-    changes = RunTimeChanges(START)
+def after(*requests: Any) -> UpdateLog:
+    changes = UpdateLog(START)
     for request in requests:
         changes.record(request)
     return changes
 
 
-def has_changes(changes: RunTimeChanges, channel: Any) -> None:
-    channel.life.has_changes = True
+def has_changes(changes: UpdateLog, channel: Any) -> None:
+    channel.lifecycle.has_changes = True
     changes.save_groups()
 
 
@@ -180,11 +180,11 @@ def test_the_weight_version_is_the_last_one_named():
 
 
 def test_while_an_update_goes_from_group_to_group_there_are_two_states(tmp_path: Path) -> None:
-    changes = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
+    changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     first, adapter, second = disk("/first"), load("a"), disk("/second")
     for request in (first, adapter):
         changes.record(request)
-    changes.channels = group = {0: SimpleNamespace(remote=False, life=life())}
+    changes.channels = group = {0: SimpleNamespace(remote=False, lifecycle=lifecycle())}
     has_changes(changes, group[0])
     old = changes.content
     changes.begin_rolling(second)
@@ -193,30 +193,30 @@ def test_while_an_update_goes_from_group_to_group_there_are_two_states(tmp_path:
 
     # Until a group has taken it, it was never sent, for a frontend that takes over; but one may have it.
     changes.sent_to("0")
-    after_a_crash = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
+    after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [first, adapter] and after_a_crash.content == old
     assert not changes.is_doubtful("0") and not after_a_crash.is_doubtful("1")
     assert after_a_crash.is_doubtful("0") and not after_a_crash.is_doubtful("0"), "it starts anew once"
 
     changes.proven()
-    assert not group[0].life.has_changes, "it has the old weights"
+    assert not group[0].lifecycle.has_changes, "it has the old weights"
     has_changes(changes, group[0])
-    after_a_crash = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
+    after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [second, adapter] and after_a_crash.has_all(0, 1)
     assert not after_a_crash.is_doubtful("0") and not after_a_crash.has_all(1, 1)
 
     changes.retract(second)
     changes.end_rolling()
     assert changes.content == old and changes.replay() == [first, adapter]
-    assert RunTimeChanges(frozenset(), str(tmp_path / "changes")).replay() == [first, adapter]
+    assert UpdateLog(frozenset(), str(tmp_path / "changes")).replay() == [first, adapter]
     with pytest.raises(AssertionError):
         changes.replay(old=True)
 
 
 def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An error here would end the frontend, and with it all streams."""
-    changes = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
-    changes.channels = groups = {group: SimpleNamespace(remote=False, life=life(group)) for group in (0, 1)}
+    changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
+    changes.channels = groups = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group)) for group in (0, 1)}
 
     def full(path: str, content: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -233,7 +233,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
         changes.record(ContinueGenerationReqInput())
         assert not changes.paused
     has_changes(changes, groups[1])
-    after_a_crash = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
+    after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.has_all(0, 1) and after_a_crash.has_all(1, 1)
 
     changes.begin_rolling(new := disk("/new"))
@@ -306,7 +306,7 @@ def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) ->
     """Trainers delete what all groups have loaded."""
     published = tmp_path / "weight_v000001"
     published.mkdir()
-    changes = RunTimeChanges(frozenset(), str(tmp_path / "changes"))
+    changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     update = UpdateWeightFromDiskReqInput(model_path=str(published), weight_version="1")
     changes.record(update)
     content = changes.content
@@ -317,7 +317,7 @@ def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) ->
     pause = PauseGenerationReqInput(mode="retract")
     changes.record(pause)
     changes.look_for_files()
-    for each in (changes, RunTimeChanges(frozenset(), str(tmp_path / "changes"))):
+    for each in (changes, UpdateLog(frozenset(), str(tmp_path / "changes"))):
         assert "is gone" in str(each.not_replayable) and each.content == content
         assert [getattr(change, "new_version", None) for change in each.replay()] == ["1", None]
     changes.retract(pause)

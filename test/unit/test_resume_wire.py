@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import frontend_fakes
-from sglang_kevlar.core.resumability import ModelFacts, why_left_behind
+from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, as_resumed, register_wire_types
 
@@ -72,14 +72,14 @@ def test_the_journalled_request_stays_as_it_is() -> None:
     ],
 )
 def test_what_cannot_be_continued_is_named(changes: dict[str, Any], reason: str | None) -> None:
-    found = why_left_behind(tokenized(**changes))
+    found = non_resumable_reason(tokenized(**changes))
     assert (found is None) if reason is None else (found is not None and reason in found)
 
 
 def test_some_models_cannot_go_on() -> None:
     with_image = tokenized(mm_inputs=io_struct.MultimodalProcessorOutput(mm_items=[]))
     has_encoder = ModelFacts(has_encoder=True)
-    assert "encoder" in (why_left_behind(with_image, has_encoder) or "") and not why_left_behind(
+    assert "encoder" in (non_resumable_reason(with_image, has_encoder) or "") and not non_resumable_reason(
         tokenized(), has_encoder
     )
-    assert "diffusion" in (why_left_behind(tokenized(), ModelFacts(is_diffusion=True)) or "")
+    assert "diffusion" in (non_resumable_reason(tokenized(), ModelFacts(is_diffusion=True)) or "")

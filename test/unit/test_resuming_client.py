@@ -27,8 +27,8 @@ from test_ports import free, to_itself
 
 import sglang_kevlar.client
 from sglang_kevlar.client import AsyncResumingTransport, ResumeError, ResumingTransport
-from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 URL = "http://127.0.0.1:{}/v1/chat/completions"
 UNAVAILABLE = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 0\r\ncontent-length: 2\r\n\r\nno"
@@ -55,7 +55,7 @@ class Service:
     def forget(self) -> None:
         inner = FastAPI()
         inner.add_api_route("/v1/chat/completions", self._chat, methods=["POST"])
-        self._inner = KeptMiddleware(inner, KeptRuns(60, 64 << 20), [inner.router.routes[-1]])
+        self._inner = ResumableStreamMiddleware(inner, ResumableStreams(60, 64 << 20), [inner.router.routes[-1]])
 
     async def app(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "http":

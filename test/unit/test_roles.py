@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from lives import life
+from lives import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.routing import RequestRouter
@@ -57,7 +57,7 @@ def test_a_group_without_anybody_to_work_with_does_both(ways: set[tuple[int, int
 def router(*capacities: int) -> RequestRouter:
     made = RequestRouter()
     for group, capacity in enumerate(capacities):
-        made.add(life(group, 1, "serving"), capacity)
+        made.add(lifecycle(group, 1, "serving"), capacity)
     made.roles = given(range(len(capacities)), 1, len(capacities))
     return made
 

@@ -23,7 +23,7 @@ class Update:
 
 
 class Control:
-    """`ControlRequests` and `RunTimeChanges`: groups take the weights in a second, or die of them (``deadly``)."""
+    """`ControlRequests` and `UpdateLog`: groups take the weights in a second, or die of them (``deadly``)."""
 
     def __init__(self, world: World, deadly: bool = False) -> None:
         self.world, self.deadly = world, deadly
@@ -51,7 +51,7 @@ class Control:
         self.taken.append(channel.group)
         await asyncio.sleep(1.0)
         if not self.deadly:
-            channel.life.weights = "new"
+            channel.lifecycle.weights = "new"
             return None
         self.world.lose(channel.group, channel.epoch)
         self.world.actor.spawn(self.world_back(channel.group, channel.epoch + 1))
@@ -84,7 +84,7 @@ def roll(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
             async def prepare(channel: Any) -> None:
                 old = control.rolling is not None and driver.starts_with_old()
-                channel.life.weights = "old" if old else control.content
+                channel.lifecycle.weights = "old" if old else control.content
 
             w.prepare_group = prepare  # type: ignore[method-assign]
             await w.ready(*range(groups), capacity=capacity)
@@ -161,7 +161,7 @@ def test_a_group_that_is_lost_while_other_frontends_catch_up_gets_no_weights(rol
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         class Others:
             async def have_all_catch_up(self) -> InUse:
-                emptied = [known for known in w.known if known.life.taken and known.life.is_ready]
+                emptied = [known for known in w.known if known.lifecycle.taken and known.lifecycle.is_ready]
                 if emptied and emptied[0].epoch == 1:
                     w.lose(emptied[0].id)
                     w.actor.spawn(control.world_back(emptied[0].id, 2))

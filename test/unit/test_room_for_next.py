@@ -11,7 +11,7 @@ from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.kv.persistent import startup
-from sglang_kevlar.kv.persistent.standby_memory import NotNow, RoomForNext
+from sglang_kevlar.kv.persistent.standby_memory import StandbyMemory, StandbyUnavailableError
 from sglang_kevlar.runtime.supervisor.standby_capacity import why_nothing_to_share
 from sglang_kevlar.weights.rank import gpu_manifest
 
@@ -37,14 +37,14 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_the_first_pool_is_smaller_and_all_others_are_as_large(before: int, measured: int, size: int) -> None:
-    room = RoomForNext(0.88, ahead=False)
+    room = StandbyMemory(0.88, ahead=False)
     assert round(room.size(before * GIB, measured * GIB, 98.0) / GIB) == size
 
 
 def test_a_rank_does_not_wait_beside_one_that_may_need_its_memory() -> None:
-    with pytest.raises(NotNow, match=r"it may take 12.0 GiB of its GPU, of which 11.0 are free"):
-        RoomForNext(0.88, ahead=True).size(36 * GIB, 0, 98.0)
-    assert RoomForNext(0.9, ahead=True).size(36 * GIB, 0, 98.0) == 36 * GIB
+    with pytest.raises(StandbyUnavailableError, match=r"it may take 12.0 GiB of its GPU, of which 11.0 are free"):
+        StandbyMemory(0.88, ahead=True).size(36 * GIB, 0, 98.0)
+    assert StandbyMemory(0.9, ahead=True).size(36 * GIB, 0, 98.0) == 36 * GIB
 
 
 def test_an_epoch_goes_on_if_all_ranks_have_left_the_same_weights_whole(tmp_path: Path) -> None:
@@ -84,7 +84,9 @@ def test_the_share_is_the_one_that_sglang_has_decided(monkeypatch: pytest.Monkey
     declare_resolution(args, "test", mem_fraction_static=0.75)
     monkeypatch.setattr(startup, "why_not", lambda *_: None)
     shares = []
-    monkeypatch.setattr(startup, "RoomForNext", lambda share, ahead: shares.append(share) or RoomForNext(share, ahead))
+    monkeypatch.setattr(
+        startup, "RoomForNext", lambda share, ahead: shares.append(share) or StandbyMemory(share, ahead)
+    )
     with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_lasting_memory(args):
         pass
     assert shares == [0.75]

@@ -131,15 +131,15 @@ def test_a_paused_worker_is_not_taken_for_hung_until_the_hold_timeout(tmp_path, 
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
-        life = world.groups.plain.table.groups[0].life
+        lifecycle = world.groups.plain.table.groups[0].lifecycle
         servers[0].paused = True
-        await world.until(lambda: any("is paused" in why for why in life.suspicions))
+        await world.until(lambda: any("is paused" in why for why in lifecycle.suspicions))
         client = world.ask("r", [1])
         if hold_timeout < 600:
-            await world.until(lambda: life.is_over)
+            await world.until(lambda: lifecycle.is_over)
             return
         await asyncio.sleep(4)
-        assert life.is_ready and not client.tokens
+        assert lifecycle.is_ready and not client.tokens
         servers[0].paused = False
         await world.until(client.ended.is_set)
         assert right(client)

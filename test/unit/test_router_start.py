@@ -16,9 +16,15 @@ from plain_http import Asked, Write, dead_url, head, plain_http
 from server import free_port
 
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
-from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unread
-from sglang_kevlar.router.external.http import PlainServerHttp
-from sglang_kevlar.router.external.probe import FirstAnswers, NoServer, NotYet, ServerInfo, server_info
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unparsed
+from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.external.probe import (
+    FirstWorkerProbe,
+    NotReadyError,
+    ServerInfo,
+    UnusableWorkerError,
+    server_info,
+)
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -33,7 +39,7 @@ INFO: ServerInfo = {
 
 
 async def ask(url: str, key: str | None = None) -> ServerInfo:
-    return await server_info(PlainServerHttp(url, key))
+    return await server_info(WorkerHttp(url, key))
 
 
 def answering(body: bytes, status: str = "200 OK", path: str = "/server_info") -> Callable[[Asked, Write], Any]:
@@ -53,12 +59,12 @@ async def nonsense(_: Asked, write: Write) -> None:
 @pytest.mark.parametrize(
     ("answer", "problem", "said"),
     [
-        (answering(b"{}", "401 Unauthorized"), NoServer, "wants an API key: --worker-api-key"),
-        (answering(b"", path="/other"), NoServer, "not as a server of SGLang"),
-        (answering(b"<html>"), NoServer, "not as a server of SGLang"),
-        (answering(b'{"model": "m"}'), NoServer, "not as a server of SGLang"),
-        (answering(b"", "503 Busy"), NotYet, "status 503"),
-        (nonsense, NoServer, "not in HTTP"),
+        (answering(b"{}", "401 Unauthorized"), UnusableWorkerError, "wants an API key: --worker-api-key"),
+        (answering(b"", path="/other"), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b"<html>"), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b'{"model": "m"}'), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b"", "503 Busy"), NotReadyError, "status 503"),
+        (nonsense, UnusableWorkerError, "not in HTTP"),
     ],
 )
 def test_what_is_wrong_with_a_server_is_said(answer: Any, problem: type[Exception], said: str) -> None:
@@ -87,7 +93,7 @@ def test_a_server_without_tls_is_recognized() -> None:
 
     async def main() -> None:
         server = await asyncio.start_server(refuse, "127.0.0.1", 0)
-        with pytest.raises(NoServer, match="write http://"):
+        with pytest.raises(UnusableWorkerError, match="write http://"):
             await ask(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
         server.close()
 
@@ -100,9 +106,9 @@ def test_a_server_with_tls_is_recognized(tmp_path: Path) -> None:
         context.load_cert_chain(*certificate(tmp_path))
         server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context)
         at = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(NoServer, match="write https://"):
+        with pytest.raises(UnusableWorkerError, match="write https://"):
             await ask(f"http://{at}")
-        with pytest.raises(NoServer, match="--ca-cert-paths"):
+        with pytest.raises(UnusableWorkerError, match="--ca-cert-paths"):
             await ask(f"https://{at}")
         server.close()
 
@@ -119,30 +125,30 @@ def certificate(directory: Path) -> tuple[str, str]:
 
 
 def test_nobody_there_may_come_later() -> None:
-    with pytest.raises(NotYet, match="refused"):
+    with pytest.raises(NotReadyError, match="refused"):
         asyncio.run(ask(dead_url()))
 
 
 def test_it_waits_for_the_first_server_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
     tries = {"a": 0, "b": 0}
 
-    async def later(http: PlainServerHttp) -> ServerInfo:
+    async def later(http: WorkerHttp) -> ServerInfo:
         tries[http.url] += 1
         if http.url == "b" or tries["a"] < 3:
-            raise NotYet("is not there")
+            raise NotReadyError("is not there")
         return INFO
 
     with caplog.at_level("INFO"):
-        assert FirstAnswers(["a", "b"], None, later).wait() == {"a": INFO}
+        assert FirstWorkerProbe(["a", "b"], None, later).wait() == {"a": INFO}
     assert "Waiting for a server of --worker-urls" in caplog.text and "Not there yet: b is not there" in caplog.text
 
 
 def test_it_does_not_wait_where_that_is_no_use() -> None:
-    async def never(_: PlainServerHttp) -> ServerInfo:
-        raise NoServer("is something else")
+    async def never(_: WorkerHttp) -> ServerInfo:
+        raise UnusableWorkerError("is something else")
 
-    with pytest.raises(NoServer, match="a is something else; b is something else"):
-        FirstAnswers(["a", "b"], None, never).wait()
+    with pytest.raises(UnusableWorkerError, match="a is something else; b is something else"):
+        FirstWorkerProbe(["a", "b"], None, never).wait()
 
 
 # ---- flags
@@ -206,7 +212,7 @@ def test_servers_that_differ() -> None:
     other = {**INFO, "model_path": "/models/model", "tool_call_parser": "qwen"}
     (warning,) = differences({"http://a": INFO, "http://b": other})
     assert "--tool-call-parser" in warning and "http://b" in warning
-    with pytest.raises(NoServer, match="http://a serves org/model, and http://b serves x"):
+    with pytest.raises(UnusableWorkerError, match="http://a serves org/model, and http://b serves x"):
         differences({"http://a": INFO, "http://b": {**INFO, "model_path": "x", "served_model_name": "x"}})
 
 
@@ -236,7 +242,7 @@ def test_a_router_reads_the_model_of_its_servers(models: Path, tmp_path: Path) -
     info = {**INFO, "model_path": path, "tokenizer_path": path}
     status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
     assert status == 0 and plan is not None, log
-    assert plan.unread == Unread()
+    assert plan.unread == Unparsed()
     assert plan.init_info == {"status": "ready", "max_req_input_len": 100, "max_req_len": 106}
 
 

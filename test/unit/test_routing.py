@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lives import life
+from lives import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import prefix_index, routing
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
@@ -21,12 +21,12 @@ from sglang_kevlar.core.routing import RequestRouter
 def router(groups: int = 2, capacity: int = 1000, **flags: Any) -> RequestRouter:
     made = RequestRouter(KevlarArgs(**flags), Random(5))
     for group in range(groups):
-        made.add(life(group, 1, "serving"), capacity)
+        made.add(lifecycle(group, 1, "serving"), capacity)
     return made
 
 
 def give(router: RequestRouter, group: int, weights: str) -> None:
-    router.groups[group].life.weights = weights
+    router.groups[group].lifecycle.weights = weights
     router.forget_prefixes(group)
 
 
@@ -115,11 +115,11 @@ def test_finished_of_another_epoch_or_a_gone_group_changes_nothing():
     r.started(0, 10, [])
     r.remove(0)
     r.finished(0, 1, 10)
-    r.add(life(0, 2, "serving"), 1000)
+    r.add(lifecycle(0, 2, "serving"), 1000)
     r.finished(0, 1, 10)
     assert (r.groups[0].requests, r.groups[0].tokens) == (0, 0)
     with pytest.raises(AssertionError):
-        r.add(life(0, 3, "serving"), 1000)
+        r.add(lifecycle(0, 3, "serving"), 1000)
     with pytest.raises(AssertionError):
         r.finished(0, 2, 10)
 
@@ -139,7 +139,7 @@ def test_only_groups_with_the_weights_of_a_request_are_asked():
     assert r.choose([]) == 1 and r.choose([], weights="new") == 0 and r.choose([], weights="gone") is None
     assert set(r.having("new")) == {0} and 0 not in r.having("")
     assert not r.has_room(0, "gone") and r.has_room(0, "new")
-    r.add(life(9, 1, "serving", weights="new"), 5)
+    r.add(lifecycle(9, 1, "serving", weights="new"), 5)
     assert r.has_room(1 << 40, "new"), "an idle one takes any"
     r.started(9, 5, [])
     assert not r.has_room(1 << 40, "new")
@@ -149,7 +149,7 @@ def test_an_heir_with_other_weights_has_nothing_of_it():
     r = router()
     r.started(1, 10, prompt(3))
     give(r, 0, "new")
-    r.bequeath(1, 0)
+    r.transfer_affinity(1, 0)
     assert not r.groups[0].prompts.blocks
 
 
@@ -190,16 +190,16 @@ def test_loads_are_those_of_what_runs(script, spread, seed):
     for kind, *rest in script:
         if kind == "start" and rest[0] in r.groups:
             r.started(rest[0], rest[1], prompt(2, rest[2]))
-            work.append((rest[0], r.groups[rest[0]].life.epoch, rest[1]))
+            work.append((rest[0], r.groups[rest[0]].lifecycle.epoch, rest[1]))
         elif kind == "finish" and work:
             r.finished(*work.pop(rest[0] % len(work)))
         elif kind == "add" and rest[0] not in r.groups:
             epochs[rest[0]] += 1
-            r.add(life(rest[0], epochs[rest[0]], "serving"), 100)
+            r.add(lifecycle(rest[0], epochs[rest[0]], "serving"), 100)
         elif kind == "remove" and rest[0] in r.groups:
             r.remove(rest[0])
         for group, load in r.groups.items():
-            mine = [tokens for g, epoch, tokens in work if (g, epoch) == (group, load.life.epoch)]
+            mine = [tokens for g, epoch, tokens in work if (g, epoch) == (group, load.lifecycle.epoch)]
             assert (load.requests, load.tokens) == (len(mine), sum(mine))
         chosen = r.choose(prompt(2, seed), spread=spread)
         assert (chosen in r.groups) if r.groups else (chosen is None)
@@ -209,7 +209,7 @@ def test_loads_are_those_of_what_runs(script, spread, seed):
 
 def test_what_only_some_continue_exactly_goes_there_while_they_have_room():
     r = router(3)
-    r.groups[0].life.known.exact = False
+    r.groups[0].lifecycle.known.exact = False
     r.started(1, 400, [])
     r.started(2, 500, [])
     assert r.choose([]) == 0
@@ -232,7 +232,7 @@ def test_round_robin_takes_turns():
     r = router(3, policy="round_robin")
     r.started(1, 500, prompt(3))
     assert [r.choose(prompt(3)) for _ in range(5)] == [0, 1, 2, 0, 1]
-    r.groups[2].life.rest()
+    r.groups[2].lifecycle.rest()
     assert [r.choose([]) for _ in range(3)] == [0, 1, 0]
 
 
@@ -247,9 +247,9 @@ def test_halves_of_pairs_may_have_policies_of_their_own():
     args = KevlarArgs(policy="round_robin", prefill_policy="random")
     prompts, answers = RequestRouter(args, Random(5), for_prompts=True), RequestRouter(args)
     for group in range(3):
-        answers.add(life(group, 1, "serving"), 1000)
-        prompts.add(life(group, 1, "serving"), 1000)
-        prompts._loads[group].life.known.half = "prefill"
+        answers.add(lifecycle(group, 1, "serving"), 1000)
+        prompts.add(lifecycle(group, 1, "serving"), 1000)
+        prompts._loads[group].lifecycle.known.half = "prefill"
     assert [answers.choose([]) for _ in range(6)] == [0, 1, 2] * 2
     drawn = [prompts.choose([]) for _ in range(30)]
     assert set(drawn) == {0, 1, 2} and drawn != [0, 1, 2] * 10
@@ -282,10 +282,10 @@ def test_a_routing_key_stays_with_its_group(monkeypatch):
     assert len({*first.values()}) > 2
     assert {key: r.of_key(key) for key in first} == first and {key: r.for_unread(key) for key in first} == first
     lost = first["a"]
-    r.groups[lost].life.rest()
+    r.groups[lost].lifecycle.rest()
     moved = {key: r.of_key(key) for key in first}
     assert moved["a"] != lost and all(moved[key] == group for key, group in first.items() if group != lost)
-    r._loads[lost].life.serve()
+    r._loads[lost].lifecycle.serve()
     assert {key: r.of_key(key) for key in first} == moved, "nobody moves back"
     assert r.of_key(None) is None and router().of_key("a") is None and router(0, policy="manual").of_key("a") is None
     monkeypatch.setattr(routing, "MOST_KEYS", len(first))
@@ -297,11 +297,11 @@ def test_a_routing_key_stays_with_its_group(monkeypatch):
 def test_the_load_of_other_clients_counts():
     r = router()
     r.started(0, 10, [])
-    r.groups[0].life.elsewhere = 3
+    r.groups[0].lifecycle.elsewhere = 3
     for expected in (1, 1, 1, 0):
         assert r.choose([]) == expected
         r.started(expected, 1000, [])
     r.started(1, 10, prompt(3))
     assert r.choose(prompt(3)) == 1
-    r.groups[1].life.elsewhere = 40
+    r.groups[1].lifecycle.elsewhere = 40
     assert r.choose(prompt(3)) == 0

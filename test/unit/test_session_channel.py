@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from frontend_fakes import AbortReq, str_batch, tokenized
-from lives import life
+from lives import lifecycle
 from sglang_kevlar.cluster import channel as session_channel
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.channel import SessionChannel
-from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.kv.replication.partners import Place
 
 # isort: split
@@ -21,7 +21,7 @@ from sglang.srt.managers.io_struct import FlushCacheReqInput, GetInternalStateRe
 
 def channel(sent: list[bytes] | None = None, **fields: Any) -> SessionChannel:
     send = (lambda payload: None) if sent is None else sent.append
-    return SessionChannel(life(2), Place("a", local=False), send, lambda: None, **fields)
+    return SessionChannel(lifecycle(2), Place("a", local=False), send, lambda: None, **fields)
 
 
 def test_what_arrived_is_taken_in_order_and_nothing_after_the_fence() -> None:
@@ -66,7 +66,7 @@ def test_what_it_cannot_be_asked_for_is_said_by_name() -> None:
         for c in (channel(), channel(is_primary=lambda: True, may_change=False)):
             assert "FlushCacheReqInput only from the first" in (c.refusal(FlushCacheReqInput()) or "")
             assert c.refusal(GetInternalStateReq()) is None
-        with pytest.raises(CannotSend, match="UpdateWeightsFromIPCReqInput"):
+        with pytest.raises(CannotSendError, match="UpdateWeightsFromIPCReqInput"):
             primary.send(UpdateWeightsFromIPCReqInput(zmq_handles={}))
 
     asyncio.run(main())

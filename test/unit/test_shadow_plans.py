@@ -24,7 +24,7 @@ class Channel:
     epoch: int
     place: Place
     ours: bool = True
-    life: Any = field(default_factory=lambda: SimpleNamespace(weights="w"), hash=False)
+    lifecycle: Any = field(default_factory=lambda: SimpleNamespace(weights="w"), hash=False)
 
     def tells_plans(self) -> bool:
         return self.ours
@@ -40,7 +40,7 @@ def plans_of(**flags: Any) -> ShadowPlans:
 
 
 def news_of(plans: ShadowPlans, channels: list, draining=(), weights: str = "w") -> list:
-    return plans.news([replace(each, life=SimpleNamespace(weights=weights)) for each in channels], draining)
+    return plans.news([replace(each, lifecycle=SimpleNamespace(weights=weights)) for each in channels], draining)
 
 
 def told(plans: ShadowPlans, epochs: dict[int, int], draining=(), content: str = "w") -> dict:

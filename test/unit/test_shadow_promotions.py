@@ -12,7 +12,7 @@ import pytest
 
 import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.persistent import prefetch
-from sglang_kevlar.kv.persistent.prefetch import EarlyCopies
+from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, rank
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_LEAST, Lookups, PromoteReq
@@ -44,7 +44,7 @@ class World:
         self.rank._store = self.store
         self.rank._ahead_at = 0.0
         self.rank._lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
-        self.rank.awaited = EarlyCopies(self.rank._lookups)
+        self.rank.awaited = KvPrefetcher(self.rank._lookups)
         self.rank.content = "old"
         self.rank._flushing = self.rank._flushed = False
         self.rank._copier = self.rank.exporter = self.rank._sender = None

@@ -14,7 +14,7 @@ import pytest
 from invariants import check_books
 from sglang_kevlar.kv.replication import store as store_module
 from sglang_kevlar.kv.replication.protocol import ParcelMessage
-from sglang_kevlar.kv.replication.store import DamagedBlock, ShadowStore, take_large_pages
+from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore, take_large_pages
 from sglang_kevlar.kv.transport import checksum
 
 BLOCK = 64
@@ -118,7 +118,7 @@ def test_a_block_damaged_on_the_way_is_not_kept_nor_what_follows(damaged):
     data = np.stack([content(key) for key in keys])
     sent = parcel(keys, data)
     data[damaged, 7] ^= 128
-    with pytest.raises(DamagedBlock):
+    with pytest.raises(DamagedBlockError):
         store.put(sent, data, b"r")
     assert len(store) == damaged == holds(store, keys)
     assert put(store, keys) == [] and holds(store, keys) == 3

@@ -20,13 +20,13 @@ from sglang_kevlar.cluster import lookup, query, source
 from sglang_kevlar.cluster.channel import SessionChannel
 from sglang_kevlar.cluster.gateway import shared_group
 from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
-from sglang_kevlar.cluster.join import JoinRefused, ask
+from sglang_kevlar.cluster.join import JoinRefusedError, ask
 from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, GroupState, decode, to_group
 from sglang_kevlar.cluster.sessions import found_addresses
 from sglang_kevlar.cluster.source import GroupSessions
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
 from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, StartedReqOutput, TransferKvReq
 
@@ -348,7 +348,7 @@ def test_what_cannot_travel_is_refused_and_the_session_stays(play, monkeypatch) 
     monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 1 << 20)
 
     async def script(w: World) -> None:
-        with pytest.raises(CannotSend, match="at most"):
+        with pytest.raises(CannotSendError, match="at most"):
             w.first.channel.send(tokenized("a~1;", [1], input_text="x" * (1 << 20)))
         w.first.channel.send(tokenized("b~1;", [1]))
         await w.told(1)
@@ -498,7 +498,7 @@ def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
         assert (await asyncio.to_thread(ask, frontends, None)).argv == ["--device", "cpu"]
         waiting.sessions.close()
         monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _: "9")
-        with pytest.raises(JoinRefused, match=f"it runs SGLang {SAME.upstream}, and this group 9"):
+        with pytest.raises(JoinRefusedError, match=f"it runs SGLang {SAME.upstream}, and this group 9"):
             await asyncio.to_thread(ask, w.addresses, None)
 
     play(script)
@@ -526,7 +526,9 @@ def test_a_group_that_speaks_another_version_is_told_so_before_it_starts(play, m
     monkeypatch.setattr("sglang_kevlar.cluster.join.AskMessage", partial(AskMessage, version=2))
 
     async def script(w: World) -> None:
-        with pytest.raises(JoinRefused, match="this frontend speaks version 1 of the cluster's protocol, the group 2"):
+        with pytest.raises(
+            JoinRefusedError, match="this frontend speaks version 1 of the cluster's protocol, the group 2"
+        ):
             await asyncio.to_thread(ask, w.addresses, None)
 
     play(script)

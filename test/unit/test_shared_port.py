@@ -23,23 +23,23 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_f
 from sglang.srt.utils.auth import AuthLevel
 
 from frontend_fakes import plan, str_batch, tokens_of
-from lives import life
+from lives import lifecycle
 from release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, mark_of
-from sglang_kevlar.server.body_limit import BodyRoom
+from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.streams.peers.startup import start_beside
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port import siblings as others_module
-from sglang_kevlar.streams.shared_port.calls import CallServer, Gone, call, during
+from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.forwarding import PassingOn, Ways
+from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
 from sglang_kevlar.streams.shared_port.output_demux import ToDetokenizer, parts_of
-from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.weights.update_log import RunTimeChanges
+from sglang_kevlar.weights.update_log import UpdateLog
 
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
@@ -84,11 +84,11 @@ def test_frontends_ask_each_other_for_suspects(
     """``there``: the epoch whose end the other one noticed last, and how many suspects it had."""
     monkeypatch.setattr(others_module, "LOOK", 0.0)
 
-    def frontend(number: int, epoch: int, suspects: int) -> OtherFrontends:
+    def frontend(number: int, epoch: int, suspects: int) -> SiblingFrontends:
         journal = Journal(KevlarArgs(), "i", mark_of(number))
         journal.blamed[0] = epoch, [journal.open(str(rid), 1, 1) for rid in range(suspects)]
         manager: Any = SimpleNamespace(failover=SimpleNamespace(requests=SimpleNamespace(journal=journal)))
-        return OtherFrontends(manager, SimpleNamespace(frontends=2), Paths(str(tmp_path), number))  # type: ignore[arg-type]
+        return SiblingFrontends(manager, SimpleNamespace(frontends=2), Paths(str(tmp_path), number))  # type: ignore[arg-type]
 
     asking, asked = frontend(0, 3, here), frontend(1, *(there or (0, 0)))
 
@@ -145,7 +145,7 @@ def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     operators = ("/flush_cache", "/abort_request", "/kevlar/groups/{group}/drain")
     routes = [route("/generate"), *(route(path, AuthLevel.ADMIN_OPTIONAL) for path in operators)]
-    ways = Ways(routes, stores_responses=False)
+    ways = RouteTable(routes, stores_responses=False)
     expected = {
         "/generate": "here",
         "/flush_cache": "first",
@@ -157,7 +157,7 @@ def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
         "/v1/responses": "here",
     }
     assert {path: ways.of(path) for path in expected} == expected
-    assert Ways(routes, stores_responses=True).of("/v1/responses/r/cancel") == "first"
+    assert RouteTable(routes, stores_responses=True).of("/v1/responses/r/cancel") == "first"
 
 
 def _status(running: int, state: str = "ready", **changes: Any) -> dict[str, Any]:
@@ -216,7 +216,7 @@ def test_calls_between_frontends() -> None:
         held.append(False)
 
     async def main(path: str) -> None:
-        with pytest.raises(Gone):
+        with pytest.raises(FrontendGoneError):
             await call(path, "add", 1, 2)
         server = CallServer(path, {"add": add, "hold": hold, "at_once": lambda: 7}.__getitem__)
         await server.start()
@@ -250,7 +250,7 @@ def test_a_frontend_that_takes_no_more_connections_is_not_gone(run: Callable[...
             done, _ = await asyncio.wait(calling, timeout=0.5)
             assert not done
         ends = await asyncio.gather(*calling, return_exceptions=True)
-        assert [type(end) for end in ends] == [Gone] * 4
+        assert [type(end) for end in ends] == [FrontendGoneError] * 4
 
     run(main())
 
@@ -270,7 +270,7 @@ def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests()
 
         return CallServer(paths.calls, {"drained": dict, "hold": hold}.__getitem__)
 
-    async def change(others: OtherFrontends, running: asyncio.Event, end: asyncio.Event) -> None:
+    async def change(others: SiblingFrontends, running: asyncio.Event, end: asyncio.Event) -> None:
         async def do() -> None:
             running.set()
             await end.wait()
@@ -285,7 +285,7 @@ def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests()
     async def main(directory: str) -> None:
         paths = [Paths(directory, number) for number in range(3)]
         manager: Any = SimpleNamespace(plan=SimpleNamespace(kevlar=KevlarArgs()))
-        others = OtherFrontends(manager, SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
+        others = SiblingFrontends(manager, SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
         stuck: list[asyncio.StreamWriter] = []
         still = await asyncio.start_unix_server(lambda _, writer: stuck.append(writer), paths[1].calls)
         servers = [frontend(2, paths[2], stands_still_at_the_end=True)]
@@ -330,10 +330,10 @@ def test_nobody_waits_for_a_frontend_that_stands_still(path: str, status: int, t
 
     async def main() -> None:
         paths = [Paths(str(tmp_path), number) for number in range(3)]
-        others = OtherFrontends(SimpleNamespace(), SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
+        others = SiblingFrontends(SimpleNamespace(), SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
         still = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
         other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
-        middleware = PassingOn(app, others, Ways([route], stores_responses=False), "", BodyRoom())
+        middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
         scope = {"type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "headers": []}
         request = asyncio.create_task(middleware(scope, receive, send))
         async with asyncio.timeout(5):
@@ -368,10 +368,10 @@ def test_bodies_are_bounded_and_kept_for_nobody_without_a_key(path: str, status:
         answered.append(message.get("status"))
 
     async def main() -> None:
-        others = OtherFrontends(SimpleNamespace(), SimpleNamespace(frontends=2), Paths(str(tmp_path), 1))  # type: ignore[arg-type]
+        others = SiblingFrontends(SimpleNamespace(), SimpleNamespace(frontends=2), Paths(str(tmp_path), 1))  # type: ignore[arg-type]
         sessions = tmp_path / "sessions"
         sessions.touch()
-        middleware = PassingOn(app, others, Ways([], stores_responses=False), str(sessions), BodyRoom(5000))
+        middleware = Forwarding(app, others, RouteTable([], stores_responses=False), str(sessions), BodyBudget(5000))
         scope = {"type": "http", "method": "POST", "path": path, "raw_path": path.encode(), "headers": []}
         await middleware(scope, receive, send)
         await others.forwarder.close()
@@ -388,10 +388,10 @@ async def _succeed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
 
 def test_what_the_first_frontend_changes_the_others_read(tmp_path: Path) -> None:
     file = str(tmp_path / "changes")
-    first, other = RunTimeChanges(frozenset(), file), RunTimeChanges(frozenset(), file)
+    first, other = UpdateLog(frozenset(), file), UpdateLog(frozenset(), file)
     assert other.are_none and not other.read_again()
-    first.channels = {group: SimpleNamespace(remote=False, life=life(group, 3)) for group in (0, 1)}
-    lives = [channel.life for channel in first.channels.values()]
+    first.channels = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group, 3)) for group in (0, 1)}
+    lives = [channel.lifecycle for channel in first.channels.values()]
     lives[0].has_changes = lives[1].has_changes = True
     first.save_groups()
     assert other.read_again() and other.are_none and other.has_all(1, 3)
@@ -415,9 +415,9 @@ def test_a_frontend_without_descriptors_takes_a_group_a_little_later() -> None:
 
     changes = SimpleNamespace(read_again=read_again, has_all=lambda group, epoch: True, content="new")
     follower = Follower(MagicMock(changes=changes), "nowhere")
-    channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, life=life(0, 1))
+    channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, lifecycle=lifecycle(0, 1))
     asyncio.run(follower.prepare(channel))
-    assert channel.life.weights == "new"
+    assert channel.lifecycle.weights == "new"
 
 
 def test_frontends_of_one_launch_have_each_others_records(tmp_path: Path) -> None:
@@ -425,7 +425,7 @@ def test_frontends_of_one_launch_have_each_others_records(tmp_path: Path) -> Non
 
     async def main() -> None:
         paths = [Paths(str(tmp_path), number) for number in range(3)]
-        peers = [start_beside(launch, each, KeptRuns(60.0, 1 << 20), None) for each in paths]
+        peers = [start_beside(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
         async with asyncio.timeout(20):
             while [each["state"] for one in peers for each in one.records.status()] != ["current"] * 6:
                 await asyncio.sleep(0.01)

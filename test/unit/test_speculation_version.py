@@ -12,5 +12,5 @@ def test_an_older_sglang_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = prepare._parse(["--model-path", "m", "--speculative-algorithm", "NGRAM"])
     prepare._check_supported(asked, None)
     monkeypatch.setattr(flags_api, "SPECULATES", False)
-    with pytest.raises(prepare.LaunchRefused, match="--speculative-algorithm NGRAM: served with SGLang"):
+    with pytest.raises(prepare.LaunchRefusedError, match="--speculative-algorithm NGRAM: served with SGLang"):
         prepare._check_supported(asked, None)

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.core.failure_detection import Observation
-from sglang_kevlar.observability.stalls import LEAST, TIMES, TOGETHER, UNKNOWN, Doings, Standstills
+from sglang_kevlar.observability.stalls import (
+    STALL_ITL_FACTOR,
+    STALL_MERGE_WINDOW_S,
+    STALL_MIN_S,
+    UNKNOWN,
+    ActivityLog,
+    StallDetector,
+)
 from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 
@@ -17,9 +24,9 @@ def seen(phase: Phase, tokens: int = 0, since: float = 0.0, **others) -> Observa
     return Observation({"rank0": beat(phase, tokens, since), "detokenizer": beat(Phase.LISTENING)}, **others)
 
 
-def watched(what, begin: float = 100.0, end: float = 102.0) -> Doings:
+def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
     """Ten looks a second, each at ``what(time)``."""
-    doings = Doings()
+    doings = ActivityLog()
     for tenth in range(round(begin * 10), round(end * 10) + 1):
         doings.look(tenth / 10, what(tenth / 10))
     return doings
@@ -54,30 +61,36 @@ def test_a_frontend_that_does_not_look_stood_still_itself():
 
 
 def test_nothing_is_made_up_about_groups_that_others_watch():
-    assert Doings().between(100.0, 102.0, 3) == UNKNOWN
+    assert ActivityLog().between(100.0, 102.0, 3) == UNKNOWN
 
 
 def told(gap: float, waited: float, tokens: int = 1) -> bool:
     """Whether a stream stood still that got so many tokens after ``waited`` seconds, where ``gap`` is usual."""
-    standstills = Standstills(lambda now: gap)
-    standstills.went_on(object(), "a", 100.0 - waited, 100.0, tokens, set_aside=False)
-    return bool(standstills.over(100.0 + 2 * TOGETHER))
+    stalls = StallDetector(lambda now: gap)
+    stalls.went_on(object(), "a", 100.0 - waited, 100.0, tokens, set_aside=False)
+    return bool(stalls.over(100.0 + 2 * STALL_MERGE_WINDOW_S))
 
 
 def test_what_is_usual_is_no_standstill():
-    assert told(0.02, LEAST + 0.1) and not told(0.02, LEAST)
-    assert told(0.5, 0.5 + 0.5 * TIMES + 0.1) and not told(0.5, 0.5 * TIMES), "a slow model"
+    assert told(0.02, STALL_MIN_S + 0.1) and not told(0.02, STALL_MIN_S)
+    assert told(0.5, 0.5 + 0.5 * STALL_ITL_FACTOR + 0.1) and not told(0.5, 0.5 * STALL_ITL_FACTOR), "a slow model"
     assert not told(0.1, 3.0, tokens=25), "they come together"
     assert not told(float("inf"), 60.0), "nobody knows yet what is usual"
 
 
 def test_streams_that_go_on_together_are_told_of_once():
-    standstills, one, other = Standstills(lambda now: 0.01), object(), object()
-    standstills.went_on(one, "a", 98.0, 100.0, 1, set_aside=False)
-    standstills.went_on(other, "b", 98.0, 100.0, 1, set_aside=False)
-    standstills.went_on(one, "c", 97.5, 100.2, 1, set_aside=True)
-    assert standstills.over(100.5) == []
-    first, second = standstills.over(100.1 + TOGETHER)
-    assert (first.life, first.rids, first.since, first.until, first.set_aside) == (one, ["a", "c"], 97.5, 100.0, True)
-    assert (second.life, second.rids) == (other, ["b"])
-    assert standstills.over(200.0) == []
+    stalls, one, other = StallDetector(lambda now: 0.01), object(), object()
+    stalls.went_on(one, "a", 98.0, 100.0, 1, set_aside=False)
+    stalls.went_on(other, "b", 98.0, 100.0, 1, set_aside=False)
+    stalls.went_on(one, "c", 97.5, 100.2, 1, set_aside=True)
+    assert stalls.over(100.5) == []
+    first, second = stalls.over(100.1 + STALL_MERGE_WINDOW_S)
+    assert (first.lifecycle, first.rids, first.since, first.until, first.set_aside) == (
+        one,
+        ["a", "c"],
+        97.5,
+        100.0,
+        True,
+    )
+    assert (second.lifecycle, second.rids) == (other, ["b"])
+    assert stalls.over(200.0) == []

@@ -10,7 +10,7 @@ from release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.start_summary import never_ran
 from sglang_kevlar.config.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
 from sglang_kevlar.config.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
@@ -52,7 +52,7 @@ def test_a_new_flag_of_a_later_release_is_served_with_a_warning(server_args_clas
     server_args = server_args_class(model_path="none", decode_log_interval=7)
     known = support_matrix.known_fields() - {"decode_log_interval"} | {"dropped_since"}
     monkeypatch.setattr(support_matrix, "known_fields", lambda: known)
-    with pytest.raises(LaunchRefused, match="unknown flag --decode-log-interval"):
+    with pytest.raises(LaunchRefusedError, match="unknown flag --decode-log-interval"):
         prepare._check_supported(server_args, None)
     monkeypatch.setattr(prepare, "is_untested", lambda: True)
     prepare._check_supported(server_args, None)

@@ -27,7 +27,7 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache  # noqa: 
 from sglang_kevlar.kv.persistent.memory import PoolMemory  # noqa: E402
 from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.kv.persistent.page_hashes import Written, rows_of  # noqa: E402
-from sglang_kevlar.kv.persistent.pool import KeptPool  # noqa: E402
+from sglang_kevlar.kv.persistent.pool import PersistentPool  # noqa: E402
 from sglang_kevlar.runtime.processes import persistent_memory  # noqa: E402
 from sglang_kevlar.upstream.adapter import kv_api  # noqa: E402
 
@@ -43,7 +43,7 @@ def full_attention_only() -> dict[str, Any]:
     return {"tree_slots": (TreeSlot(component="FULL", family=TREE_TOKEN),)}
 
 
-class Pool(KeptPool):
+class Pool(PersistentPool):
     """Of one rank, without KV."""
 
     def __init__(self, path: str, page: int, slots: int = SLOTS) -> None:

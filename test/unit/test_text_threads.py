@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.server.tokenizer_threads import TextThreads, TokenizerOfThread
+from sglang_kevlar.server.tokenizer_threads import TokenizerOfThread, TokenizerThreads
 
 torchvision_shim.install()
 
@@ -35,7 +35,7 @@ class Manager:
         return self.tokenizer(text, **kwargs)["input_ids"]
 
 
-def run(threads: TextThreads, test: Any) -> None:
+def run(threads: TokenizerThreads, test: Any) -> None:
     async def main() -> None:
         async with asyncio.timeout(60):
             await test()
@@ -52,7 +52,7 @@ def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any
     expected = tokenizer(TEXT)["input_ids"]
     tokenizer.backend_tokenizer.enable_truncation(10)
     tokenizer.backend_tokenizer.enable_padding(length=20)
-    threads = TextThreads(tokenizer, settings_change=changing)
+    threads = TokenizerThreads(tokenizer, settings_change=changing)
     manager = Manager(tokenizer)
 
     async def test() -> None:
@@ -72,7 +72,7 @@ def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any
 
 
 def test_a_thread_sees_what_upstream_changed_of_the_tokenizer(tokenizer: Any) -> None:
-    threads = TextThreads(tokenizer)
+    threads = TokenizerThreads(tokenizer)
     manager = Manager(tokenizer)
     tokenizer.chat_template = "{{ messages[0].content }}!"
 
@@ -97,7 +97,7 @@ def test_a_slow_tokenizer_leaves_the_loop_its_turns() -> None:
                 ids = [ord(character) for character in text]
             return {"input_ids": ids}
 
-    threads = TextThreads(Slow())
+    threads = TokenizerThreads(Slow())
     manager = Manager(Slow())
 
     async def test() -> None:
@@ -112,7 +112,7 @@ def test_a_slow_tokenizer_leaves_the_loop_its_turns() -> None:
 
 def test_contexts_and_errors_travel() -> None:
     variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable")
-    threads = TextThreads(None)
+    threads = TokenizerThreads(None)
 
     def fail() -> None:
         raise ValueError(variable.get())
@@ -132,7 +132,7 @@ def test_contexts_and_errors_travel() -> None:
 
 def test_a_caller_that_left_makes_room_when_its_text_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sglang_kevlar.server.tokenizer_threads.MOST_CHARACTERS", 10)
-    threads = TextThreads(None)
+    threads = TokenizerThreads(None)
     begun, end = threading.Event(), threading.Event()
 
     def work() -> None:

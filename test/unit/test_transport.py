@@ -312,7 +312,7 @@ def test_without_the_package_or_its_libraries_a_launch_says_so(
         (tmp_path / "mooncake" / "__init__.py").touch()
         (tmp_path / "mooncake" / "engine.py").write_text(source)
         monkeypatch.syspath_prepend(str(tmp_path))
-    with pytest.raises(prepare.LaunchRefused) as refused:
+    with pytest.raises(prepare.LaunchRefusedError) as refused:
         prepare.prepare(Paths(str(tmp_path)), "0" * 8, KevlarArgs(shadow_transport="mooncake"), [])
     message = str(refused.value)
     assert message.startswith("--shadow-transport mooncake: ") and cause in message

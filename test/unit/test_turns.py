@@ -1,4 +1,4 @@
-"""What comes all at once passes a `Gate` over several turns of the event loop."""
+"""What comes all at once passes a `PerTickLimiter` over several turns of the event loop."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 
 
 @pytest.mark.parametrize("left", [0, 300])
 def test_no_turn_lets_more_than_a_few_pass(left) -> None:
     passed: list[int] = []
-    gate = Gate(16)
+    gate = PerTickLimiter(16)
 
     async def come() -> None:
         async def one(number: int) -> None:
@@ -39,7 +39,7 @@ def test_no_turn_lets_more_than_a_few_pass(left) -> None:
 
 def test_few_do_not_wait() -> None:
     async def come() -> None:
-        gate = Gate(16)
+        gate = PerTickLimiter(16)
         for _ in range(5):
             with pytest.raises(StopIteration):
                 gate.passed().send(None)
@@ -49,7 +49,7 @@ def test_few_do_not_wait() -> None:
 
 def test_without_an_event_loop_nobody_waits() -> None:
     passed: list[int] = []
-    gate = Gate(1)
+    gate = PerTickLimiter(1)
     for number in range(3):
         gate.enter(partial(passed.append, number))
     assert passed == [0, 1, 2]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from frontend_fakes import tokenized
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.request_validation import check_vocabulary
 
 # isort: split
@@ -28,7 +28,7 @@ VOCABULARY = 2048
     ],
 )
 def test_it_is_refused_by_name(tokens: list[int], fields: dict[str, Any], said: str) -> None:
-    with pytest.raises(Unsendable) as refused:
+    with pytest.raises(InvalidRequestError) as refused:
         check_vocabulary(tokenized("mine", tokens, **fields), VOCABULARY)
     assert str(refused.value).startswith("request mine: ") and said in str(refused.value)
 

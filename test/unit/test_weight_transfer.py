@@ -27,7 +27,7 @@ from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq  # noqa: E402
 from sglang_kevlar.weights.protocol import TakenMessage  # noqa: E402
 from sglang_kevlar.weights.rank import source as source_module  # noqa: E402
-from sglang_kevlar.weights.rank.memory import NoPlainMemory, WeightMemory  # noqa: E402
+from sglang_kevlar.weights.rank.memory import NotCopyableError, WeightMemory  # noqa: E402
 from sglang_kevlar.weights.rank.sockets import TransferError, listen  # noqa: E402
 from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
 from sglang_kevlar.weights.rank.target import WeightTarget  # noqa: E402
@@ -194,7 +194,7 @@ def test_weights_that_are_offered_no_more_are_free_at_once(tmp_path: Path) -> No
 def test_what_is_not_plain_memory_is_refused_by_name() -> None:
     model = Model(1)
     model.other = torch.eye(3).to_sparse()
-    with pytest.raises(NoPlainMemory, match="target"):
+    with pytest.raises(NotCopyableError, match="target"):
         WeightMemory({"target": model})
 
 

@@ -10,7 +10,7 @@ import pytest
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightsFromTensorReqInput
 
 from frontend_fakes import FakeChannel, VirtualLoop, run_virtual
-from lives import life
+from lives import lifecycle
 from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.weights import peer_copy as module
@@ -21,7 +21,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReqOutput,
 )
 from sglang_kevlar.weights.peer_copy import ANSWER_GRACE, WeightTransfers
-from sglang_kevlar.weights.update_log import RunTimeChanges
+from sglang_kevlar.weights.update_log import UpdateLog
 
 TIMEOUT = 60.0
 #: seconds that a group of the world takes for its part
@@ -48,7 +48,7 @@ class World:
         self.counted: list[str] = []
         metrics = NoMetrics()
         metrics.weight_transfer = lambda outcome, size, seconds: self.counted.append(outcome)  # type: ignore[method-assign]
-        self.changes = RunTimeChanges(frozenset())
+        self.changes = UpdateLog(frozenset())
         self.update()
         self.transfers = WeightTransfers(self, self.changes, lambda: self.under_way, TIMEOUT, metrics)  # type: ignore[arg-type]
 
@@ -100,13 +100,13 @@ class World:
 
     def start(self, *groups: int, serving: bool = True, epoch: int = 1) -> None:
         for group in groups:
-            FakeChannel(self, life(group, epoch, "resting" if serving else "joining"), Place("here"))
+            FakeChannel(self, lifecycle(group, epoch, "resting" if serving else "joining"), Place("here"))
             self.weights[group] = self.changes.content if serving else "of the file"
 
     def lose(self, group: int) -> None:
         channel = self.channels.pop(group)
         channel.close()
-        channel.life.end("lost")
+        channel.lifecycle.end("lost")
         self.channels[group] = channel  # for donors that are asked about; nobody chooses it
         self.transfers.group_lost((group, channel.epoch))
 
@@ -115,7 +115,7 @@ class World:
         request = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[])
         self.changes.record(request)
         for group, channel in self.channels.items():
-            if channel.life.is_up_to_date and not channel.closed:
+            if channel.lifecycle.is_up_to_date and not channel.closed:
                 self.weights[group] = self.changes.content
         return self.changes.content
 

@@ -27,7 +27,7 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths  # noqa: E402
 from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
 from sglang_kevlar.weights.layout import difference  # noqa: E402
 from sglang_kevlar.weights.rank import loader as at_start  # noqa: E402
-from sglang_kevlar.weights.rank.memory import LoadedWeights, NoPlainMemory, WeightMemory  # noqa: E402
+from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory  # noqa: E402
 from sglang_kevlar.weights.rank.sockets import listen  # noqa: E402
 from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
 
@@ -213,7 +213,7 @@ def test_weights_that_were_replaced_later_are_not_offered() -> None:
     loaded = LoadedWeights(model)
     loaded.memory()
     model.big = torch.nn.Parameter(torch.zeros(3))
-    with pytest.raises(NoPlainMemory, match="replaced"):
+    with pytest.raises(NotCopyableError, match="replaced"):
         loaded.memory()
 
 

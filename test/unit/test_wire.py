@@ -49,17 +49,17 @@ def test_requests_and_outputs_are_what_they_were() -> None:
 def test_what_is_pickled_is_refused_in_both_directions() -> None:
     batch = str_batch(("r", [7], "x", None))
     batch.customized_info = {"a": object()}
-    with pytest.raises(wire.NotForNetwork, match="customized_info"):
+    with pytest.raises(wire.NotEncodableError, match="customized_info"):
         wire.encode(batch)
     pickled = io_struct.PickleWrapper(pickle.dumps("x"))
     for field in ["customized_info", "time_stats"] if IS_0_5 else ["customized_info"]:
         batch = str_batch(("r", [7], "x", None))
         setattr(batch, field, pickled)
-        with pytest.raises(wire.NotForNetwork, match=field):
+        with pytest.raises(wire.NotEncodableError, match=field):
             wire.decode_answer(msgspec.msgpack.Encoder(enc_hook=wire.enc_hook).encode(batch))
     for payload in (msgspec.msgpack.encode(pickled), pickle.dumps(tokenized("r", [1])), b"", b"\xc1"):
         for decode in (wire.decode_request, wire.decode_answer):
-            with pytest.raises(wire.NotForNetwork):
+            with pytest.raises(wire.NotEncodableError):
                 decode(payload)
 
 
@@ -69,7 +69,7 @@ def test_handles_of_one_host_are_not_opened(code: int) -> None:
     data = msgspec.msgpack.decode(wire.encode(request))
     at = next(i for i, value in enumerate(data) if isinstance(value, msgspec.msgpack.Ext))
     data[at] = msgspec.msgpack.Ext(code, msgspec.msgpack.encode({"name": "psm_x"}))
-    with pytest.raises(wire.NotForNetwork):
+    with pytest.raises(wire.NotEncodableError):
         wire.decode_request(msgspec.msgpack.encode(data))
 
 
@@ -78,16 +78,16 @@ def test_bytes_of_any_kind_are_read_or_refused(payload: bytes) -> None:
     for decode in (wire.decode_request, wire.decode_answer):
         try:
             decode(payload)
-        except wire.NotForNetwork:
+        except wire.NotEncodableError:
             pass
 
 
 def test_types_go_one_way_and_others_not_at_all() -> None:
-    with pytest.raises(wire.NotForNetwork):
+    with pytest.raises(wire.NotEncodableError):
         wire.decode_answer(wire.encode(FlushCacheReqInput()))
-    with pytest.raises(wire.NotForNetwork, match="UpdateWeightsFromIPCReqInput is not sent"):
+    with pytest.raises(wire.NotEncodableError, match="UpdateWeightsFromIPCReqInput is not sent"):
         wire.encode(io_struct.UpdateWeightsFromIPCReqInput(zmq_handles={}))
-    with pytest.raises(wire.NotForNetwork, match="is not sent"):
+    with pytest.raises(wire.NotEncodableError, match="is not sent"):
         wire.encode(object())
 
 
@@ -123,7 +123,7 @@ def test_stacked_hidden_states_are_cut_by_their_rows() -> None:
 def test_what_cannot_be_cut_is_refused_by_name() -> None:
     batch = str_batch(("a", [1], "x", None), ("b", [2], "y", None))
     batch.token_steps = [[1]]
-    with pytest.raises(batches.UnknownShape, match="token_steps"):
+    with pytest.raises(batches.UnknownShapeError, match="token_steps"):
         batches.cut(batch, [0, 1])
 
 

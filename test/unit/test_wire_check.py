@@ -9,7 +9,7 @@ import pytest
 
 from frontend_fakes import tokenized
 from release_lines import only_on
-from sglang_kevlar.server.message_validation import Unsendable, check_message, check_request
+from sglang_kevlar.server.message_validation import InvalidRequestError, check_message, check_request
 
 # isort: split
 from sglang.srt.managers import io_struct
@@ -48,7 +48,7 @@ def deep(levels: int) -> Any:
     ],
 )
 def test_what_a_scheduler_could_not_take_is_refused_by_name(sampling: dict[str, Any], said: str) -> None:
-    with pytest.raises(Unsendable) as refused:
+    with pytest.raises(InvalidRequestError) as refused:
         check_request(tokenized("mine", [1], sampling_params=SamplingParams(**sampling)))
     assert str(refused.value).startswith("request mine: ") and said in str(refused.value)
 
@@ -62,7 +62,7 @@ def test_what_passes_can_be_sent_from_deeper_in_the_program(codec: str) -> None:
             message = tokenized("mine", [1], sampling_params=SamplingParams(custom_params=deep(levels)))
             try:
                 check_request(message)
-            except Unsendable:
+            except InvalidRequestError:
                 break
             send(deeper=20)
         assert 300 < levels < 999
@@ -82,7 +82,7 @@ def test_what_passes_can_be_sent_from_deeper_in_the_program(codec: str) -> None:
     ],
 )
 def test_other_fields_too(fields: dict[str, Any], said: str) -> None:
-    with pytest.raises(Unsendable, match=said):
+    with pytest.raises(InvalidRequestError, match=said):
         check_request(tokenized("mine", [1], **fields))
 
 
@@ -94,13 +94,13 @@ def test_a_list_for_one_prompt_asks_for_log_probs_as_upstream_has_it(given: list
 
 
 def test_the_refusal_itself_can_be_sent() -> None:
-    with pytest.raises(Unsendable) as refused:
+    with pytest.raises(InvalidRequestError) as refused:
         check_request(tokenized("a\ud800", [1]))
     str(refused.value).encode()
 
 
 def test_ids_that_upstream_takes_for_health_checks_are_refused() -> None:
-    with pytest.raises(Unsendable, match="HEALTH_CHECK"):
+    with pytest.raises(InvalidRequestError, match="HEALTH_CHECK"):
         check_request(tokenized("HEALTH_CHECK_mine", [1]))
 
 
@@ -118,7 +118,7 @@ def test_what_only_pickle_carries_is_refused_only_without_it(codec: str, samplin
     if codec == "pickle":
         check_request(request)
     else:
-        with pytest.raises(Unsendable, match="sampling_params"):
+        with pytest.raises(InvalidRequestError, match="sampling_params"):
             check_request(request)
 
 
@@ -133,7 +133,7 @@ def test_values_get_the_type_that_upstream_declares(codec: str) -> None:
 def test_control_requests_have_the_same_check(codec: str) -> None:
     wrong = LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", pinned="sometimes")
     if codec == "msgpack":
-        with pytest.raises(Unsendable, match="pinned: Expected `bool"):
+        with pytest.raises(InvalidRequestError, match="pinned: Expected `bool"):
             check_message(wrong)
-    with pytest.raises(Unsendable, match="nested too deeply"):
+    with pytest.raises(InvalidRequestError, match="nested too deeply"):
         check_message(LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", pinned=deep(5000)))

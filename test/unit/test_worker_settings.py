@@ -11,7 +11,7 @@ from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
 
 from plain_stand_in import StandIn
-from sglang_kevlar.config.plan import KevlarArgs, Unread
+from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.router.external import release, settings
 from sglang_kevlar.router.startup.worker_flags import choose
 
@@ -43,7 +43,7 @@ def test_every_setting_that_sglangs_endpoints_read_is_taken() -> None:
 def test_a_flag_with_several_values_and_choices_is_taken() -> None:
     info = {"model_path": "org/m", "enable_lora": True, "max_lora_rank": 8, "lora_target_modules": ["q_proj", "v_proj"]}
     chosen = choose(info, [], ServerArgs)
-    assert chosen.unread == Unread() and "--lora-target-modules q_proj v_proj" in " ".join(chosen.argv)
+    assert chosen.unread == Unparsed() and "--lora-target-modules q_proj v_proj" in " ".join(chosen.argv)
     assert "x_proj" in choose({**info, "lora_target_modules": ["q_proj", "x_proj"]}, [], ServerArgs).unread.all
 
 
@@ -64,8 +64,8 @@ def test_a_changed_setting_concerns_only_the_requests_that_depend_on_it() -> Non
         settings.outdated(used, change)
         for change in ({}, {"chat_template": "b"}, {"tool_call_parser": None}, {"allow_auto_truncate": True})
     )
-    assert settings.outdated_for_any([same, same]) == Unread()
-    assert settings.outdated_for_any([same, tools, chat]) == Unread(chat=chat.chat, tools=tools.tools)
+    assert settings.outdated_for_any([same, same]) == Unparsed()
+    assert settings.outdated_for_any([same, tools, chat]) == Unparsed(chat=chat.chat, tools=tools.tools)
     assert "--allow-auto-truncate" in settings.outdated_for_any([same, everything]).all
     assert settings.changed({"served_model_name": "/a"}, {"served_model_name": "/b", "model_path": "/b"}) == []
 

@@ -18,10 +18,10 @@ from plain_world import PlainWorld, play
 from asgi_exchange import Exchange
 from plain_stand_in import StandIn, answer
 from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import KevlarArgs, Paths, Unread
+from sglang_kevlar.config.plan import KevlarArgs, Paths, Unparsed
 from sglang_kevlar.router.discovery import routes
 from sglang_kevlar.router.external import table
-from sglang_kevlar.router.external.table import NamedServer
+from sglang_kevlar.router.external.table import WorkerAddress
 from sglang_kevlar.router.frontend import source_of, take_over
 from sglang_kevlar.router.startup.waiting import first_server
 from sglang_kevlar.upstream.adapter import http_api
@@ -112,15 +112,15 @@ def test_another_model_takes_over_and_no_answer_goes_on_there(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         compared = []
 
-        async def compare_with(_: Any, server: NamedServer) -> None:
+        async def compare_with(_: Any, server: WorkerAddress) -> None:
             compared.append((server.url, len(world.actor.groups.router.groups)))
 
-        world.plain = SimpleNamespace(compare_with=compare_with, unread=Unread())
+        world.plain = SimpleNamespace(compare_with=compare_with, unread=Unparsed())
         world.groups.plain.on_other_model = partial(take_over, world, None)
         await world.serving(1)
         other = await StandIn(info={"model_path": "other"}).start()
         other.differs = True
-        world.servers.come(NamedServer(other.url))
+        world.servers.come(WorkerAddress(other.url))
         await world.until(lambda: "model-path" in world.groups.known(1).unfit)
         begun = world.ask("begun", [1, 2], 1000)
         await world.until(lambda: begun.tokens)
@@ -148,7 +148,7 @@ def test_a_server_that_comes_back_keeps_another_model_out(tmp_path) -> None:
         world.groups.plain.on_other_model = come_back
         other = await StandIn(info={"model_path": "other"}).start()
         servers.append(other)
-        world.servers.come(NamedServer(other.url))
+        world.servers.come(WorkerAddress(other.url))
         await world.until(lambda: "model-path" in world.groups.known(1).unfit)
         assert list(world.actor.groups.router.groups) == [0]
 
@@ -195,8 +195,8 @@ def test_the_next_frontend_finds_the_same_servers(tmp_path) -> None:
         found = source_of(manager, lambda event: None)
         assert found is not None
         assert [g.named for g in found.table.groups.values()] == [
-            NamedServer(servers[1].url, None),
-            NamedServer(servers[2].url, "theirs"),
+            WorkerAddress(servers[1].url, None),
+            WorkerAddress(servers[2].url, "theirs"),
         ]
 
     play(script, tmp_path, count=3, named=2)
@@ -226,7 +226,7 @@ def test_a_router_without_servers_waits_for_the_first(tmp_path) -> None:
             assert added.status_code == 202
         assert (await asyncio.wait_for(waits, 60))[server.url]["model_path"] == "m"
         await server.die()
-        assert read_json(paths.servers, list[NamedServer]) == [NamedServer(server.url, "k")]
+        assert read_json(paths.servers, list[WorkerAddress]) == [WorkerAddress(server.url, "k")]
 
     asyncio.run(main())
 

@@ -19,7 +19,7 @@ from sglang_kevlar.core.failover import routing_key  # noqa: E402
 from sglang_kevlar.core.outcome import Failure, RequestOutcome, outcome_of  # noqa: E402
 from sglang_kevlar.server import middleware  # noqa: E402
 from sglang_kevlar.streams.resumable import endpoints as kept_endpoints  # noqa: E402
-from sglang_kevlar.streams.resumable.registry import KeptRuns  # noqa: E402
+from sglang_kevlar.streams.resumable.registry import ResumableStreams  # noqa: E402
 
 torchvision_shim.install()
 
@@ -100,7 +100,7 @@ class StubManager:
 
 
 @contextlib.contextmanager
-def serving(manager: StubManager, runs: KeptRuns) -> Iterator[Any]:
+def serving(manager: StubManager, runs: ResumableStreams) -> Iterator[Any]:
     """The app with our middleware in it. There is one per process: it is as it was afterwards."""
     from sglang.srt.entrypoints import http_server
     from sglang.srt.entrypoints.anthropic.serving import AnthropicServing

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from sglang_kevlar.chaos.report import Report
-from sglang_kevlar.chaos.run import LAST_WORDS, CannotRun, Run
+from sglang_kevlar.chaos.run import LAST_WORDS, CannotRunError, Run
 from sglang_kevlar.chaos.scenario import Kill, Scenario, ScenarioError, load, shipped
 from sglang_kevlar.config.flag_table import url
 
@@ -80,7 +80,7 @@ def main(argv: list[str] | None = None) -> int:
             print(f"{args.scenario}: valid")
             return 0
         return 0 if asyncio.run(_run(args, scenario)) == "held" else 1
-    except (ScenarioError, CannotRun) as error:
+    except (ScenarioError, CannotRunError) as error:
         print(f"sglang_kevlar.chaos: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:

@@ -41,7 +41,7 @@ _OF_FRAMES = (*_OF_THE_FIRST, "replay")
 _OF_WINDOWS = ("flip",)
 
 
-class Sabotage(Exception):
+class InjectedError(Exception):
     """The scheduler's loop raises this when it is ordered to."""
 
 
@@ -62,11 +62,11 @@ def _corrupt(allocator: Any) -> None:
         buffer[: len(buffer) // pages * pages].view(torch.uint8).view(pages, -1)[allocated] = 0xFF
 
 
-class OrderTaker:
+class FaultInjectionServer:
     """Receives orders in a thread of its own. The scheduler's thread and the shadow's thread then carry them out."""
 
     def __init__(self, endpoint: str) -> None:
-        self.frames = FrameHarm()
+        self.frames = FrameFaults()
         self._decoder = msgspec.json.Decoder(Order)
         #: The newest order for the scheduler's loop. It replaces an earlier one that was not carried out yet.
         self._waiting: RaiseOrder | SleepOrder | CorruptOrder | None = None
@@ -86,7 +86,7 @@ class OrderTaker:
         """Carry out the order for the scheduler's loop, which calls this in each turn with its KV allocator."""
         order, self._waiting = self._waiting, None
         if isinstance(order, RaiseOrder):
-            raise Sabotage("the scheduler's loop was ordered to raise (--allow-chaos)")
+            raise InjectedError("the scheduler's loop was ordered to raise (--allow-chaos)")
         if isinstance(order, SleepOrder):
             time.sleep(order.seconds)
         if isinstance(order, CorruptOrder):
@@ -116,10 +116,10 @@ class OrderTaker:
             self._waiting = order
 
 
-class FrameHarm:
+class FrameFaults:
     """Damages what a rank sends to the shadow, as long as it is ordered to. Otherwise it passes everything on.
 
-    The shadow's thread calls `flip` and `frames`, and the thread of `OrderTaker` calls the other methods.
+    The shadow's thread calls `flip` and `frames`, and the thread of `FaultInjectionServer` calls the other methods.
     """
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from sglang_kevlar.chaos.processes import Disobeyed, NotHere, Processes, ask, send
+from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Processes, ask, send
 from sglang_kevlar.chaos.protocol import CorruptOrder, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
 from sglang_kevlar.chaos.scenario import (
     DISRUPTIVE,
@@ -196,7 +196,7 @@ class Faults:
                     groups = self._groups(fault, draws[0])
                     targets = [self._target(fault, group, kind, draws[2]) for group in groups]
                     await self._to_groups(fault, targets, int(draws[3] * 2**32))
-        except (NotHere, Disobeyed) as error:
+        except (NotLocalError, InjectionError) as error:
             self.missed += 1
             self._record("missed", do=_name(fault), reason=str(error))
         finally:
@@ -220,12 +220,12 @@ class Faults:
         rank = int(draw * len(ranks)) if fault.rank == "random" else fault.rank
         if kind == "rank":
             if rank >= len(ranks):
-                raise NotHere(f"group {group.id} has no rank {rank}")
+                raise NotLocalError(f"group {group.id} has no rank {rank}")
             name, pid = f"rank{rank}", ranks[rank]
         else:
             name, pid = kind, getattr(group.pids, kind)
             if pid is None:
-                raise NotHere(f"group {group.id} has no {kind}")
+                raise NotLocalError(f"group {group.id} has no {kind}")
         name = f"g{group.id}.{name}"
         return Target(name, self._processes.find(name, pid), group.id, group.epoch, rank, group.running)
 
@@ -295,7 +295,7 @@ class Faults:
             await asyncio.sleep(0.5)
             try:
                 account = await asyncio.to_thread(ask, endpoint, ReportOrder())
-            except Disobeyed as error:
+            except InjectionError as error:
                 known = self._harmed_by.get(target.process, {})
                 self._record("frames", group=target.group, harmed=known, reason=str(error))
                 return

@@ -47,7 +47,7 @@ class _Event(msgspec.Struct):
 _EVENT = msgspec.json.Decoder(_Event)
 
 
-class Broken(Exception):
+class BrokenResponseError(Exception):
     """The answer makes no sense. ``end`` says in which way."""
 
     def __init__(self, end: End, detail: str) -> None:
@@ -215,7 +215,7 @@ class Clients:
         leaves = request["stream"] and leave < self._load.leave
         try:
             await self._ask(request, answer, leave_at if leaves else None)
-        except Broken as error:
+        except BrokenResponseError as error:
             answer.end, answer.detail = error.end, str(error)
         except TimeoutError:
             answer.end, answer.detail = "hung", f"nothing for {self._load.hung_after:g} s"
@@ -231,7 +231,7 @@ class Clients:
         async with self._http.post(f"{self._url}/generate", json=request) as response:
             if response.status != 200:
                 said = (await response.read())[:SAID].decode(errors="replace")
-                raise Broken("refused" if said else "cut", f"status {response.status}: {said}")
+                raise BrokenResponseError("refused" if said else "cut", f"status {response.status}: {said}")
             if not request["stream"]:
                 content = await response.read()
                 answer.first_token = time.monotonic()
@@ -242,7 +242,7 @@ class Clients:
             async for chunk in response.content.iter_any():
                 *events, partial = (partial + chunk).split(b"\n\n")
                 if len(partial) > MAX_EVENT:
-                    raise Broken("cut", "an event that does not end")
+                    raise BrokenResponseError("cut", "an event that does not end")
                 for event in events:
                     if event == b"data: [DONE]":
                         self._finish(answer)
@@ -260,28 +260,32 @@ class Clients:
                     if leave_at is not None and len(answer.output) >= leave_at:
                         answer.end = "left"
                         return
-        raise Broken("cut", f"ended without [DONE] behind {len(answer.output)} tokens")
+        raise BrokenResponseError("cut", f"ended without [DONE] behind {len(answer.output)} tokens")
 
     def _take(self, content: bytes, answer: Answer) -> None:
         """Take in one event. It has all tokens so far, or only the new ones with ``--incremental-streaming-output``."""
         try:
             event = _EVENT.decode(content)
         except msgspec.MsgspecError:
-            raise Broken("cut", f"not an event: {content[:SAID].decode(errors='replace')}") from None
+            raise BrokenResponseError("cut", f"not an event: {content[:SAID].decode(errors='replace')}") from None
         if event.error is not None:
-            raise Broken("refused", str(event.error)[:SAID])
+            raise BrokenResponseError("refused", str(event.error)[:SAID])
         meta, before = event.meta_info, answer.output
         if meta.kevlar is not None:
             answer.redirects = meta.kevlar.redirects
         if isinstance(meta.finish_reason, dict) and meta.finish_reason.get("type") == "abort":
-            raise Broken("refused", str(meta.finish_reason)[:SAID])
+            raise BrokenResponseError("refused", str(meta.finish_reason)[:SAID])
         if len(event.output_ids) != meta.completion_tokens:
             answer.output = before + event.output_ids
             if len(answer.output) != meta.completion_tokens:
                 end: End = "doubled" if len(answer.output) > meta.completion_tokens else "short"
-                raise Broken(end, f"{len(answer.output)} tokens came, but the server counts {meta.completion_tokens}")
+                raise BrokenResponseError(
+                    end, f"{len(answer.output)} tokens came, but the server counts {meta.completion_tokens}"
+                )
         elif event.output_ids[: len(before)] != before:
-            raise Broken("changed", f"the answer no longer begins with the {len(before)} tokens that had come")
+            raise BrokenResponseError(
+                "changed", f"the answer no longer begins with the {len(before)} tokens that had come"
+            )
         else:
             answer.output = event.output_ids
 

@@ -14,13 +14,13 @@ import msgspec
 from sglang_kevlar.chaos import verdict
 from sglang_kevlar.chaos.faults import READY_TIMEOUT, Faults
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
-from sglang_kevlar.chaos.processes import NotHere, Processes
+from sglang_kevlar.chaos.processes import NotLocalError, Processes
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.responses import Reference
 from sglang_kevlar.chaos.scenario import DISRUPTIVE, ORDERS, Scenario
 from sglang_kevlar.chaos.verdict import Evidence, Growth, Tally
 from sglang_kevlar.chaos.waiting import unless
-from sglang_kevlar.chaos.watch import Status, Unreachable, Watch
+from sglang_kevlar.chaos.watch import Status, UnreachableError, Watch
 
 #: seconds between two lines about the progress; the size of the processes is measured as often
 PROGRESS = 5.0
@@ -32,7 +32,7 @@ REFERENCES, LEAST_REFERENCES = 0.25, 10.0
 LAST_WORDS = 30.0
 
 
-class CannotRun(Exception):
+class CannotRunError(Exception):
     """The scenario cannot be played against this server from here. The message says why."""
 
 
@@ -73,36 +73,38 @@ class Run:
             self._faults.stop()
 
     async def execute(self) -> str:
-        """Play the scenario. Returns the outcome (`verdict.outcome`). Raises CannotRun."""
+        """Play the scenario. Returns the outcome (`verdict.outcome`). Raises CannotRunError."""
         load = self._scenario.load
         async with session(self._api_key, load.hung_after) as http:
             watch = Watch(http, self._admin_url, self._report.record)
             try:
                 await watch.start()
                 return await self._with(http, watch, self._processes(watch.status))
-            except (Unreachable, NotHere) as error:
-                raise CannotRun(str(error)) from None
+            except (UnreachableError, NotLocalError) as error:
+                raise CannotRunError(str(error)) from None
             finally:
                 await watch.stop()
 
     def _processes(self, status: Status) -> Processes:
-        """Raises NotHere, CannotRun."""
+        """Raises NotLocalError, CannotRunError."""
         if elsewhere := [group.name for group in status.groups if group.link != "local"]:
-            raise CannotRun(
+            raise CannotRunError(
                 f"worker groups of other hosts have joined ({', '.join(elsewhere)}); faults reach this host only"
             )
         supervisors = [group.pids.supervisor for group in status.groups if group.pids.supervisor is not None]
         if not supervisors:
-            raise NotHere("no group has a supervisor just now; is the server still starting?")
+            raise NotLocalError("no group has a supervisor just now; is the server still starting?")
         processes = Processes(supervisors[0])
         for number, fault in enumerate(self._scenario.faults):
             group = getattr(fault, "group", 0)
             if isinstance(group, int) and group >= len(status.groups):
-                raise CannotRun(f"faults[{number}].group: {group}, but the server has {len(status.groups)} groups")
+                raise CannotRunError(f"faults[{number}].group: {group}, but the server has {len(status.groups)} groups")
             if isinstance(fault, ORDERS) and not processes.plan.kevlar.allow_chaos:
-                raise CannotRun(f"faults[{number}] needs the help of the ranks: start the server with --allow-chaos")
+                raise CannotRunError(
+                    f"faults[{number}] needs the help of the ranks: start the server with --allow-chaos"
+                )
             if isinstance(fault, DISRUPTIVE) and len(status.groups) < 2 and not fault.allow_total_loss:
-                raise CannotRun(f"faults[{number}] would take the server's only group (allow_total_loss)")
+                raise CannotRunError(f"faults[{number}] would take the server's only group (allow_total_loss)")
         return processes
 
     async def _with(self, http: aiohttp.ClientSession, watch: Watch, processes: Processes) -> str:
@@ -111,11 +113,11 @@ class Run:
         if not watch.status.all_ready():
             report.say("waiting until all groups are ready")
         if await unless(self._stopping, watch.wait(Status.all_ready, READY_TIMEOUT)) is False:
-            raise CannotRun(f"not all groups are ready within {READY_TIMEOUT:g} s")
+            raise CannotRunError(f"not all groups are ready within {READY_TIMEOUT:g} s")
         try:
             prompts = make_prompts(scenario.load, self._seed)
         except (OSError, ValueError) as error:
-            raise CannotRun(f"prompts: {error}") from None
+            raise CannotRunError(f"prompts: {error}") from None
         seconds = None if self._kills is not None else (self._minutes or scenario.duration / 60) * 60
         references = None
         if scenario.checks.answers == "exact":
@@ -181,7 +183,7 @@ class Run:
     async def _references(
         self, http: aiohttp.ClientSession, prompts: list[list[int] | str], seconds: float | None
     ) -> list[Reference]:
-        """Ask for the answers one after the other, so that nothing disturbs them. Raises CannotRun.
+        """Ask for the answers one after the other, so that nothing disturbs them. Raises CannotRunError.
 
         ``seconds``: how long there are faults then. There are fewer answers, or none, if they would take too long.
         """
@@ -202,7 +204,7 @@ class Run:
                 references.append(answer)
         except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.MsgspecError) as error:
             if not limit.expired():
-                raise CannotRun(f"prompt {len(references)} without faults: {error}") from None
+                raise CannotRunError(f"prompt {len(references)} without faults: {error}") from None
             self._report.say(f"{len(references)} prompts are answered; more would take too much of the time for faults")
         finally:
             progress.cancel()
@@ -228,7 +230,7 @@ class Run:
         if processes.launcher is not None:
             self._growth.sample(now, "launcher", processes.launcher)
         for name in ["frontend", *(f"g{group.id}.supervisor" for group in status.groups)]:
-            with suppress(NotHere):
+            with suppress(NotLocalError):
                 self._growth.sample(now, name, processes.find(name))
 
     @staticmethod

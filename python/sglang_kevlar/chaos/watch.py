@@ -74,7 +74,7 @@ class Status(msgspec.Struct):
         return len(self.ready()) == len(self.groups)
 
 
-class Unreachable(Exception):
+class UnreachableError(Exception):
     """The server does not answer, or it is not SGLang-Kevlar. The message says which."""
 
 
@@ -106,7 +106,7 @@ class Watch:
         self.resyncs = self.rejected_frames = self.wrong_blocks = 0
 
     async def start(self) -> None:
-        """Raises Unreachable."""
+        """Raises UnreachableError."""
         await self._look()
         self._task = asyncio.create_task(self._run())
 
@@ -134,7 +134,7 @@ class Watch:
         while True:
             try:
                 await self._look()
-            except Unreachable as error:
+            except UnreachableError as error:
                 if self.reachable:
                     self.reachable = False
                     self._record("unreachable", reason=str(error))
@@ -149,13 +149,13 @@ class Watch:
             ) as response:
                 content = await response.read()
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise Unreachable(f"{self._url} does not answer: {error or type(error).__name__}") from None
+            raise UnreachableError(f"{self._url} does not answer: {error or type(error).__name__}") from None
         if response.status != 200:
-            raise Unreachable(f"{self._url}/kevlar/status: status {response.status}")
+            raise UnreachableError(f"{self._url}/kevlar/status: status {response.status}")
         try:
             status = self._decoder.decode(content)
         except msgspec.MsgspecError as error:
-            raise Unreachable(f"{self._url}/kevlar/status is not that of SGLang-Kevlar: {error}") from None
+            raise UnreachableError(f"{self._url}/kevlar/status is not that of SGLang-Kevlar: {error}") from None
         if not self.reachable and self.status.groups:
             self._record("reachable")
         if status.uptime_s < self.status.uptime_s:

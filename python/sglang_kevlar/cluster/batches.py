@@ -12,7 +12,7 @@ from sglang_kevlar.upstream.adapter import outputs_api
 Owner = TypeVar("Owner", bound=Hashable)
 
 
-class UnknownShape(ValueError):
+class UnknownShapeError(ValueError):
     """The batch cannot be split, because a field does not have one value for each request. The text names the field."""
 
 
@@ -40,5 +40,7 @@ def _rows(batch: Any, chosen: list[int], count: int) -> Any:
             # This field has one tensor with a row for each request.
             fields[name] = [value[0][chosen]]
         elif name != "time_stats":  # this field is not sent, see `cluster.wire`
-            raise UnknownShape(f"{type(batch).__name__}.{name} does not have one value for each of {count} requests")
+            raise UnknownShapeError(
+                f"{type(batch).__name__}.{name} does not have one value for each of {count} requests"
+            )
     return msgspec.structs.replace(batch, **fields)

@@ -8,8 +8,8 @@ from typing import Any
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.core.group_lifecycle import GroupLife
-from sglang_kevlar.core.group_source import CannotSend, QueuedChannel
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import CannotSendError, QueuedChannel
 from sglang_kevlar.kv.replication.partners import Place
 
 #: How many outputs may wait for the frontend. If there are more, it cannot keep up, and gives the group up.
@@ -26,18 +26,18 @@ class SessionChannel(QueuedChannel):
 
     def __init__(
         self,
-        life: GroupLife,
+        lifecycle: GroupLifecycle,
         place: Place,
         send: Callable[[bytes], None],
         load: Callable[[], LoadSnapshot | None],
         is_primary: Callable[[], bool] = lambda: False,
         may_change: bool = True,
     ) -> None:
-        """``send`` may raise CannotSend, and ends the session if the group does not read. ``load``: returns the load
-        that the group reported last. ``is_primary``: whether this frontend is the first of those that the group has
-        joined. ``may_change``: whether the first one may change the group.
+        """``send`` may raise CannotSendError, and ends the session if the group does not read. ``load``: returns the
+        load that the group reported last. ``is_primary``: whether this frontend is the first of those that the group
+        has joined. ``may_change``: whether the first one may change the group.
         """
-        super().__init__(life, place)
+        super().__init__(lifecycle, place)
         self._send = send
         self._load = load
         self._is_primary = is_primary
@@ -51,8 +51,8 @@ class SessionChannel(QueuedChannel):
             return
         try:
             payload = wire.encode(message)
-        except wire.NotForNetwork as reason:
-            raise CannotSend(str(reason)) from reason
+        except wire.NotEncodableError as reason:
+            raise CannotSendError(str(reason)) from reason
         self._send(payload)
 
     def refusal(self, message: Any) -> str | None:
@@ -62,7 +62,7 @@ class SessionChannel(QueuedChannel):
             return f"worker group {self.group} takes {kind.__name__} {only}"
         try:
             wire.encode(message)
-        except wire.NotForNetwork as reason:
+        except wire.NotEncodableError as reason:
             return f"worker group {self.group} is on another host: {reason}"
         return None
 

@@ -10,7 +10,7 @@ import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.keys import ClusterKey
-from sglang_kevlar.cluster.protocol import BadFrame, GroupState, decode, encode, to_group
+from sglang_kevlar.cluster.protocol import BadFrameError, GroupState, decode, encode, to_group
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Misshapen
@@ -90,7 +90,7 @@ class Dialler(SessionDriver):
     def _on_frame(self, frame: Frame, now: float) -> None:
         try:
             message = decode(to_group, frame.data)
-        except BadFrame as problem:
+        except BadFrameError as problem:
             self._on_bad(str(problem), now)
             return
         self._act(self.end.on_message(message, now))

@@ -17,7 +17,7 @@ from sglang_kevlar.cluster.protocol import (
     GROUPS,
     UPSTREAM,
     AskMessage,
-    BadFrame,
+    BadFrameError,
     OverMessage,
     RefusedMessage,
     Setup,
@@ -40,12 +40,12 @@ BACKOFF_BASE, BACKOFF_CAP = 0.5, 10.0
 LOG_INTERVAL = 30.0
 
 
-class JoinRefused(Exception):
+class JoinRefusedError(Exception):
     """The frontend refuses this group, and another try would not help. The message is for the operator."""
 
 
 def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
-    """Get the flags from the frontend with the fewest groups, and wait until one answers. Raises JoinRefused.
+    """Get the flags from the frontend with the fewest groups, and wait until one answers. Raises JoinRefusedError.
 
     In a rollout some frontends may have other flags than the groups that there are, and wait for the first with theirs.
     """
@@ -53,18 +53,18 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
     said = -LOG_INTERVAL
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
-    def ask_one(address: str) -> Setup | JoinRefused | str:
+    def ask_one(address: str) -> Setup | JoinRefusedError | str:
         try:
             return _setup(query.ask(context, address, key, AskMessage(session=query.session())))
-        except JoinRefused as refusal:
+        except JoinRefusedError as refusal:
             return refusal
-        except query.NoAnswer as problem:
+        except query.NoReplyError as problem:
             return f"{address}: {problem}"
 
     try:
         with ThreadPoolExecutor(MAX_FRONTENDS) as pool:
             while True:
-                answers: list[Setup | JoinRefused | str] = []
+                answers: list[Setup | JoinRefusedError | str] = []
                 addresses: list[str] = []
                 for name in frontends:
                     try:
@@ -74,7 +74,7 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
                 answers += pool.map(ask_one, addresses)
                 if setups := [answer for answer in answers if isinstance(answer, Setup)]:
                     return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
-                if refusals := [answer for answer in answers if isinstance(answer, JoinRefused)]:
+                if refusals := [answer for answer in answers if isinstance(answer, JoinRefusedError)]:
                     raise refusals[0]
                 if time.monotonic() - said >= LOG_INTERVAL:
                     said = time.monotonic()
@@ -87,16 +87,16 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
 def _setup(frame: bytes) -> Setup:
     try:
         message = decode(to_group, frame)
-    except BadFrame as problem:
-        raise JoinRefused(f"the frontend speaks another protocol: {problem}") from problem
+    except BadFrameError as problem:
+        raise JoinRefusedError(f"the frontend speaks another protocol: {problem}") from problem
     if isinstance(message, ToldMessage):
         there, here = message.setup.kevlar.get(UPSTREAM), version("sglang")
         if there not in (None, here):
-            raise JoinRefused(f"it runs SGLang {there}, and this group {here}")
+            raise JoinRefusedError(f"it runs SGLang {there}, and this group {here}")
         return message.setup
     if isinstance(message, RefusedMessage) and message.retry_s is None:
-        raise JoinRefused(message.reason)
-    raise query.NoAnswer(
+        raise JoinRefusedError(message.reason)
+    raise query.NoReplyError(
         message.reason if isinstance(message, RefusedMessage | OverMessage) else "it did not answer the question"
     )
 
@@ -123,7 +123,7 @@ def run(argv: Sequence[str]) -> int:
     try:
         setup = ask(flags.frontends, keys.load(flags.given.get("cluster_key_file")))
         kevlar = flags.settings(setup.kevlar)
-    except JoinRefused as refusal:
+    except JoinRefusedError as refusal:
         print(f"sglang-kevlar: error: the frontend refuses this group: {refusal}", file=sys.stderr, flush=True)
         return EXIT_CONFIG
     except msgspec.ValidationError as error:

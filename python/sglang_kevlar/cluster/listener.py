@@ -10,7 +10,7 @@ import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.keys import ClusterKey
-from sglang_kevlar.cluster.protocol import BadFrame, RefusedMessage, decode, encode, from_group, version_of
+from sglang_kevlar.cluster.protocol import BadFrameError, RefusedMessage, decode, encode, from_group, version_of
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, Joined, Send
@@ -96,7 +96,7 @@ class Listener(SessionDriver):
     def _on_frame(self, frame: Frame, now: float) -> None:
         try:
             message = decode(from_group, frame.data)
-        except BadFrame as problem:
+        except BadFrameError as problem:
             session, version = version_of(frame.data) or (_NO_SESSION, None)
             self._on_bad(frame.sender, str(problem), session, version, now)
             return

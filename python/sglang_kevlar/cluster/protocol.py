@@ -268,7 +268,7 @@ _any_version = msgspec.msgpack.Decoder(_AnyVersion)
 _M = TypeVar("_M")
 
 
-class BadFrame(Exception):
+class BadFrameError(Exception):
     """The frame is no message that this side may get. The text says in a few words what is wrong with it."""
 
 
@@ -277,13 +277,13 @@ def encode(message: FromGroup | ToGroup) -> bytes:
 
 
 def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
-    """Raises BadFrame."""
+    """Raises BadFrameError."""
     if len(frame) > MAX_FRAME_BYTES:
-        raise BadFrame(f"{len(frame)} bytes, at most {MAX_FRAME_BYTES} are taken")
+        raise BadFrameError(f"{len(frame)} bytes, at most {MAX_FRAME_BYTES} are taken")
     try:
         return decoder.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise BadFrame(clip(str(error) or type(error).__name__, 200)) from None
+        raise BadFrameError(clip(str(error) or type(error).__name__, 200)) from None
 
 
 def version_of(frame: bytes) -> tuple[str, int] | None:

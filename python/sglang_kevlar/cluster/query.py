@@ -15,7 +15,7 @@ from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
 ANSWER_TIME = 5.0
 
 
-class NoAnswer(Exception):
+class NoReplyError(Exception):
     """The message says why."""
 
 
@@ -30,11 +30,11 @@ def ask(
     key: ClusterKey | None,
     message: AskMessage | AskWeightsMessage,
 ) -> bytes:
-    """The frame with the answer. Raises NoAnswer, and KeyProblem without a key that the address needs."""
+    """The frame with the answer. Raises NoReplyError, and KeyProblem without a key that the address needs."""
     try:
         dealer = Dealer(context, address, key)
     except zmq.ZMQError as error:
-        raise NoAnswer(str(error)) from error
+        raise NoReplyError(str(error)) from error
     deadline = time.monotonic() + ANSWER_TIME
     try:
         while time.monotonic() < deadline:
@@ -43,9 +43,9 @@ def ask(
                 if isinstance(arrival, Connected):
                     dealer.send(encode(message))
                 elif isinstance(arrival, Closed):
-                    raise NoAnswer(arrival.reason)
+                    raise NoReplyError(arrival.reason)
                 elif isinstance(arrival, Frame):
                     return arrival.data
-        raise NoAnswer("no answer")
+        raise NoReplyError("no answer")
     finally:
         dealer.close()

@@ -26,9 +26,9 @@ from sglang_kevlar.cluster.sessions.link import Ended, Joined, Suspect, Trusted
 from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
 from sglang_kevlar.cluster.sessions.table import JoinedGroup, JoinedGroups
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import FOR_PROMPTS, KillGroupMessage
-from sglang_kevlar.core.group_source import CannotSend, GroupSource, processes
+from sglang_kevlar.core.group_source import CannotSendError, GroupSource, processes
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.kv.replication.status import summary
@@ -135,7 +135,7 @@ class GroupSessions(GroupSource):
     # ---- what the frontend asks ----------------------------------------------------------------------------------
 
     def open(self, ready: GroupReady) -> SessionChannel:
-        life, current = ready.life, ready.life.known
+        lifecycle, current = ready.lifecycle, ready.lifecycle.known
         assert isinstance(current, JoinedGroup) and current.session is not None and current.state is not None
         session, theirs, listener = current.session, current.state.epoch, self.listener
         in_pieces = InPieces(partial(listener.requests, session, theirs), partial(listener.unread, session))
@@ -144,7 +144,7 @@ class GroupSessions(GroupSource):
             try:
                 in_pieces(payload)
             except ValueError as too_large:
-                raise CannotSend(str(too_large)) from too_large
+                raise CannotSendError(str(too_large)) from too_large
 
         place = Place(
             current.name,
@@ -155,12 +155,12 @@ class GroupSessions(GroupSource):
             version=current.version,
             endpoints=tuple(ready.shadow_endpoints),
         )
-        load = partial(_load, current, life)
+        load = partial(_load, current, lifecycle)
         # With several frontends, none may change weights or adapters, because the others would not know of it.
         may_change = self._plan.kevlar.peers is None
-        channel = SessionChannel(life, place, send, load, current.is_primary, may_change)
+        channel = SessionChannel(lifecycle, place, send, load, current.is_primary, may_change)
         self._channels = {group: other for group, other in self._channels.items() if not other.closed}
-        self._channels[life.group] = channel
+        self._channels[lifecycle.group] = channel
         return channel
 
     def offer_weights(self, group: int, endpoints: object) -> None:
@@ -178,7 +178,7 @@ class GroupSessions(GroupSource):
     def loads(self) -> Iterator[tuple[int, str, LoadSnapshot]]:
         """See `WorkerGroups.loads`."""
         for g in self.table.groups.values():
-            if g.session is not None and (load := _load(g, g.life)) is not None:
+            if g.session is not None and (load := _load(g, g.lifecycle)) is not None:
                 yield g.id, g.name, load
 
     def let_go(self, group: int) -> None:
@@ -238,14 +238,14 @@ class GroupSessions(GroupSource):
 
     def _outputs(self, event: OutputsMessage) -> None:
         g = self.table.of_session(event.session)
-        if g is None or not g.life.is_ready:
+        if g is None or not g.lifecycle.is_ready:
             return
         channel = self._channels.get(g.id)
-        if channel is None or channel.life is not g.life or channel.closed:
+        if channel is None or channel.lifecycle is not g.lifecycle or channel.closed:
             return
         try:
             message = wire.decode_answer(event.payload)
-        except wire.NotForNetwork as problem:
+        except wire.NotEncodableError as problem:
             self.listener.end(event.session, f"an output that cannot be read: {problem}")
             return
         if not channel.put(message):
@@ -261,8 +261,8 @@ class GroupSessions(GroupSource):
         self._timer = asyncio.get_running_loop().call_later(FORGET_INTERVAL, self._forget_missing)
 
 
-def _load(g: JoinedGroup, life: GroupLife) -> LoadSnapshot | None:
-    if g.life is not life or g.state is None or not g.state.loads:
+def _load(g: JoinedGroup, lifecycle: GroupLifecycle) -> LoadSnapshot | None:
+    if g.lifecycle is not lifecycle or g.state is None or not g.state.loads:
         return None
     try:
         return msgspec.convert(g.state.loads[0], LoadSnapshot)

@@ -113,7 +113,7 @@ _FROM_GROUP: tuple[type, ...] = (
 _ARRAY, _TENSOR, _NUMPY = 1, 2, 3
 
 
-class NotForNetwork(ValueError):
+class NotEncodableError(ValueError):
     """This message cannot travel between hosts. The text says why."""
 
 
@@ -129,13 +129,13 @@ def read_answered_by(answer: Any) -> type | None:
 
 
 def encode(message: Any) -> bytes:
-    """Encode a message for another host. Raises NotForNetwork."""
+    """Encode a message for another host. Raises NotEncodableError."""
     kind = type(message)
     if kind not in _TO_GROUP and kind not in _FROM_GROUP:
-        raise NotForNetwork(f"{kind.__name__} is not sent to groups on other hosts")
+        raise NotEncodableError(f"{kind.__name__} is not sent to groups on other hosts")
     # SGLang pickles `customized_info` and `time_stats`, and no pickle crosses a network.
     if messages_api.has_customized_info(message):
-        raise NotForNetwork(f"{kind.__name__}.customized_info is not sent to other hosts")
+        raise NotEncodableError(f"{kind.__name__}.customized_info is not sent to other hosts")
     if messages_api.has_time_stats(message):  # a scheduler makes its own, and a frontend then reports no times
         message = copy.copy(message)
         message.time_stats = None
@@ -144,16 +144,16 @@ def encode(message: Any) -> bytes:
     try:
         return _encoder.encode(message)
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise NotForNetwork(f"{kind.__name__}: {error}"[:300]) from error
+        raise NotEncodableError(f"{kind.__name__}: {error}"[:300]) from error
 
 
 def decode_request(payload: bytes) -> Any:
-    """Decode what a frontend sent to a group. Raises NotForNetwork."""
+    """Decode what a frontend sent to a group. Raises NotEncodableError."""
     return _decode(_request_decoder, payload)
 
 
 def decode_answer(payload: bytes) -> Any:
-    """Decode what a group sent to a frontend. Raises NotForNetwork."""
+    """Decode what a group sent to a frontend. Raises NotEncodableError."""
     return _decode(_answer_decoder, payload)
 
 
@@ -161,11 +161,11 @@ def _decode(decoder: msgspec.msgpack.Decoder[Any], payload: bytes) -> Any:
     try:
         message = decoder.decode(payload)
     except Exception as error:  # upstream's hooks raise various exceptions for wrong bytes
-        raise NotForNetwork(f"it cannot be read: {error}"[:300]) from error
+        raise NotEncodableError(f"it cannot be read: {error}"[:300]) from error
     if messages_api.has_time_stats(message):
-        raise NotForNetwork(f"{type(message).__name__}.time_stats came from another host")
+        raise NotEncodableError(f"{type(message).__name__}.time_stats came from another host")
     if messages_api.has_customized_info(message):
-        raise NotForNetwork(f"{type(message).__name__}.customized_info came from another host")
+        raise NotEncodableError(f"{type(message).__name__}.customized_info came from another host")
     return message
 
 
@@ -187,7 +187,7 @@ def _enc_hook(value: object) -> object:
 
 def _ext_hook(code: int, data: memoryview) -> object:
     if code not in (_ARRAY, _TENSOR, _NUMPY):
-        raise NotForNetwork(f"extension type {code} does not come from other hosts")
+        raise NotEncodableError(f"extension type {code} does not come from other hosts")
     return ext_hook(code, data)
 
 

@@ -23,7 +23,7 @@ _WHOLE_ATTENTION = """
 _WEIGHTS = (".safetensors", ".bin", ".pt")
 
 
-class LaunchRefused(Exception):
+class LaunchRefusedError(Exception):
     """This launch cannot work. The message is for the operator."""
 
 
@@ -33,11 +33,11 @@ def shadow(kevlar: KevlarArgs) -> None:
             transport.require(kevlar.shadow_transport)
         key = keys.load(kevlar.cluster_key_file)
     except transport.TransportError as error:
-        raise LaunchRefused(f"--shadow-transport {kevlar.shadow_transport}: {error}") from error
+        raise LaunchRefusedError(f"--shadow-transport {kevlar.shadow_transport}: {error}") from error
     except keys.KeyProblem as error:
-        raise LaunchRefused(str(error)) from error
+        raise LaunchRefusedError(str(error)) from error
     if kevlar.advertise is not None and key is None and not keys.is_loopback(kevlar.advertise):
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--advertise {kevlar.advertise}: others reach this address, so --cluster-key-file or {keys.ENVIRONMENT} "
             "is needed"
         )
@@ -48,7 +48,7 @@ def peers(kevlar: KevlarArgs, batch_notify_size: int) -> None:
     # messages of an output one after the other. Below 2, upstream lets the endpoint
     # make an event of each message. These events would differ from the first ones.
     if kevlar.peers is not None and batch_notify_size < 2:
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--batch-notify-size {batch_notify_size}: with --peers it must be at least 2, or a frontend that goes on "
             "with another one's streams makes other events of them"
         )
@@ -58,7 +58,9 @@ def weights(model_path: str, load_format: str) -> None:
     """Fail now, and not when all processes have loaded SGLang's code."""
     folder = Path(model_path)
     if load_format == "auto" and folder.is_dir() and not any(file.suffix in _WEIGHTS for file in folder.rglob("*")):
-        raise LaunchRefused(f"--model-path {model_path}: there are no weights in this folder ({', '.join(_WEIGHTS)})")
+        raise LaunchRefusedError(
+            f"--model-path {model_path}: there are no weights in this folder ({', '.join(_WEIGHTS)})"
+        )
 
 
 def tracing(enabled: bool) -> None:
@@ -68,7 +70,7 @@ def tracing(enabled: bool) -> None:
     except ModuleNotFoundError:
         found = None
     if enabled and found is None:
-        raise LaunchRefused("--enable-trace: needs pip install 'sglang-kevlar[tracing]'")
+        raise LaunchRefusedError("--enable-trace: needs pip install 'sglang-kevlar[tracing]'")
 
 
 def attention_parts(parts: int, model_config: Any) -> None:
@@ -76,7 +78,7 @@ def attention_parts(parts: int, model_config: Any) -> None:
     if parts == 1 or model_config is None:
         return
     if found := [name for name in model_config.hf_config.architectures or () if name in _WHOLE_ATTENTION]:
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--attn-dp-size {parts}: SGLang has no data-parallel attention for {found[0]}, and its ranks would end at "
             "the first request; leave the flag out, or use --worker-groups for more copies of the model"
         )
@@ -85,7 +87,7 @@ def attention_parts(parts: int, model_config: Any) -> None:
 def why_no_gpu(device: str | None) -> str:
     """Why the ranks compute on the CPU; empty if they do not, or if the operator wants that.
 
-    ``device``: the value of upstream's --device. Raises LaunchRefused where a GPU was meant to serve, and cannot.
+    ``device``: the value of upstream's --device. Raises LaunchRefusedError where a GPU was meant to serve, and cannot.
     """
     import torch
 
@@ -99,7 +101,7 @@ def why_no_gpu(device: str | None) -> str:
         return "no GPU was found"
     if host.installed_device() == "cpu":
         return f"SGLang is installed for that; for the GPU: {host.COMMAND} --device cuda"
-    raise LaunchRefused(
+    raise LaunchRefusedError(
         f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
         "(--device cpu serves on the CPU)"
     )

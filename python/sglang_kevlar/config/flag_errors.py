@@ -20,7 +20,7 @@ from sglang_kevlar.config.flag_table import at_least, port
 from sglang_kevlar.config.given_flags import declared_values, options, ours, read_file, with_file, with_negations
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED, Dropped
-from sglang_kevlar.upstream.releases import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 #: flags whose value is a folder, or a name on a model hub
 _MODELS = ("--model-path", "--model", "--tokenizer-path", "--speculative-draft-model-path")
@@ -104,7 +104,7 @@ def is_whole(name: str) -> bool:
     """Whether a flag of our server or of SGLang's has exactly this name."""
     try:
         return name in ours() or name in options()
-    except UpstreamMismatch:  # the preparation says more of that
+    except UpstreamMismatchError:  # the preparation says more of that
         return False
 
 
@@ -112,7 +112,7 @@ def _unknown(names: Collection[str]) -> list[str]:
     """Those of ``names`` that SGLang's parser would not take. It also takes the beginnings of its options."""
     try:
         known = {"-h", "--help", *with_negations()}
-    except UpstreamMismatch:  # the preparation says more of that
+    except UpstreamMismatchError:  # the preparation says more of that
         return []
     unknown = [name for name in names if not any(option.startswith(name) for option in known)]
     plugins = [entry.value for group in _PLUGINS for entry in entry_points(group=group)] if unknown else []

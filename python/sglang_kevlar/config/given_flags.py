@@ -17,7 +17,7 @@ from typing import Any
 from sglang_kevlar.config import cli, support_matrix
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED
-from sglang_kevlar.upstream.releases import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 #: an option in SGLang's source, for some are not spelled like a field of ``ServerArgs``
 _LITERAL = re.compile(r"""["'](--[a-z][\w-]*)["']""")
@@ -100,7 +100,7 @@ def named_fully(argv: Sequence[str]) -> list[str]:
     """
     try:
         first = {name: name for name in _fields()}
-    except UpstreamMismatch:  # the preparation says more of that
+    except UpstreamMismatchError:  # the preparation says more of that
         return [*argv]
     first |= {name: names[0] for names, _ in declared_values() for name in names}
     end = argv.index("--") if "--" in argv else len(argv)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_cpu import cgroups
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -108,7 +108,7 @@ def size_of_weights(directory: Path) -> int:
         return max(sum(file.stat().st_size for file in directory.glob(files)) for files in formats)
 
 
-class HostRoom:
+class HostCapacity:
     """What this host has for worker groups when a launch begins."""
 
     def __init__(self, device: str) -> None:
@@ -146,11 +146,11 @@ class GroupCount(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-def choose(needs: GroupNeeds, host: HostRoom, *, standbys: int, others_join: bool) -> GroupCount:
+def choose(needs: GroupNeeds, host: HostCapacity, *, standbys: int, others_join: bool) -> GroupCount:
     """As many groups as the host has room for, but at most two, or more if ``standbys`` need that.
 
     If there are too few GPUs for one group, the answer is 0 if groups on other hosts can join. Else this raises
-    LaunchRefused.
+    LaunchRefusedError.
     """
     fewest = standbys + 1
     wanted = max(DEFAULT_GROUPS, fewest)
@@ -161,7 +161,7 @@ def choose(needs: GroupNeeds, host: HostRoom, *, standbys: int, others_join: boo
             return GroupCount(0, f"a group takes {needs.ranks} GPU(s), and {reason}")
         what = f"--standby-groups {standbys} needs {fewest} worker groups" if standbys else "a worker group is to start"
         begin = "" if needs.first_device == 0 else f" from --base-gpu-id {needs.first_device} on"
-        raise LaunchRefused(f"{what} with {needs.ranks} rank(s) (tp-size x pp-size){begin}, but {reason}")
+        raise LaunchRefusedError(f"{what} with {needs.ranks} rank(s) (tp-size x pp-size){begin}, but {reason}")
     if held < wanted:
         return GroupCount(held, f"another would take {needs.ranks} GPU(s) more")
     chosen = GroupCount(wanted)
@@ -177,7 +177,7 @@ def _held_by_devices(needs: GroupNeeds, devices: int) -> int:
     return len(range(needs.first_device, devices, needs.device_step)) // needs.ranks
 
 
-def _limits(needs: GroupNeeds, host: HostRoom, wanted: int) -> Iterator[GroupCount]:
+def _limits(needs: GroupNeeds, host: HostCapacity, wanted: int) -> Iterator[GroupCount]:
     """Yield the limits that follow from flags, memory, cores, and from other processes on the GPUs."""
     if needs.alone:
         yield GroupCount(1, needs.alone)

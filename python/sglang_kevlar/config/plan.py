@@ -129,7 +129,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         return self.only_routes and not self.worker_urls
 
 
-class Unread(msgspec.Struct, frozen=True, kw_only=True):
+class Unparsed(msgspec.Struct, frozen=True, kw_only=True):
     """Why the frontend cannot read some requests to plain servers. It passes them on, and cannot move them.
 
     A text is empty if the frontend can read those requests.
@@ -206,7 +206,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     #: how many frontends answer clients at ``port`` (upstream's ``--tokenizer-worker-num``)
     frontends: int = 1
     #: only with plain servers (``--worker-urls``)
-    unread: Unread = Unread()
+    unread: Unparsed = Unparsed()
     #: the settings that a router has taken from its first worker (`router.external.settings`)
     worker_settings: dict[str, object] = {}
     #: whether a router's operator has set limits that its workers may lack

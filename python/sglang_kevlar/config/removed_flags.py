@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.plan import EXIT_CONFIG
-from sglang_kevlar.upstream.releases import UpstreamMismatch, release
+from sglang_kevlar.upstream.releases import UpstreamMismatchError, release
 from sglang_kevlar.upstream.translation import CannotTranslateError
 
 
@@ -24,7 +24,7 @@ def translated(argv: Sequence[str]) -> list[str]:
         result = flags_api.translate([*given_flags.in_file(argv), *_without_file(argv)], os.environ)
     except CannotTranslateError as error:
         cli.refuse(str(error))
-    except UpstreamMismatch as mismatch:
+    except UpstreamMismatchError as mismatch:
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
         raise SystemExit(EXIT_CONFIG) from None
     if not result.changes:

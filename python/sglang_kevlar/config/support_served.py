@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.core.resumability import Fate
+from sglang_kevlar.core.resumability import RecoveryMode
 
-EXACTLY, AGAIN, ERROR = Fate.EXACTLY, Fate.AGAIN, Fate.ERROR
+EXACTLY, AGAIN, ERROR = RecoveryMode.EXACTLY, RecoveryMode.AGAIN, RecoveryMode.ERROR
 
 
 class Served(msgspec.Struct, frozen=True):
@@ -22,7 +22,7 @@ class Served(msgspec.Struct, frozen=True):
     field: str
     #: what operators should know
     remark: str = ""
-    fate: Fate = EXACTLY
+    fate: RecoveryMode = EXACTLY
     #: the test that started it, as a path in the repository; empty if none did
     ran: str = ""
     #: these values in words; empty: all but SGLang's default
@@ -41,7 +41,7 @@ class Kind(msgspec.Struct, frozen=True):
     #: whether a model with this configuration (SGLang's ``ModelConfig``) is of the kind
     applies: Callable[[Any], bool]
     remark: str = ""
-    fate: Fate = EXACTLY
+    fate: RecoveryMode = EXACTLY
     ran: str = ""
 
 

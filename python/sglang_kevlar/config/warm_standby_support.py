@@ -9,7 +9,7 @@ from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.upstream import contract
 
 
-def why_no_next_epoch(plan: LaunchPlan, decided: Any) -> str | None:
+def why_no_warm_standby(plan: LaunchPlan, decided: Any) -> str | None:
     """Why it cannot, or None if it can. ``decided``: SGLang's arguments that are in effect."""
     if plan.kevlar.worker_groups == 0:
         return "this launch has no groups"

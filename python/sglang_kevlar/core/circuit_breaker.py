@@ -6,7 +6,7 @@ from __future__ import annotations
 SHORTEST, LONGEST = 300.0, 86400.0
 
 
-class Breaker:
+class CircuitBreaker:
     """Counts failures in a row. After ``failures`` of them the breaker is open, which means that the caller should not
     try.
 

@@ -12,13 +12,13 @@ from sglang_kevlar.cluster.keys import is_loopback
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_lifecycle import choose_serving
 from sglang_kevlar.core.group_messages import COPIES_KV, KV_ADDRESS, KV_SOURCE, WEIGHTS_NAME
-from sglang_kevlar.core.group_source import Channel, ChannelFull
+from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.kv.disaggregation.roles import Role, roles_of, without_unreached
-from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvWay, kv_way
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvPath, kv_path
 from sglang_kevlar.kv.replication.partners import partners
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
 from sglang_kevlar.observability.metrics import NoMetrics
@@ -51,7 +51,9 @@ class ShadowPlans:
         up = {channel.group: channel for channel in channels}
         # KV can only be used with the same weights and the same version of this software, so groups that differ in
         # either are not partners. `partners` compares the field `version`, into which both are put here.
-        names = {group: f"{channel.life.weights} {channel.place.version}".rstrip() for group, channel in up.items()}
+        names = {
+            group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
+        }
         places = {group: replace(channel.place, version=names[group]) for group, channel in up.items()}
         self.targets = partners(places, draining, self.targets)
         wanted: dict[tuple[int, int], ShadowPlanReq] = {}
@@ -60,7 +62,7 @@ class ShadowPlans:
             if not channel.tells_plans():
                 continue  # another frontend sends plans to this group
             target = up.get(self.targets.get(group, -1))
-            named = names[group] if channel.life.weights else ""
+            named = names[group] if channel.lifecycle.weights else ""
             keeper = target and self._target(channel, target)
             plan = ShadowPlanReq(content=named, target=keeper, flushing=self.flushing)
             wanted[channel.group, channel.epoch] = plan
@@ -105,9 +107,9 @@ class ConnectedGroups:
         channel = self.channels[group] = self._groups.open(ready)
         # The group says what one of its parts holds.
         capacity = self._parts * int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
-        self.router.add(ready.life, capacity)
+        self.router.add(ready.lifecycle, capacity)
         channel.kv = _kv_end(channel, ready.init_info)
-        ready.life.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
+        ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         self._kv_arrives = True  # with this group it may
         if channel.remote and not channel.place.standby:
             self._roles[group] = "prefill" if channel.place.for_prompts else "decode"
@@ -129,7 +131,7 @@ class ConnectedGroups:
         """Returns False when the group does not read its input. The group is then given up, and its requests move."""
         try:
             channel.send(message)
-        except ChannelFull as full:
+        except ChannelFullError as full:
             self._groups.kill(channel.group, channel.epoch, str(full))
             return False
         return True
@@ -138,14 +140,14 @@ class ConnectedGroups:
 
     def choose_serving(self) -> None:
         """Decide anew which groups get requests."""
-        lives = [channel.life for _, channel in sorted(self.channels.items())]
-        before = {life: life.serves for life in lives}
+        lives = [channel.lifecycle for _, channel in sorted(self.channels.items())]
+        before = {lifecycle: lifecycle.serves for lifecycle in lives}
         choose_serving(lives, self._groups.active)
-        for life, served in before.items():
-            if life.is_emptied:
-                self.router.forget_prefixes(life.group)  # others get its requests, and keep them
-            if life.serves != served:
-                self._metrics.group(life.group, ready=life.serves, epoch=life.epoch)
+        for lifecycle, served in before.items():
+            if lifecycle.is_emptied:
+                self.router.forget_prefixes(lifecycle.group)  # others get its requests, and keep them
+            if lifecycle.serves != served:
+                self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self._give_roles()
 
     def _give_roles(self, planned: bool = False) -> None:
@@ -153,7 +155,7 @@ class ConnectedGroups:
         known = {group: role for group, role in self._roles.items() if group in ids}
         active = {group: role for group, role in known.items() if group in serving}
         roles = roles_of(active, serving - active.keys(), Counter(known.values())) if self._kv_arrives else {}
-        self.router.roles = without_unreached(roles, lambda source, target: self.kv_way(source, target) is not None)
+        self.router.roles = without_unreached(roles, lambda source, target: self.kv_path(source, target) is not None)
         # Before the first plan for shadows nobody knows where copies go.
         if planned and len({*roles.values()}) == 2 and not self.router.roles and not self._said_why_no_roles:
             self._said_why_no_roles = True
@@ -167,12 +169,12 @@ class ConnectedGroups:
         """Whether some groups are there to compute prompts for others."""
         return "prefill" in self._roles.values()
 
-    def kv_way(self, source: int, target: int) -> KvWay | None:
+    def kv_path(self, source: int, target: int) -> KvPath | None:
         """How KV gets from one group to another one, both connected."""
         one, other = self.channels[source], self.channels[target]
         # Only the frontend that says who keeps a shadow knows it for certain.
         keeps_shadow = one.tells_plans() and self.shadow_holder(source) == target
-        return kv_way(one.kv, other.kv, keeps_shadow)
+        return kv_path(one.kv, other.kv, keeps_shadow)
 
     def drop_roles(self, why: str) -> None:
         """Let all groups do both kinds of work until another one joins."""
@@ -186,12 +188,12 @@ class ConnectedGroups:
 
     def lost(self, channel: Channel) -> None:
         """The life of a group is over. It gets no more requests, and will soon be fenced."""
-        life = channel.life
+        lifecycle = channel.lifecycle
         # The heir is noted now, because the next shadow plan does not know this group any more.
-        life.heir = self.shadow_holder(life.group)
-        if life.heir is not None:
-            self.router.bequeath(life.group, life.heir)
-        self._metrics.group(life.group, ready=False, epoch=life.epoch)
+        lifecycle.preferred_group = self.shadow_holder(lifecycle.group)
+        if lifecycle.preferred_group is not None:
+            self.router.transfer_affinity(lifecycle.group, lifecycle.preferred_group)
+        self._metrics.group(lifecycle.group, ready=False, epoch=lifecycle.epoch)
 
     # ---- weights and shadows -------------------------------------------------------------------------------------
 
@@ -201,7 +203,7 @@ class ConnectedGroups:
         The name is empty while the weights change. Until it is set again, the groups copy no KV to each other.
         """
         for channel in channels:
-            channel.life.weights = weights
+            channel.lifecycle.weights = weights
             self.router.forget_prefixes(channel.group)
         self.plan_shadows()
 
@@ -220,8 +222,8 @@ class ConnectedGroups:
 
     def plan_shadows(self) -> None:
         """Tell each group who keeps its shadow, if that has changed."""
-        channels = [channel for channel in self.channels.values() if channel.life.is_up_to_date]
-        draining = {channel.group for channel in channels if channel.life.is_emptied}
+        channels = [channel for channel in self.channels.values() if channel.lifecycle.is_up_to_date]
+        draining = {channel.group for channel in channels if channel.lifecycle.is_emptied}
         for channel, plan in self._shadows.news(channels, draining):
             self.send(channel, plan)
         if self.have_roles:

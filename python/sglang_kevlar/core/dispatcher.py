@@ -1,7 +1,7 @@
 """Where each request is: on one worker group, or in the hold queue. The journal records which.
 
-A request enters by `Requests.open` and `Requests.place`, and leaves when `Requests.close` is called for it: after its
-last output, its abort or its refusal. No method here waits. `core.failover` calls them when a group is lost or
+A request enters by `Dispatcher.open` and `Dispatcher.place`, and leaves when `Dispatcher.close` is called for it: after
+its last output, its abort or its refusal. No method here waits. `core.failover` calls them when a group is lost or
 joins, and `core.output_processor` when a group sends something.
 """
 
@@ -21,14 +21,14 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.group_messages import LossKind
-from sglang_kevlar.core.group_source import CannotSend, Channel
+from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight, TokenizedRequest
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.core.outcome import Failure, RequestOutcome
-from sglang_kevlar.core.poison_cache import Culprits
-from sglang_kevlar.core.response_sink import ClientSide
-from sglang_kevlar.core.resumability import ModelFacts, why_left_behind
+from sglang_kevlar.core.poison_cache import PoisonCache
+from sglang_kevlar.core.response_sink import ResponseSink
+from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.disaggregation.roles import role_for
 from sglang_kevlar.observability.events import FailoverEvents
@@ -53,12 +53,12 @@ MAX_MESSAGE_LENGTH = 500
 NOT_SERVED = "the weights that it began with are no longer served"
 
 
-class Requests:
+class Dispatcher:
     """Accepts requests, holds those that no group can take, gives them to groups, and ends them."""
 
     def __init__(
         self,
-        clients: ClientSide,
+        clients: ResponseSink,
         groups: ConnectedGroups,
         args: KevlarArgs,
         incarnation: str,
@@ -76,7 +76,7 @@ class Requests:
         self.in_flight: dict[str, InFlight] = {}
         self.hold = HoldQueue(args, self._likeness)
         self.trials = SuspectTrials()
-        self.culprits = Culprits()
+        self.culprits = PoisonCache()
         self.sessions = ClientSessions(groups)
         self.model = ModelFacts()
         #: ids of requests in flight that were moved; `KevlarTokenizerManager` says so in their answers
@@ -86,7 +86,7 @@ class Requests:
         #: whether `_pump_rest` is running
         self._pumping = False
         #: the way of requests that end together: those that are held, and the parts of a batch
-        self._endings = Gate(ABORTED_AT_ONCE)
+        self._endings = PerTickLimiter(ABORTED_AT_ONCE)
 
     # ---- requests come -------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class Requests:
             self.close(namesake.entry)
         if call is not None and call.weights is None:
             pinned = None if pinned_group is None else self._groups.router.groups.get(pinned_group)
-            call.weights = self.journal.weights if pinned is None else pinned.life.weights
+            call.weights = self.journal.weights if pinned is None else pinned.lifecycle.weights
             self.calls.add(call)
         entry = self.journal.open(
             message.rid,
@@ -123,7 +123,7 @@ class Requests:
     def _why_not_resumable(self, message: TokenizedGenerateReqInput) -> str | None:
         if new := state.unlisted_fields_in_use(message):
             return f"it uses {', '.join(new)}, which is new in this SGLang release and not known to survive a failover"
-        return why_left_behind(message, self.model)
+        return non_resumable_reason(message, self.model)
 
     def place(self, request: InFlight, pinned_group: int | None = None) -> None:
         """Give a new request to a group, hold it, or refuse it."""
@@ -152,11 +152,11 @@ class Requests:
         self.hold.hold(request.entry.rid, time.monotonic(), redirected=True)
         self.pump()
 
-    def go_on_elsewhere(
+    def migrate_all(
         self,
         channel: Channel,
         entries: list[Entry],
-        heir: int | None,
+        preferred_group: int | None,
         cause: str,
         kind: LossKind,
         detect_s: float = 0.0,
@@ -166,15 +166,15 @@ class Requests:
         member = {"group": channel.group, "epoch": channel.epoch}
         self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
         for rid in rids:
-            self.move(self.in_flight[rid], heir)
+            self.move(self.in_flight[rid], preferred_group)
 
-    def move(self, request: InFlight, heir: int | None) -> None:
+    def move(self, request: InFlight, preferred_group: int | None) -> None:
         """Queue a request that was taken off its group before all new ones, or end it if it must not run again.
 
         ``heir`` is the group that has the shadow of its KV.
         """
         entry = request.entry
-        request.heir = heir
+        request.preferred_group = preferred_group
         if request.abort_requested:
             self.end_aborted(request, AbortReq(rid=entry.rid))
             return
@@ -197,7 +197,7 @@ class Requests:
     def may_move(self, request: InFlight) -> bool:
         """Whether a request that runs may be moved now: somebody waits for it, and it can go on elsewhere."""
         wanted = not request.ended and not request.abort_requested
-        return wanted and self.journal.may_go_on_elsewhere(request.entry)
+        return wanted and self.journal.is_migratable(request.entry)
 
     # ---- the weights that a request needs ------------------------------------------------------------------------
 
@@ -333,15 +333,17 @@ class Requests:
     def _choose(self, request: InFlight, spread: bool = False) -> int:
         weights = self.weights_for(request.entry)
         router = self._groups.router
-        heir = router.having(weights).get(-1 if request.heir is None else request.heir)
+        preferred_group = router.having(weights).get(-1 if request.preferred_group is None else request.preferred_group)
         asked = request.doubt is not None  # its first group has room, and has failed it
-        if heir is not None and (asked or heir.requests == 0 or heir.fits(request.entry.reserved_tokens)):
-            assert request.heir is not None
-            return request.heir
+        if preferred_group is not None and (
+            asked or preferred_group.requests == 0 or preferred_group.fits(request.entry.reserved_tokens)
+        ):
+            assert request.preferred_group is not None
+            return request.preferred_group
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
         # An answer that has begun goes on in any group that has room. Prompts wait for the groups that compute them.
         anywhere = role == "decode" and not router.has_room(tokens, weights, role)
-        exact = not continuation.goes_on_exactly(request.message)
+        exact = not continuation.resumes_exactly(request.message)
         group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
         assert group is not None, "asked only while a group serves"
         return group
@@ -360,7 +362,7 @@ class Requests:
         channel = self._groups.channels[group]
         if request.call is not None:
             request.call.begun = True
-        attempt = self.journal.begin_attempt(entry, group, channel.epoch, time.monotonic(), channel.life.weights)
+        attempt = self.journal.begin_attempt(entry, group, channel.epoch, time.monotonic(), channel.lifecycle.weights)
         self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
         self.trials.begin(entry)
         if entry.redirects:
@@ -372,7 +374,7 @@ class Requests:
             message = request.for_attempt(attempt, channel.remote)
             self.sessions.address(message, entry.rid)
             self._groups.send(channel, message)
-        except CannotSend as reason:
+        except CannotSendError as reason:
             why = f"request {entry.rid}: {reason}"
             # What another group had accepted is no mistake of its client.
             accepted = entry.redirects or entry.hand_overs
@@ -384,7 +386,7 @@ class Requests:
     def abort(self, abort: AbortReq) -> None:
         """Abort one request, or all. A request that is on no group ends here, the others when their group says so."""
         if abort.abort_all:
-            for channel in [channel for channel in self._groups.channels.values() if channel.life.is_up_to_date]:
+            for channel in [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]:
                 self._groups.send(channel, self.abort_of_all(abort))
             targets = list(self.in_flight.values())
         else:

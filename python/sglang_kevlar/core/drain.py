@@ -6,8 +6,8 @@ import asyncio
 import time
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.dispatcher import Requests
-from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
@@ -18,12 +18,12 @@ from sglang_kevlar.router.external.table import LEAVES
 RETRY = 1.0
 
 
-class EmptiedGroups:
+class Drainer:
     def __init__(
         self,
         worker_groups: WorkerGroups,
         groups: ConnectedGroups,
-        requests: Requests,
+        requests: Dispatcher,
         turn: asyncio.Lock,
         hang_timeout: float,
     ) -> None:
@@ -41,7 +41,7 @@ class EmptiedGroups:
         before, self._tried = self._tried, {}
         for channel in list(self._groups.channels.values()):
             now = time.monotonic()
-            if not _why_emptied(channel.life):
+            if not _why_emptied(channel.lifecycle):
                 continue
             tried_at, received, heard_at = before.get(channel, (-RETRY, -1, now))
             if now - tried_at < RETRY:
@@ -51,9 +51,9 @@ class EmptiedGroups:
                 heard_at = now
             self._tried[channel] = now, channel.received, heard_at
             # What cannot be continued waits no longer than for a group that hangs.
-            hangs = channel.life.held_up and now - heard_at > self._hang_timeout
+            hangs = channel.lifecycle.held_up and now - heard_at > self._hang_timeout
             left = await self.move_away(channel.group, as_lost=hangs)
-            if channel.life.leaves and not left and channel.life.is_ready:
+            if channel.lifecycle.leaves and not left and channel.lifecycle.is_ready:
                 self._worker_groups.let_go(channel.group)
 
     async def move_away(self, group: int, *, as_lost: bool = False) -> int:
@@ -64,11 +64,11 @@ class EmptiedGroups:
         """
         async with self._turn:
             channel = self._groups.channels.get(group)
-            if channel is None or not (cause := _why_emptied(channel.life)):
+            if channel is None or not (cause := _why_emptied(channel.lifecycle)):
                 return 0
             requests = self._requests
             entries = requests.journal.running_on(group, channel.epoch)
-            if channel.life.serves:
+            if channel.lifecycle.serves:
                 return len(entries)  # no other group serves, so they would come back
             going = [
                 entry
@@ -82,8 +82,8 @@ class EmptiedGroups:
             for entry in going:
                 requests.abort_attempt(requests.in_flight[entry.rid])
                 requests.take_away(entry)
-            kind: LossKind = "left" if channel.life.leaves else "operator"
-            requests.go_on_elsewhere(channel, going, self._groups.shadow_holder(group), cause, kind)
+            kind: LossKind = "left" if channel.lifecycle.leaves else "operator"
+            requests.migrate_all(channel, going, self._groups.shadow_holder(group), cause, kind)
             requests.pump()
             return len(entries) - len(going)
 
@@ -93,14 +93,14 @@ class EmptiedGroups:
         return not begins_anew and self._requests.may_move(self._requests.in_flight[entry.rid])
 
 
-def _why_emptied(life: GroupLife) -> str:
+def _why_emptied(lifecycle: GroupLifecycle) -> str:
     """Why what the group runs should go to others now; empty if it should not."""
-    if not life.is_ready:
+    if not lifecycle.is_ready:
         return ""  # if the group is lost, `_lost` moves its requests
-    if life.held_up:
-        return "it leaves" if life.leaves else "a debugger or a CPU limiter holds it up"
-    if life.taken:
+    if lifecycle.held_up:
+        return "it leaves" if lifecycle.leaves else "a debugger or a CPU limiter holds it up"
+    if lifecycle.taken:
         return "emptied for a weight update"
-    if life.known.withheld == LEAVES:
+    if lifecycle.known.withheld == LEAVES:
         return LEAVES
-    return "drained by an operator" if life.known.moves_in(time.monotonic()) == 0 else ""
+    return "drained by an operator" if lifecycle.known.moves_in(time.monotonic()) == 0 else ""

@@ -24,23 +24,23 @@ from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.dispatcher import Requests
-from sglang_kevlar.core.drain import EmptiedGroups
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call, TokenizedRequest
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.kv_discards import KvDiscards
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outcome import Failure, RequestOutcome
-from sglang_kevlar.core.output_processor import Outputs
-from sglang_kevlar.core.response_sink import ClientSide
-from sglang_kevlar.core.retry import SecondOpinions
+from sglang_kevlar.core.output_processor import OutputProcessor
+from sglang_kevlar.core.response_sink import ResponseSink
+from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.core.ticks import until_next
-from sglang_kevlar.kv.disaggregation.handoff import HandOvers
-from sglang_kevlar.observability.events import FailoverEvents, HandOverRecord, StandstillRecord
+from sglang_kevlar.kv.disaggregation.handoff import Handoffs
+from sglang_kevlar.observability.events import FailoverEvents, HandoffRecord, StallRecord
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.outages import Outages
 from sglang_kevlar.router.external.table import LEAVES
@@ -66,7 +66,7 @@ class Failover:
 
     def __init__(
         self,
-        clients: ClientSide,
+        clients: ResponseSink,
         groups: WorkerGroups,
         plan: LaunchPlan,
         paths: Paths,
@@ -80,22 +80,22 @@ class Failover:
         self._worker_groups = groups
         self.events = events
         self._turn = asyncio.Lock()
-        self._messages = Gate(MESSAGES_AT_ONCE)
+        self._messages = PerTickLimiter(MESSAGES_AT_ONCE)
         #: None: only look whether there is something to do
         self._inbox: asyncio.Queue[Event | BaseException | None] = asyncio.Queue()
         self._first_serves = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.outages = Outages()
-        self.standstills = StandstillRecord()
+        self.stalls = StallRecord()
         self.groups = ConnectedGroups(groups, plan, paths, metrics)
-        self.requests = Requests(clients, self.groups, plan.kevlar, incarnation, events, self.spawn, mark)
-        self.emptied = EmptiedGroups(groups, self.groups, self.requests, self._turn, plan.kevlar.hang_timeout)
+        self.requests = Dispatcher(clients, self.groups, plan.kevlar, incarnation, events, self.spawn, mark)
+        self.emptied = Drainer(groups, self.groups, self.requests, self._turn, plan.kevlar.hang_timeout)
         # Where a group has several parts, only the request itself says which one it goes to.
         early = plan.attention_parts == 1
-        self.hand_overs = HandOvers(self.requests, self.groups, HandOverRecord(metrics), early)
+        self.hand_overs = Handoffs(self.requests, self.groups, HandoffRecord(metrics), early)
         discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
-        opinions = SecondOpinions(groups, self.groups.router, self.requests, discards)
-        self.outputs = Outputs(clients, opinions, self.requests, self.hand_overs, events, self._turn)
+        opinions = Retries(groups, self.groups.router, self.requests, discards)
+        self.outputs = OutputProcessor(clients, opinions, self.requests, self.hand_overs, events, self._turn)
 
     # ---- requests ------------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class Failover:
         request = self.requests.open(message, outcome, pinned_group, call)
         key = message.routing_key if isinstance(message, TokenizedGenerateReqInput) else None
         chosen = chosen_group.get()
-        request.heir = self.groups.router.of_key(key or routing_key.get()) if chosen is None else chosen
+        request.preferred_group = self.groups.router.of_key(key or routing_key.get()) if chosen is None else chosen
         kept = None if outcome is None else outcome.kept
         if kept is not None:
             kept.made_a_request()
@@ -174,9 +174,9 @@ class Failover:
             if len(self.requests.hold) and not self.groups.router.any_serves():
                 self._worker_groups.skip_backoff()
             now = time.monotonic()
-            for standstill in self.outputs.standstills.over(now):
-                load = self.groups.router.groups.get(standstill.life.group)
-                self.standstills.add(standstill, now, 0 if load is None else load.requests)
+            for stall in self.outputs.stalls.over(now):
+                load = self.groups.router.groups.get(stall.lifecycle.group)
+                self.stalls.add(stall, now, 0 if load is None else load.requests)
             if self.groups.router.roles:
                 async with self._turn:
                     self.hand_overs.look()
@@ -185,9 +185,9 @@ class Failover:
         group, epoch = event.group, event.epoch
         channel = self.groups.channels.get(group)
         current = channel if channel is not None and channel.epoch == epoch else None
-        if isinstance(event, GroupReady) and event.life.is_over:
+        if isinstance(event, GroupReady) and event.lifecycle.is_over:
             self.outages.lost(group, time.monotonic())
-            logger.error("%s was lost before it served: %s", event.life, event.life.cause)
+            logger.error("%s was lost before it served: %s", event.lifecycle, event.lifecycle.cause)
         elif isinstance(event, GroupReady):
             self.outages.ready(group, time.monotonic(), event.formed_s, event.init_info)
             try:
@@ -202,9 +202,9 @@ class Failover:
             await self._lost(current, event)
         else:
             if isinstance(event, GroupSuspect):
-                logger.warning("%s is suspect: %s; others are preferred", current.life, event.why)
+                logger.warning("%s is suspect: %s; others are preferred", current.lifecycle, event.why)
             elif isinstance(event, GroupTrusted):
-                logger.info("%s is trusted again", current.life)
+                logger.info("%s is trusted again", current.lifecycle)
             self.route()
 
     def route(self) -> None:
@@ -225,7 +225,7 @@ class Failover:
             return
         if channel.closed:
             return
-        channel.token_line = partial(self.outputs.token_line, channel)
+        channel.token_sink = partial(self.outputs.token_sink, channel)
         self.spawn(self._receive(channel))
         # The group may still run requests of a frontend that died. Their clients are gone.
         self.groups.send(channel, self.requests.abort_of_all(AbortReq(abort_all=True)))
@@ -233,14 +233,14 @@ class Failover:
 
     def check_again(self, channel: Channel) -> None:
         """Take a group out of service until the clients' side has found that it has all changes."""
-        channel.life.leave()
+        channel.lifecycle.leave()
         self.route()
         self.spawn(self._let_serve(channel))
 
     async def _let_serve(self, channel: Channel) -> None:
         group, epoch = channel.group, channel.epoch
         reason = await self._clients.prepare_group(channel)
-        if channel.life.is_over:
+        if channel.lifecycle.is_over:
             return
         if reason is not None:
             self._worker_groups.kill(group, epoch, reason)
@@ -248,14 +248,14 @@ class Failover:
         if (outage := self.outages.serves(group, time.monotonic())) is not None:
             logger.info("worker group %d was gone for %s", group, outage)
         # Set before the turn, because a change that is broadcast until then must reach this group, too.
-        channel.life.join()
+        channel.lifecycle.join()
         self._first_serves.set()
         async with self._turn:
             if channel.closed:
                 return
             self.route()
             serving = ", ".join(map(str, sorted(self.groups.router.groups)))
-            logger.info("%s is up to date; groups that serve: %s", channel.life, serving)
+            logger.info("%s is up to date; groups that serve: %s", channel.lifecycle, serving)
 
     async def _receive(self, channel: Channel) -> None:
         while not channel.closed:
@@ -270,7 +270,7 @@ class Failover:
 
     async def _lost(self, channel: Channel, event: GroupLost) -> None:
         """Fence the group, then move everything that it was running."""
-        if removed := channel.life.known.withheld == LEAVES:
+        if removed := channel.lifecycle.known.withheld == LEAVES:
             self.outages.forget(event.group)  # another server may get its id
         else:
             self.outages.lost(event.group, time.monotonic() - event.detect_s)
@@ -283,13 +283,15 @@ class Failover:
         # No request is to blame when an operator ended the group, when a host or its network failed, or when the group
         # has said which one it was.
         on_purpose = event.kind in ("operator", "left")
-        innocent = on_purpose or event.kind == "network" or channel.life.culprit_found
+        innocent = on_purpose or event.kind == "network" or channel.lifecycle.poison_found
         entries = self.requests.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
-        if entries or (channel.life.has_joined and not removed):
-            self.requests.go_on_elsewhere(channel, entries, channel.life.heir, event.cause, event.kind, event.detect_s)
+        if entries or (channel.lifecycle.has_joined and not removed):
+            self.requests.migrate_all(
+                channel, entries, channel.lifecycle.preferred_group, event.cause, event.kind, event.detect_s
+            )
         elif not removed:
             # The group never served, so this was no failover.
-            logger.error("%s was lost before it served: %s", channel.life, event.cause)
+            logger.error("%s was lost before it served: %s", channel.lifecycle, event.cause)
         self.route()
 
     # ---- tasks ---------------------------------------------------------------------------------------------------

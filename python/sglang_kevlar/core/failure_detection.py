@@ -14,7 +14,7 @@ import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL, LossKind
-from sglang_kevlar.observability.stalls import Doings
+from sglang_kevlar.observability.stalls import ActivityLog
 from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 #: seconds between two observations while a group is suspect; the monitor tries to keep to this
@@ -167,7 +167,7 @@ class EpochWatch:
         #: times of errors, each with the likeness of its request
         self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
         self.suspicions: tuple[str, ...] = ()
-        self.doings = Doings()
+        self.doings = ActivityLog()
 
     def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
         """The supervisor has reported. ``busy_elsewhere``: ranks of the group on other hosts are in a long step.

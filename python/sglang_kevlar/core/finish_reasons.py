@@ -6,7 +6,7 @@ from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.resume_state import CULPRIT, NON_FINITE_LOGITS
+from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS, POISON_ERR_TYPE
 
 #: Errors with status 500 that begin like this mean that the KV pool is full. The group is healthy then, and starting it
 #: anew would give it no more room.
@@ -38,9 +38,9 @@ def is_refused_resume(entry: Entry, reason: Reason) -> bool:
     return bool(entry.redirects and entry.delivered) and _aborted(reason, HTTPStatus.SERVICE_UNAVAILABLE)
 
 
-def is_culprit(reason: Reason) -> bool:
+def is_poison(reason: Reason) -> bool:
     """Whether the scheduler ends of this request, as it has found out (`worker.poison_bisect`)."""
-    return reason is not None and reason.get("err_type") == CULPRIT
+    return reason is not None and reason.get("err_type") == POISON_ERR_TYPE
 
 
 def _aborted(reason: Reason, status: HTTPStatus) -> bool:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END, EpochWatch
-from sglang_kevlar.core.prefix_index import PromptMemory
+from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.weights_name import CHANGING
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ Half = Literal["", "prefill", "decode"]
 Shown = Literal["starting", "ready", "suspect", "down", "draining"]
 
 
-class GroupLife:
+class GroupLifecycle:
     """One life of a group.
 
     The `GroupTable` that has the group begins and ends it. In between `core.failover` lets it join and serve.
@@ -58,15 +58,15 @@ class GroupLife:
         #: whether it is being emptied to get other weights (`weights.rolling_update`)
         self.taken = False
         #: the group that kept this one's shadow when this one ended
-        self.heir: int | None = None
+        self.preferred_group: int | None = None
         #: whether a client has got a token from this life
         self.has_delivered = False
         #: whether the group has found the request of which it ends, so that no other is to blame
-        self.culprit_found = False
+        self.poison_found = False
         #: of a server that makes answers: those whose KV has come to it, and so will
-        self.partners: set[GroupLife] = set()
+        self.partners: set[GroupLifecycle] = set()
         #: what it has probably cached
-        self.prompts = PromptMemory()
+        self.prompts = PrefixIndex()
 
     def __str__(self) -> str:
         return f"worker group {self.group} (epoch {self.epoch})"
@@ -169,11 +169,11 @@ class KnownGroup:
         self.withheld = ""
         self.half: Half = ""
         #: epoch 0 until the group is first heard of
-        self.life = GroupLife(self, 0, EpochWatch(args, 0.0))
+        self.lifecycle = GroupLifecycle(self, 0, EpochWatch(args, 0.0))
 
     @property
     def epoch(self) -> int:
-        return self.life.epoch
+        return self.lifecycle.epoch
 
     @property
     def draining(self) -> bool:
@@ -186,17 +186,17 @@ class KnownGroup:
 
     @property
     def shown(self) -> Shown:
-        life = self.life
-        if not life.is_ready:
-            return "down" if life.is_over else "starting"
+        lifecycle = self.lifecycle
+        if not lifecycle.is_ready:
+            return "down" if lifecycle.is_over else "starting"
         if self.draining or self.withheld:
             return "draining"
-        if life.suspicions:
+        if lifecycle.suspicions:
             return "suspect"
-        return "starting" if life.state == "joining" else "ready"
+        return "starting" if lifecycle.state == "joining" else "ready"
 
 
-def choose_serving(lives: Collection[GroupLife], wanted: int) -> None:
+def choose_serving(lives: Collection[GroupLifecycle], wanted: int) -> None:
     """Decide which of these groups get requests.
 
     All active groups serve that can, and a standby for each of the ``wanted`` ones that cannot. If none is wanted,
@@ -204,21 +204,21 @@ def choose_serving(lives: Collection[GroupLife], wanted: int) -> None:
     only when no other is left: on a machine with too little CPU, all groups may be suspect at once. A server that does
     only half of each request serves while one for the other half does.
     """
-    able: dict[tuple[str, bool], list[GroupLife]] = {}
-    for life in lives:
-        if life.is_up_to_date and not life.is_emptied:
-            able.setdefault((life.weights, life.known.half == "prefill"), []).append(life)
-    serving: set[GroupLife] = set()
+    able: dict[tuple[str, bool], list[GroupLifecycle]] = {}
+    for lifecycle in lives:
+        if lifecycle.is_up_to_date and not lifecycle.is_emptied:
+            able.setdefault((lifecycle.weights, lifecycle.known.half == "prefill"), []).append(lifecycle)
+    serving: set[GroupLifecycle] = set()
     for fit in able.values():
-        can = [life for life in fit if not life.suspicions] or fit
-        active = [life for life in can if life.known.role == "active"]
-        standby = [life for life in can if life.known.role == "standby"]
+        can = [lifecycle for lifecycle in fit if not lifecycle.suspicions] or fit
+        active = [lifecycle for lifecycle in can if lifecycle.known.role == "active"]
+        standby = [lifecycle for lifecycle in can if lifecycle.known.role == "standby"]
         serving |= {*active, *standby[: max(0, (wanted or len(fit)) - len(active))]}
-    paired = {life for life in serving if life.partners & serving}
-    paired |= {partner for life in paired for partner in life.partners}
-    serving = {life for life in serving if not life.known.half or life in paired}
-    for life in lives:
-        if life.serves and life not in serving:
-            life.rest()
-        elif not life.serves and life in serving:
-            life.serve()
+    paired = {lifecycle for lifecycle in serving if lifecycle.partners & serving}
+    paired |= {partner for lifecycle in paired for partner in lifecycle.partners}
+    serving = {lifecycle for lifecycle in serving if not lifecycle.known.half or lifecycle in paired}
+    for lifecycle in lives:
+        if lifecycle.serves and lifecycle not in serving:
+            lifecycle.rest()
+        elif not lifecycle.serves and lifecycle in serving:
+            lifecycle.serve()

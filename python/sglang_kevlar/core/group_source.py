@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class ChannelFull(Exception):
+class ChannelFullError(Exception):
     """The group does not read its input, so the message was not sent."""
 
 
-class CannotSend(Exception):
+class CannotSendError(Exception):
     """This message cannot be sent to this kind of group. The text says why."""
 
 
-class TokenLine(Protocol):
+class TokenSink(Protocol):
     """The short way of a request's tokens to its client."""
 
     def give(self, text: str, tokens: Sequence[int], behind: int) -> bool:
@@ -54,10 +54,10 @@ class Channel:
     #: whether the group is reached over a network, and its epochs are counted by this frontend alone
     remote = False
 
-    def __init__(self, life: GroupLife, place: Place) -> None:
-        self.life = life
-        self.group = life.group
-        self.epoch = life.epoch
+    def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
+        self.lifecycle = lifecycle
+        self.group = lifecycle.group
+        self.epoch = lifecycle.epoch
         self.place = place
         #: what the group can do with KV of other groups
         self.kv = KvEnd(launch="")
@@ -65,14 +65,14 @@ class Channel:
         self.received = 0
         self.closed = False
         #: the short way of a request's tokens, by the id of its attempt; None while there is none
-        self.token_line: Callable[[str], TokenLine | None] = lambda _: None
+        self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
 
     async def connected(self) -> bool:
         """Wait until the group can be sent to, for a limited time. Returns whether it can."""
         raise NotImplementedError
 
     def send(self, message: Any) -> None:
-        """Raises ChannelFull if the group does not read, or CannotSend. A closed channel sends nothing."""
+        """Raises ChannelFullError if the group does not read, or CannotSendError. A closed channel sends nothing."""
         raise NotImplementedError
 
     def refusal(self, message: Any) -> str | None:
@@ -108,8 +108,8 @@ class Channel:
 class QueuedChannel(Channel):
     """A channel for groups whose messages come one by one: whoever receives a message calls `put`."""
 
-    def __init__(self, life: GroupLife, place: Place) -> None:
-        super().__init__(life, place)
+    def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
+        super().__init__(lifecycle, place)
         self._waiting: deque[Any] = deque()
         self._arrived = asyncio.Event()
 
@@ -200,7 +200,7 @@ class GroupSource:
                 "state": g.shown,
                 "epoch": g.epoch,
                 "pids": processes({}),
-                "cause": g.life.cause or "; ".join(g.life.suspicions),
+                "cause": g.lifecycle.cause or "; ".join(g.lifecycle.suspicions),
                 "retry_in": 0.0,
                 **self.describe(g),
             }

@@ -17,8 +17,8 @@ from sglang_kevlar.core.group_source import Channel, GroupSource
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.kv.persistent.memory import disown
 from sglang_kevlar.observability.metrics import shadow_gauges
-from sglang_kevlar.router.external.source import PlainServers
-from sglang_kevlar.runtime.monitor.local_groups import GroupsOfThisHost
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 
 
 class WorkerGroups:
@@ -30,14 +30,14 @@ class WorkerGroups:
         paths: Paths,
         on_event: Callable[[Event], None],
         identity: Identity | None = None,
-        plain: PlainServers | None = None,
+        plain: ExternalWorkers | None = None,
     ) -> None:
         """``on_event`` is called with each change of a group. ``identity`` is this frontend's, if it has peers.
         ``plain``: plain SGLang servers."""
         self._paths = paths
         self._ranks = plan.ranks
         self._ranks_of_each = plan.tp_size * plan.pp_size
-        self._here = GroupsOfThisHost(plan, paths, on_event)
+        self._here = LocalGroups(plan, paths, on_event)
         self._sources: list[GroupSource] = [self._here]
         #: None without --listen: then no group of another host can join
         self.sessions = GroupSessions(plan, on_event, identity) if plan.kevlar.listen is not None else None
@@ -89,9 +89,9 @@ class WorkerGroups:
     def skip_backoff(self) -> None:
         """Requests wait and no group serves. Let the groups of this host restart at once that had delivered tokens."""
         for known in self._here.table.groups.values():
-            life = known.life
-            if life.is_over and life.has_delivered:
-                order = life.kill or KillGroupMessage(life.group, life.epoch, life.cause, "report")
+            lifecycle = known.lifecycle
+            if lifecycle.is_over and lifecycle.has_delivered:
+                order = lifecycle.kill or KillGroupMessage(lifecycle.group, lifecycle.epoch, lifecycle.cause, "report")
                 self._here.end(msgspec.structs.replace(order, urgent=True))
 
     def let_go(self, group: int) -> None:

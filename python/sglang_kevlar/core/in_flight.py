@@ -15,20 +15,20 @@ from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.weights_name import WeightsName
-from sglang_kevlar.kv.disaggregation.transfer_paths import KvWay
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
 from sglang_kevlar.kv.persistent.request_context import context_of
 from sglang_kevlar.server import media
 from sglang_kevlar.worker.messages import CopyKvEarlyReq, TransferKvReq, as_resumed
 
 if TYPE_CHECKING:
-    from sglang_kevlar.core.retry import Doubt
+    from sglang_kevlar.core.retry import PendingRetry
     from sglang_kevlar.router.external.worker_meta import WorkerMeta
-    from sglang_kevlar.server.fast_path import DirectLine
+    from sglang_kevlar.server.fast_path import FastPathWriter
 
 TokenizedRequest: TypeAlias = TokenizedGenerateReqInput | TokenizedEmbeddingReqInput
 
 
-class TextMismatch(Exception):
+class TextMismatchError(Exception):
     """The new group of a moved request decoded the earlier tokens to another text. So the text cannot go on exactly."""
 
 
@@ -86,11 +86,11 @@ class InFlight:
         self.outcome = outcome
         #: the way of its tokens past the endpoint, or None, and its part that belongs to the attempt
         self.direct = None if outcome is None else outcome.direct
-        self.line: DirectLine | None = None
+        self.line: FastPathWriter | None = None
         self.call: Call | None = None
         self.abort_requested = False
         #: the group that has the shadow of this request's KV, after the request's own group was lost
-        self.heir: int | None = None
+        self.preferred_group: int | None = None
         #: True when the last output has come. The client may use the request's id again from then on.
         self.ended = False
         #: When the client got its last token (monotonic time). None if this request's latency is not measured.
@@ -108,7 +108,7 @@ class InFlight:
         #: how often its KV could not be copied for a hand-over
         self.failed_copies = 0
         #: set when a group has failed this request, which another one then tries
-        self.doubt: Doubt | None = None
+        self.doubt: PendingRetry | None = None
         #: the fields of ``meta_info`` that external workers have sent; None before the first
         self.worker_meta: WorkerMeta | None = None
         #: the groups whose queues were full for this request
@@ -178,7 +178,7 @@ class InFlight:
         custom = self.message.sampling_params.custom_params
         return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)
 
-    def copy_early(self, way: KvWay, source: str) -> CopyKvEarlyReq | TransferKvReq | None:
+    def copy_early(self, way: KvPath, source: str) -> CopyKvEarlyReq | TransferKvReq | None:
         """What tells another group to copy the KV of this request before the request comes.
 
         None if a group can only find that KV with the request itself. ``source``: where SGLang's transfer is asked for
@@ -198,17 +198,17 @@ class InFlight:
         """The part of ``text`` that the client does not have yet. ``delivered`` is the text that the client has.
 
         The detokenizer of the new group decodes a resumed request from its first token on, so it sends the earlier text
-        again, in one or several parts. Raises TextMismatch if that text differs from ``delivered``.
+        again, in one or several parts. Raises TextMismatchError if that text differs from ``delivered``.
         """
         if self._replayed is None:
             return text
         self._replayed += text
         if len(self._replayed) < len(delivered):
             if not delivered.startswith(self._replayed):
-                raise TextMismatch
+                raise TextMismatchError
             return ""
         if not self._replayed.startswith(delivered):
-            raise TextMismatch
+            raise TextMismatchError
         rest = self._replayed[len(delivered) :]
         self._replayed = None
         return rest

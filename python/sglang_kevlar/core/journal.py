@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.resumability import Fate
+from sglang_kevlar.core.resumability import RecoveryMode
 from sglang_kevlar.core.resume_state import MOVED, ResumeState
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
@@ -272,7 +272,7 @@ class Journal:
 
     def hand_over(self, entry: Entry) -> None:
         """End an attempt whose group has computed the prompt. The request goes on in another group."""
-        assert entry.attempt is not None and entry.delivered and self.may_go_on_elsewhere(entry)
+        assert entry.attempt is not None and entry.delivered and self.is_migratable(entry)
         self._end_attempt(entry)
         entry.hand_overs += 1
         entry.ever_started = True
@@ -343,7 +343,7 @@ class Journal:
             )
         if entry.redirects - entry.planned_moves > args.max_redirects:
             return Refusal("redirect_limit", f"request {rid}: moved {args.max_redirects} times, the limit")
-        if self.may_go_on_elsewhere(entry):
+        if self.is_migratable(entry):
             return None
         if entry.bound_to is not None:
             why = f"worker group {entry.bound_to} was lost, and with it the request's session"
@@ -355,16 +355,18 @@ class Journal:
             )
         return Refusal("not_continuable", f"request {rid}: {why}")
 
-    def fate(self, entry: Entry) -> Fate:
+    def fate(self, entry: Entry) -> RecoveryMode:
         """What becomes of a request if its group is lost now, although the request itself did nothing wrong."""
         if entry.bound_to is not None:
-            return Fate.ERROR
+            return RecoveryMode.ERROR
         if not entry.delivered:
-            return Fate.FROM_START
-        return Fate.EXACTLY if entry.not_continuable is None and self.serves(entry.weights) else Fate.ERROR
+            return RecoveryMode.FROM_START
+        return (
+            RecoveryMode.EXACTLY if entry.not_continuable is None and self.serves(entry.weights) else RecoveryMode.ERROR
+        )
 
-    def may_go_on_elsewhere(self, entry: Entry) -> bool:
-        return self.fate(entry) is not Fate.ERROR
+    def is_migratable(self, entry: Entry) -> bool:
+        return self.fate(entry) is not RecoveryMode.ERROR
 
     def _end_attempt(self, entry: Entry) -> None:
         if entry.attempt is not None:

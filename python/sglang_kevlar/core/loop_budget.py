@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 
-class Gate:
+class PerTickLimiter:
     """Lets so many pass in one turn of the event loop. The others wait, and pass in the order in which they came."""
 
     def __init__(self, at_once: int) -> None:

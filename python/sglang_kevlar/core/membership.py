@@ -16,7 +16,7 @@ import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_HANGS, EpochWatch, Loss, Observation
-from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
 
 
@@ -24,7 +24,7 @@ from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupRepo
 class GroupReady:
     """The processes of a group are ready. The other events name the life by its group and epoch."""
 
-    life: GroupLife
+    lifecycle: GroupLifecycle
     #: upstream's Scheduler.get_init_info of rank 0
     init_info: dict[str, object]
     #: as in `GroupReportMessage`, like ``formed`` and ``formed_s``
@@ -34,11 +34,11 @@ class GroupReady:
 
     @property
     def group(self) -> int:
-        return self.life.group
+        return self.lifecycle.group
 
     @property
     def epoch(self) -> int:
-        return self.life.epoch
+        return self.lifecycle.epoch
 
 
 class GroupLost(msgspec.Struct, frozen=True):
@@ -96,21 +96,21 @@ class GroupTable(Generic[G]):
         """The next epoch of a group has begun, and is ready. ``init_info``: see `GroupReady`."""
         events = self.ends(g, g.epoch, Loss("report", f"superseded by epoch {g.epoch + 1}", now), now)
         self._begin(g, g.epoch + 1, now)
-        g.life.become_ready()
-        return [*events, GroupReady(g.life, init_info)]
+        g.lifecycle.become_ready()
+        return [*events, GroupReady(g.lifecycle, init_info)]
 
     def ends(self, g: G, epoch: int, loss: Loss, now: float) -> list[Event]:
         """An epoch is over by itself. Nothing happens if it was given up before."""
-        return self._lose(g, loss, now, kill=False) if g.epoch == epoch and g.life.is_ready else []
+        return self._lose(g, loss, now, kill=False) if g.epoch == epoch and g.lifecycle.is_ready else []
 
     def on_internal_error(
         self, group: int, epoch: int, now: float, likeness: frozenset[Hashable] = frozenset()
     ) -> list[Event]:
         """The group failed a request that another group answered (see `EpochWatch.on_internal_error`)."""
         g = self.groups.get(group)
-        if g is None or epoch != g.epoch or not g.life.is_ready:
+        if g is None or epoch != g.epoch or not g.lifecycle.is_ready:
             return []
-        loss = g.life.watch.on_internal_error(now, likeness)
+        loss = g.lifecycle.watch.on_internal_error(now, likeness)
         return [] if loss is None else self._lose(g, loss, now)
 
     def declare_lost(
@@ -118,44 +118,44 @@ class GroupTable(Generic[G]):
     ) -> list[Event]:
         """The frontend or the operator gives an epoch up. Nothing happens if that epoch is over already."""
         g = self.groups.get(group)
-        if g is None or epoch != g.epoch or g.life.is_over:
+        if g is None or epoch != g.epoch or g.lifecycle.is_over:
             return []
         return self._lose(g, Loss(kind, cause, now), now, planned=planned)
 
     def _begin(self, g: G, epoch: int, now: float, cause: str = "") -> None:
-        assert not g.life.is_ready, f"{g.life} has not ended"
-        g.life = GroupLife(g, epoch, EpochWatch(self._args, now), cause)
+        assert not g.lifecycle.is_ready, f"{g.lifecycle} has not ended"
+        g.lifecycle = GroupLifecycle(g, epoch, EpochWatch(self._args, now), cause)
 
     def _on_phase(self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float) -> list[Event]:
         """The group itself says in which phase its current epoch is."""
         if phase in ("down", "stopped"):
             cause = cause or ("shut down" if phase == "stopped" else "reported down")
             return self._lose(g, Loss(kind or "report", cause, now), now, kill=False)
-        if g.life.is_over:
+        if g.lifecycle.is_over:
             # The order to kill this epoch may have been lost.
-            return [g.life.kill or KillGroupMessage(g.id, g.epoch, g.life.cause, "report")]
+            return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
         return []
 
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
-        if g.life.is_ready:
+        if g.lifecycle.is_ready:
             events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, max(0.0, now - loss.since)))
-        g.life.end(loss.cause)
+        g.lifecycle.end(loss.cause)
         if kill:
-            g.life.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)
-            events.append(g.life.kill)
+            g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)
+            events.append(g.lifecycle.kill)
         return events
 
     def _tell_suspicion(self, g: G) -> list[Event]:
         """Tell when a group has become suspect or held up, or is no more."""
-        life = g.life
-        if not life.is_ready or life.told == (told := (bool(life.suspicions), life.held_up)):
+        lifecycle = g.lifecycle
+        if not lifecycle.is_ready or lifecycle.told == (told := (bool(lifecycle.suspicions), lifecycle.held_up)):
             return []
-        life.told = told
-        if not life.suspicions:
+        lifecycle.told = told
+        if not lifecycle.suspicions:
             return [GroupTrusted(g.id, g.epoch)]
-        return [GroupSuspect(g.id, g.epoch, "; ".join(life.suspicions), life.held_up)]
+        return [GroupSuspect(g.id, g.epoch, "; ".join(lifecycle.suspicions), lifecycle.held_up)]
 
 
 class Group(KnownGroup):
@@ -166,7 +166,7 @@ class Group(KnownGroup):
 
     def retry_in(self, now: float) -> float:
         """Seconds until the supervisor starts the next epoch; 0 when it does not wait."""
-        return max(0.0, self.retry_at - now) if self.life.is_over else 0.0
+        return max(0.0, self.retry_at - now) if self.lifecycle.is_over else 0.0
 
 
 class GroupMembership(GroupTable[Group]):
@@ -186,21 +186,21 @@ class GroupMembership(GroupTable[Group]):
         if report.epoch < g.epoch:
             return events
         if report.epoch > g.epoch:
-            if g.life.is_ready:
+            if g.lifecycle.is_ready:
                 # The supervisor went on to the next epoch, so the processes of this one are dead. Kill what might live.
                 events += self._lose(g, Loss("report", f"superseded by epoch {report.epoch}", now), now)
             self._begin(g, report.epoch, now, report.cause)
             g.retry_at = 0.0
-        g.life.watch.on_report(report.busy_elsewhere, report.suspicions_elsewhere)
+        g.lifecycle.watch.on_report(report.busy_elsewhere, report.suspicions_elsewhere)
         events += self._on_phase(g, report.phase, report.cause, report.kind, now)
         if report.phase in ("down", "stopped"):
             g.retry_at = now + report.retry_in
-        elif not g.life.is_over and gone:
+        elif not g.lifecycle.is_over and gone:
             events += self._lose(g, Loss("exit", f"{', '.join(sorted(gone))} exited", now), now)
-        elif g.life.state == "starting" and report.phase == "ready":
-            g.life.become_ready()
+        elif g.lifecycle.state == "starting" and report.phase == "ready":
+            g.lifecycle.become_ready()
             init_info, endpoints = report.init_info or {}, report.shadow_endpoints
-            events.append(GroupReady(g.life, init_info, endpoints, report.formed, report.formed_s))
+            events.append(GroupReady(g.lifecycle, init_info, endpoints, report.formed, report.formed_s))
         return events
 
     def on_process_exit(self, group: int, epoch: int, name: str, now: float) -> list[Event]:
@@ -208,7 +208,7 @@ class GroupMembership(GroupTable[Group]):
         g = self.groups[group]
         if epoch != g.epoch:
             return []
-        if g.life.is_over:
+        if g.lifecycle.is_over:
             if name == SUPERVISOR:
                 g.retry_at = now
             return []
@@ -217,12 +217,12 @@ class GroupMembership(GroupTable[Group]):
     def on_observation(self, group: int, epoch: int, obs: Observation, now: float) -> list[Event]:
         g = self.groups[group]
         # The supervisor has the deadline of a start, so a group that starts is not judged here.
-        if epoch != g.epoch or not g.life.is_ready:
+        if epoch != g.epoch or not g.lifecycle.is_ready:
             return []
-        loss = g.life.watch.observe(obs, now)
+        loss = g.lifecycle.watch.observe(obs, now)
         return self._tell_suspicion(g) if loss is None else self._lose(g, loss, now)
 
     def needs_another_supervisor(self, group: int, now: float) -> bool:
         """Look at a group that does not serve. Returns whether its supervisor hangs, so that nobody can start it."""
-        life = self.groups[group].life
-        return not life.is_ready and life.watch.silent_for(now) > SUPERVISOR_HANGS
+        lifecycle = self.groups[group].lifecycle
+        return not lifecycle.is_ready and lifecycle.watch.silent_for(now) > SUPERVISOR_HANGS

@@ -13,7 +13,7 @@ from sglang_kevlar.observability.metrics import FailureKind
 from sglang_kevlar.streams.resumable.progress import Progress
 
 if TYPE_CHECKING:
-    from sglang_kevlar.server.fast_path import DirectStream
+    from sglang_kevlar.server.fast_path import FastPathStream
 
 #: key of the `RequestOutcome` in the ASGI scope
 SCOPE_KEY = "kevlar"
@@ -33,7 +33,7 @@ class Failure:
     retry_after: int | None = None
 
 
-class Refused(Exception):
+class RefusedError(Exception):
     """A request is refused. ``failure`` goes to the client."""
 
     def __init__(self, status: int, message: str, retry_after: int | None = None) -> None:
@@ -74,7 +74,7 @@ class RequestOutcome:
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: Progress | None = None
     #: the way of its tokens past the endpoint, if the endpoint has nothing to do with them
-    direct: DirectStream | None = None
+    direct: FastPathStream | None = None
 
     def fail(self, failure: Failure) -> bool:
         """Note a failure. Only the first one counts.

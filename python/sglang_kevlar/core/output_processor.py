@@ -13,40 +13,40 @@ from sglang.srt.constants import HEALTH_CHECK_RID_PREFIX
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.core.dispatcher import Requests
-from sglang_kevlar.core.finish_reasons import is_culprit, is_refused_resume
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.in_flight import InFlight, TextMismatch
+from sglang_kevlar.core.in_flight import InFlight, TextMismatchError
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.outcome import Failure
-from sglang_kevlar.core.response_sink import BatchOutput, ClientSide
-from sglang_kevlar.core.retry import SecondOpinions
-from sglang_kevlar.kv.disaggregation.handoff import HandOvers
+from sglang_kevlar.core.response_sink import BatchOutput, ResponseSink
+from sglang_kevlar.core.retry import Retries
+from sglang_kevlar.kv.disaggregation.handoff import Handoffs
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import FailureKind
-from sglang_kevlar.observability.stalls import LEAST, Standstills
+from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
 from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
 from sglang_kevlar.router.external.worker_meta import WorkerMeta
-from sglang_kevlar.server.fast_path import DirectLine
+from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.streams.resumable import messages
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import CopiedKvOutput, StartedReqOutput
 
-#: Upstream silently skips outputs under such an id, so `Outputs` gives this id to what a fenced attempt sends.
+#: Upstream silently skips outputs under such an id, so `OutputProcessor` gives this id to what a fenced attempt sends.
 FENCED_RID = f"{HEALTH_CHECK_RID_PREFIX}_FENCED"
 
 
-class Outputs:
+class OutputProcessor:
     """Gives clients what the groups send, and what another frontend recorded of a request that it no longer serves."""
 
     def __init__(
         self,
-        clients: ClientSide,
-        opinions: SecondOpinions,
-        requests: Requests,
-        hand_overs: HandOvers,
+        clients: ResponseSink,
+        opinions: Retries,
+        requests: Dispatcher,
+        hand_overs: Handoffs,
         events: FailoverEvents,
         turn: asyncio.Lock,
     ) -> None:
@@ -58,7 +58,7 @@ class Outputs:
         #: see `core.failover`. `handle` is called with the lock held, `replay` takes it.
         self._turn = turn
         self.latency = RollingLatency()
-        self.standstills = Standstills(self._usual_gap)
+        self.stalls = StallDetector(self._usual_gap)
 
     async def handle(self, channel: Channel, message: Any) -> None:
         """Act on one message of a group."""
@@ -67,8 +67,8 @@ class Outputs:
             await self._deliver(channel, message)
         elif isinstance(message, AbortReq):
             entry = self._requests.journal.accept(message.rid or "", channel.group, channel.epoch)
-            if entry is not None and is_culprit(message.finished_reason):
-                channel.life.culprit_found = True
+            if entry is not None and is_poison(message.finished_reason):
+                channel.lifecycle.poison_found = True
                 culprit = self._requests.in_flight[entry.rid]
                 told = str(message.finished_reason["message"]).replace(message.rid, entry.rid)
                 self._requests.culprits.add(culprit.message, told, time.monotonic())
@@ -129,9 +129,9 @@ class Outputs:
             request = self._requests.in_flight[entry.rid]
             try:
                 since = request.waits_since
-                if since is not None and now - since > LEAST and entry.had_token:
+                if since is not None and now - since > STALL_MIN_S and entry.had_token:
                     new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
-                    self.standstills.went_on(channel.life, entry.rid, since, now, new, retracted)
+                    self.stalls.went_on(channel.lifecycle, entry.rid, since, now, new, retracted)
                 line = request.line
                 if (
                     line is not None
@@ -154,13 +154,13 @@ class Outputs:
                     request.direct.close()
                 if not entry.had_token:
                     begun.append(request)
-                    channel.life.has_delivered |= request.waits_since is not None  # or it is a health probe
+                    channel.lifecycle.has_delivered |= request.waits_since is not None  # or it is a health probe
                 self._write_down(request, batch, i, now)
                 batch.rids[i] = entry.rid
-                # Until a retry has settled its doubt, its outputs have to pass `SecondOpinions`.
+                # Until a retry has settled its doubt, its outputs have to pass `Retries`.
                 is_watched = request.replaying or (request.doubt is not None and not request.doubt.settled)
                 if request.direct is not None and request.line is None and not is_watched:
-                    request.line = DirectLine(
+                    request.line = FastPathWriter(
                         self._requests.journal, request, request.direct, self.latency, self._clients.count_tokens
                     )
                 kept = None if request.outcome is None else request.outcome.kept
@@ -169,7 +169,7 @@ class Outputs:
                 if reason is not None:
                     request.ended = True
                     ended.append(entry)
-            except TextMismatch:
+            except TextMismatchError:
                 mismatched.append(request)
                 batch.rids[i] = FENCED_RID
             except Exception as error:
@@ -197,7 +197,7 @@ class Outputs:
         gap = self.latency.rolling(now)["inter_token_ms"]["p50"]
         return float("inf") if gap is None else gap / 1e3
 
-    def token_line(self, channel: Channel, wire_rid: str) -> DirectLine | None:
+    def token_sink(self, channel: Channel, wire_rid: str) -> FastPathWriter | None:
         """The short way of an attempt's tokens. None if its endpoint takes part, and before its first token."""
         entry = self._requests.journal.accept(wire_rid, channel.group, channel.epoch)
         return None if entry is None else self._requests.in_flight[entry.rid].line
@@ -212,7 +212,7 @@ class Outputs:
         self._requests.refuse(request, Failure(500, message, kind))
 
     def _write_down(self, request: InFlight, batch: BatchOutput, i: int, now: float) -> None:
-        """Write output ``i`` of a batch into the journal. Raises TextMismatch, see `InFlight.new_text`."""
+        """Write output ``i`` of a batch into the journal. Raises TextMismatchError, see `InFlight.new_text`."""
         entry = request.entry
         if isinstance(batch, BatchEmbeddingOutput):
             return
@@ -267,7 +267,7 @@ class Outputs:
                         return
                     try:
                         batch = messages.read(message)
-                    except wire.NotForNetwork as problem:
+                    except wire.NotEncodableError as problem:
                         why = f"request {rid}: what its frontend recorded of it cannot be used: {problem}"
                         requests.refuse(request, Failure(500, why, "not_continuable"))
                         return

@@ -17,7 +17,7 @@ REMEMBERED = 300.0
 MOST = 1000
 
 
-class Culprits:
+class PoisonCache:
     """Of one frontend. While there are none, it costs nothing."""
 
     def __init__(self) -> None:

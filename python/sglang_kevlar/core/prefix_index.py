@@ -18,7 +18,7 @@ MOST_BLOCKS = 32_768
 ORDINARY = "\0\0"
 
 
-class PromptMemory:
+class PrefixIndex:
     def __init__(self) -> None:
         self.blocks: OrderedDict[int, None] = OrderedDict()
 

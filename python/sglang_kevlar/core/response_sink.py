@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 BatchOutput: TypeAlias = BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput
 
 
-class ClientSide(Protocol):
+class ResponseSink(Protocol):
     """What `core.failover` tells the clients' side.
 
     `KevlarTokenizerManager` implements it, and tests have fakes.

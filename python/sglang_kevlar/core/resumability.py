@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Protocol
 
 
-class Fate(StrEnum):
+class RecoveryMode(StrEnum):
     #: The moved answer is the one that the client would have got: in float32, and in half precision where its KV is
     #: found.
     EXACTLY = "continued exactly"
@@ -75,7 +75,7 @@ _LEFT_BEHIND: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], .
 #: What a plain SGLang server does not share with another one: fields of requests that ask for it. With these, too, no
 #: other server goes on once their client has a token. `router.external.continuation` decides about all other requests
 #: there.
-ONLY_IN_PLAIN_SERVER = (
+NOT_RESUMABLE_ON_EXTERNAL_WORKER = (
     "return_hidden_states",
     "return_routed_experts",
     "return_indexer_topk",
@@ -83,6 +83,6 @@ ONLY_IN_PLAIN_SERVER = (
 )
 
 
-def why_left_behind(request: GenerateRequest, model: ModelFacts = ModelFacts()) -> str | None:
+def non_resumable_reason(request: GenerateRequest, model: ModelFacts = ModelFacts()) -> str | None:
     """Why no other group could go on with a request that generates, as half a sentence; None if one could."""
     return next((why for why, applies in _LEFT_BEHIND if applies(request, model)), None)

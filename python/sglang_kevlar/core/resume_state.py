@@ -9,7 +9,7 @@ import msgspec
 #: the wire id of a request ends like this if another group had accepted the request before
 MOVED = "+;"
 #: the type of the error with which a group tells that a request ends the scheduler that computes it
-CULPRIT = "culprit"
+POISON_ERR_TYPE = "culprit"
 #: ``err_type`` of a request that a scheduler has ended because its logits were NaN or infinite
 NON_FINITE_LOGITS = "NonFiniteLogits"
 

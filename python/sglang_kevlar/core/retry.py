@@ -19,7 +19,7 @@ from http import HTTPStatus
 
 from sglang.srt.managers.io_struct import BatchEmbeddingOutput
 
-from sglang_kevlar.core.dispatcher import Requests
+from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass
-class Doubt:
+class PendingRetry:
     """A failure whose cause is not known yet."""
 
     group: int
@@ -49,8 +49,8 @@ class Doubt:
     settled: bool = False
 
 
-class SecondOpinions:
-    def __init__(self, groups: WorkerGroups, router: RequestRouter, requests: Requests, discards: KvDiscards) -> None:
+class Retries:
+    def __init__(self, groups: WorkerGroups, router: RequestRouter, requests: Dispatcher, discards: KvDiscards) -> None:
         self._groups = groups
         self._router = router
         self._requests = requests
@@ -91,7 +91,7 @@ class SecondOpinions:
         entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
         # The latency of a health probe is not measured. It asks about its own group.
-        if request.waits_since is None or not self._requests.journal.may_go_on_elsewhere(entry):
+        if request.waits_since is None or not self._requests.journal.is_migratable(entry):
             return False
         serving = self._router.having(self._requests.weights_for(entry))
         others = [group for group in serving if group != attempt.group]
@@ -105,12 +105,14 @@ class SecondOpinions:
         said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
         logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
         at_once = not (entry.had_token or tokens)
-        request.doubt = Doubt(attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens)
+        request.doubt = PendingRetry(
+            attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens
+        )
         self._requests.take_away(entry)
         self._requests.move(request, target)
         return True
 
-    def _judge(self, request: InFlight, doubt: Doubt, tokens: array[int], reason: Reason) -> None:
+    def _judge(self, request: InFlight, doubt: PendingRetry, tokens: array[int], reason: Reason) -> None:
         if is_non_finite(doubt.reason):
             self._judge_kv(request, doubt, tokens)
             return
@@ -120,7 +122,7 @@ class SecondOpinions:
             doubt.settled = True
             self._groups.on_internal_error(doubt.group, doubt.epoch, request.likeness)
 
-    def _judge_kv(self, request: InFlight, doubt: Doubt, tokens: array[int]) -> None:
+    def _judge_kv(self, request: InFlight, doubt: PendingRetry, tokens: array[int]) -> None:
         entry, position = request.entry, len(doubt.output_ids)
         if len(entry.delivered) + len(tokens) <= position:
             return

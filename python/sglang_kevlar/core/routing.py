@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from random import Random
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.group_lifecycle import GroupLife
-from sglang_kevlar.core.prefix_index import PromptMemory
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.kv.disaggregation.roles import Role, fit_for
 from sglang_kevlar.worker.dp_rank_choice import much_busier
@@ -29,20 +29,20 @@ _USUAL = KevlarArgs()
 class GroupLoad:
     """What is in flight on one group. The frontend counts it itself, so it is never out of date."""
 
-    life: GroupLife
+    lifecycle: GroupLifecycle
     #: how many tokens of KV the group can hold (upstream's max_total_num_tokens)
     capacity_tokens: int
     requests: int = 0
     tokens: int = 0
 
     @property
-    def prompts(self) -> PromptMemory:
-        return self.life.prompts
+    def prompts(self) -> PrefixIndex:
+        return self.lifecycle.prompts
 
     @property
     def all_requests(self) -> int:
         """With those of other clients."""
-        return self.requests + self.life.elsewhere
+        return self.requests + self.lifecycle.elsewhere
 
     def fits(self, tokens: int) -> bool:
         """Whether the group can hold ``tokens`` more without evicting KV that it uses."""
@@ -76,32 +76,34 @@ class RequestRouter:
     @property
     def groups(self) -> dict[int, GroupLoad]:
         """The groups that serve."""
-        return {group: load for group, load in self._loads.items() if self._serves(load.life)}
+        return {group: load for group, load in self._loads.items() if self._serves(load.lifecycle)}
 
     def any_serves(self) -> bool:
-        return any(self._serves(load.life) for load in self._loads.values())
+        return any(self._serves(load.lifecycle) for load in self._loads.values())
 
-    def _serves(self, life: GroupLife) -> bool:
-        return life.serves and (life.known.half == "prefill") == self._for_prompts
+    def _serves(self, lifecycle: GroupLifecycle) -> bool:
+        return lifecycle.serves and (lifecycle.known.half == "prefill") == self._for_prompts
 
-    def add(self, life: GroupLife, capacity_tokens: int) -> None:
-        assert life.group not in self._loads, f"{life} is added twice"
-        self._loads[life.group] = GroupLoad(life, capacity_tokens)
+    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int) -> None:
+        assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
+        self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens)
 
     def remove(self, group: int) -> None:
         del self._loads[group]
 
-    def bequeath(self, group: int, heir: int) -> None:
+    def transfer_affinity(self, group: int, preferred_group: int) -> None:
         """``heir`` keeps the shadow of a group that is lost. From now on requests with the same prefixes go there."""
         lost = self._loads[group]
-        if (inherits := self.having(lost.life.weights).get(heir)) is not None:
+        if (inherits := self.having(lost.lifecycle.weights).get(preferred_group)) is not None:
             inherits.prompts.remember(lost.prompts.blocks)
 
     def having(self, weights: WeightsName, role: Role | None = None) -> dict[int, GroupLoad]:
         """The groups that serve ``weights``, and do the work of ``role`` if one is given.
         The first are all of them, except during a rolling update (`weights.rolling_plan`)."""
         loads = self._loads.items()
-        groups = {group: load for group, load in loads if self._serves(load.life) and load.life.weights == weights}
+        groups = {
+            group: load for group, load in loads if self._serves(load.lifecycle) and load.lifecycle.weights == weights
+        }
         return fit_for(role, groups, self.roles) if role is not None and self.roles else groups
 
     def choose(
@@ -112,7 +114,7 @@ class RequestRouter:
         weights: WeightsName = CHANGING,
         role: Role | None = None,
         exact: bool = False,
-        among: Collection[GroupLife] | None = None,
+        among: Collection[GroupLifecycle] | None = None,
     ) -> int | None:
         """The group for a prompt of these blocks (`block_hashes`), or None when no group serves ``weights``.
 
@@ -123,13 +125,15 @@ class RequestRouter:
         """
         groups = self.having(weights, role)
         if among is not None:
-            groups = {group: load for group, load in groups.items() if load.life in among}
+            groups = {group: load for group, load in groups.items() if load.lifecycle in among}
         if exact:
-            better = {group: load for group, load in groups.items() if load.life.known.exact and load.takes(tokens)}
+            better = {
+                group: load for group, load in groups.items() if load.lifecycle.known.exact and load.takes(tokens)
+            }
             groups = better or groups
         if not groups:
             return None
-        if any(load.life.elsewhere for load in groups.values()):
+        if any(load.lifecycle.elsewhere for load in groups.values()):
             ours = sum(load.requests for load in groups.values())
             self._usual = sum(load.tokens for load in groups.values()) / ours if ours else 1.0
         least = min(groups, key=self._busy)
@@ -184,14 +188,14 @@ class RequestRouter:
         load = self._loads[group]
         load.requests += 1
         load.tokens += tokens
-        if load.life.known.half != "decode":  # such a server gets the KV of all prompts from others
+        if load.lifecycle.known.half != "decode":  # such a server gets the KV of all prompts from others
             load.prompts.remember(blocks)
 
     def finished(self, group: int, epoch: int, tokens: int) -> None:
         """The request has left the group.
         Nothing is counted if the group is gone, or has come back as another epoch."""
         load = self._loads.get(group)
-        if load is None or load.life.epoch != epoch:
+        if load is None or load.lifecycle.epoch != epoch:
             return
         load.requests -= 1
         load.tokens -= tokens
@@ -207,7 +211,7 @@ class RequestRouter:
 
     def _busy(self, group: int) -> tuple[float, int, int]:
         load = self._loads[group]
-        return (load.tokens + load.life.elsewhere * self._usual, load.all_requests, group)
+        return (load.tokens + load.lifecycle.elsewhere * self._usual, load.all_requests, group)
 
     def _only_fits(self, group: int, other: int, tokens: int) -> bool:
         return self._loads[group].fits(tokens) and not self._loads[other].fits(tokens)

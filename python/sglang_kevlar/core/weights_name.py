@@ -1,7 +1,7 @@
 """The name of a set of model weights.
 
 `weights.update_log` names them, and a change at run time makes another name. Who has which is written in one place
-each: a group in `GroupLife.weights`, a request in `Entry.weights`. `Journal.weights` are those with which requests
+each: a group in `GroupLifecycle.weights`, a request in `Entry.weights`. `Journal.weights` are those with which requests
 begin.
 """
 

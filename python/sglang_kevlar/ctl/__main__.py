@@ -15,7 +15,7 @@ from sglang_kevlar.config.flag_table import url
 from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Moves
-from sglang_kevlar.ctl.server import Failed, Server
+from sglang_kevlar.ctl.server import CommandError, Server
 
 API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
 _EXIT_STATUS = """exit status:
@@ -127,7 +127,7 @@ def seconds(text: str) -> float:
 
 
 def run(args: argparse.Namespace) -> None:
-    """Raises Failed."""
+    """Raises CommandError."""
     server = Server(
         args.url,
         args.api_key or os.environ.get(API_KEY),
@@ -170,7 +170,7 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     try:
         run(args)
-    except Failed as failure:
+    except CommandError as failure:
         print(f"ctl: {failure}", file=sys.stderr)
         return failure.exit_status
     except KeyboardInterrupt:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from sglang_kevlar.ctl.server import Failed, Server, Unreachable
+from sglang_kevlar.ctl.server import CommandError, Server, Unreachable
 from sglang_kevlar.ctl.tables import progress
 
 Group = dict[str, Any]
@@ -41,7 +41,7 @@ class Moves:
         self._sleep = sleep
 
     def drain(self, number: int) -> None:
-        """Wait until the group runs no request. Raises Failed; the group then still takes no new requests."""
+        """Wait until the group runs no request. Raises CommandError; the group then still takes no new requests."""
         self._others_serve(self._group(number))
         self._empty(number)
 
@@ -50,23 +50,23 @@ class Moves:
         self._server.maintain(number, "undrain")
 
     def restart_all(self) -> list[dict[str, Any]]:
-        """Restart all groups. Raises Failed when one does not come back, and leaves those after it alone."""
+        """Restart all groups. Raises CommandError when one does not come back, and leaves those after it alone."""
         numbers = [int(group["id"]) for group in self._server.status()["groups"]]
         done: list[dict[str, Any]] = []
         for number in numbers:
             try:
                 done.append(self.restart(number))
-            except Failed as failure:
+            except CommandError as failure:
                 left = ", ".join(map(str, numbers[len(done) + 1 :])) or "none"
                 stopped = type(failure)(f"{failure} (restarted: {len(done)} of {len(numbers)}; left alone: {left})")
                 raise stopped from failure
         return done
 
     def restart(self, number: int) -> dict[str, Any]:
-        """Restart a group, and wait until it serves again. Raises Failed."""
+        """Restart a group, and wait until it serves again. Raises CommandError."""
         group = self._group(number)
         if group["state"] == "down":
-            raise Failed(f"group {number} is down: it starts again by itself ({group.get('cause') or '-'})")
+            raise CommandError(f"group {number} is down: it starts again by itself ({group.get('cause') or '-'})")
         has_requests = group["state"] != "starting"
         if has_requests:
             self._others_serve(group)
@@ -92,10 +92,10 @@ class Moves:
                 self._say(f"group {number}: ready, epoch {group['epoch']}, after {took:.1f} s")
                 return {"group": number, "epoch": group["epoch"], "seconds": round(took, 3)}
         cause = group.get("cause") or group.get("state") or "not in the status"
-        raise Failed(f"group {number} is not back after {self._timeout:g} s: {cause}")
+        raise CommandError(f"group {number} is not back after {self._timeout:g} s: {cause}")
 
     def roll_weights(self, model_path: str, version: str | None, load_format: str | None) -> dict[str, Any]:
-        """Wait until all groups have the new weights. Raises Failed.
+        """Wait until all groups have the new weights. Raises CommandError.
         If the wait takes too long, the update still goes on."""
         fields = {"model_path": model_path, "weight_version": version, "load_format": load_format}
         self._server.roll_weights(**fields, deadline=self._grace)  # a server of an older release knows only this name
@@ -109,9 +109,9 @@ class Moves:
                 continue
             update = now.get("weights")
             if update is None:
-                raise Failed("the frontend restarted during the update; `status` says which weights groups have")
+                raise CommandError("the frontend restarted during the update; `status` says which weights groups have")
             if update["state"] == "failed":
-                raise Failed(f"no group has the weights: {update['error']}")
+                raise CommandError(f"no group has the weights: {update['error']}")
             if update["state"] == "done":
                 for group in now["groups"]:
                     if group["state"] not in _SERVING:
@@ -122,7 +122,7 @@ class Moves:
             if doing != said:
                 self._say(doing)
                 said, waited_since = doing, self._clock()
-        raise Failed(f"nothing has changed for {self._grace + self._timeout:g} s: {said}")
+        raise CommandError(f"nothing has changed for {self._grace + self._timeout:g} s: {said}")
 
     def _empty(self, number: int) -> None:
         self._server.maintain(number, "drain", deadline=self._grace)  # see `roll_weights`
@@ -132,7 +132,7 @@ class Moves:
                 continue
             group = next((g for g in now["groups"] if g["id"] == number), None)
             if group is not None and group.get("grace_left_s", 0.0) is None:
-                raise Failed(
+                raise CommandError(
                     f"group {number} drains no more: the frontend started anew, it has joined again, or was undrained"
                 )
             running = 0 if group is None else int(group["running"])
@@ -141,7 +141,7 @@ class Moves:
                 said = running
             if not running:
                 return
-        raise Failed(
+        raise CommandError(
             f"group {number}: {running} requests still run there: they cannot be moved, or no other group serves"
         )
 
@@ -164,7 +164,7 @@ class Moves:
     def _others_serve(self, group: Group) -> None:
         others = [g for g in self._server.status()["groups"] if g["id"] != group["id"] and g["state"] in _SERVING]
         if not others and not self._force:
-            raise Failed(
+            raise CommandError(
                 f"no other group serves than {group['id']}: requests would wait until it is back, and new ones too; "
                 "--force does it all the same"
             )
@@ -174,5 +174,5 @@ class Moves:
         found: Group | None = next((group for group in groups if group["id"] == number), None)
         if found is None:
             known = ", ".join(str(group["id"]) for group in groups) or "none"
-            raise Failed(f"there is no group {number}; there are: {known}")
+            raise CommandError(f"there is no group {number}; there are: {known}")
         return found

@@ -14,19 +14,19 @@ from sglang_kevlar.runtime.processes.port_probe import open_url
 _MAX_BYTES = 16 << 20
 
 
-class Failed(Exception):
+class CommandError(Exception):
     """The command failed. The message says why."""
 
     exit_status = 1
 
 
-class Unreachable(Failed):
+class Unreachable(CommandError):
     """No server answers at this address, or it is not SGLang-Kevlar."""
 
     exit_status = 3
 
 
-class KeyRefused(Failed):
+class KeyRefused(CommandError):
     exit_status = 4
 
 
@@ -39,19 +39,19 @@ class Server:
         self._admin_key = admin_api_key or api_key
 
     def status(self) -> dict[str, Any]:
-        """Raises Failed."""
+        """Raises CommandError."""
         status = self._ask("GET", "/kevlar/status", self._key)
         if not isinstance(status, dict) or not isinstance(status.get("groups"), list):
             raise Unreachable(f"{self.url}: answers, but not as SGLang-Kevlar does")
         return status
 
     def maintain(self, group: int, action: str, **query: float) -> None:
-        """Raises Failed."""
+        """Raises CommandError."""
         asked = f"?{urllib.parse.urlencode(query)}" if query else ""
         self._ask("POST", f"/kevlar/groups/{group}/{action}{asked}", self._admin_key)
 
     def roll_weights(self, **fields: Any) -> None:
-        """Raises Failed."""
+        """Raises CommandError."""
         self._ask("POST", "/kevlar/weights", self._admin_key, json.dumps(fields).encode())
 
     def _ask(self, method: str, path: str, key: str | None, body: bytes | None = None) -> Any:
@@ -73,14 +73,14 @@ class Server:
         except ValueError as error:
             raise Unreachable(f"{self.url}: answers, but not as SGLang-Kevlar does: {error}") from error
 
-    def _refused(self, error: urllib.error.HTTPError, path: str) -> Failed:
+    def _refused(self, error: urllib.error.HTTPError, path: str) -> CommandError:
         said = _message(error)
         if error.code in (401, 403):
             return KeyRefused(f"{self.url}: the key is missing or wrong for {path.partition('?')[0]}")
         if said is None and error.code == 404:
             where = "this is no SGLang-Kevlar, or its --admin-port is another one"
             return Unreachable(f"{self.url}: has no {path.partition('?')[0]}: {where}")
-        return Failed(said or f"{self.url}: {error.code} {error.reason}")
+        return CommandError(said or f"{self.url}: {error.code} {error.reason}")
 
 
 def _message(error: urllib.error.HTTPError) -> str | None:

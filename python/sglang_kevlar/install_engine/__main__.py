@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Sequence
 
 from sglang_kevlar.install_engine import host, kernel_check, pins, torchvision_hook
-from sglang_kevlar.install_engine.pip_install import PipFailed, pip_install
+from sglang_kevlar.install_engine.pip_install import PipError, pip_install
 
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -74,10 +74,10 @@ def main(argv: Sequence[str]) -> int:
         size = "15 GB" if device == "cuda" else "2.5 GB"
         print(f"==> SGLang {args.sglang} for {device}, about {size}, into {sys.prefix}", file=sys.stderr, flush=True)
         _install(device, args.sglang)
-    except host.CannotInstall as problem:
+    except host.CannotInstallError as problem:
         print(f"error: {problem}".replace("\n", "\n       "), file=sys.stderr)
         return problem.status
-    except PipFailed as failure:
+    except PipError as failure:
         print(f"\n{failure}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

@@ -20,14 +20,14 @@ _DISK = {"cpu": 5, "cuda": 20}
 EXIT_CONFIG = 78
 
 
-class CannotInstall(Exception):
+class CannotInstallError(Exception):
     """SGLang cannot be installed here. The message says why and what to do."""
 
     #: with which the command ends
     status = 1
 
 
-class WrongDriver(CannotInstall):
+class WrongDriver(CannotInstallError):
     """The driver is too old for SGLang's packages."""
 
     status = EXIT_CONFIG
@@ -46,29 +46,29 @@ def device(new: str | None = None) -> str:
 
 
 def check(device: str, *, system: bool) -> None:
-    """Raises CannotInstall. ``system``: Python need not be in a virtual environment."""
+    """Raises CannotInstallError. ``system``: Python need not be in a virtual environment."""
     if sys.platform != "linux":
-        raise CannotInstall(f"SGLang-Kevlar runs on Linux, and this is {sys.platform}")
+        raise CannotInstallError(f"SGLang-Kevlar runs on Linux, and this is {sys.platform}")
     if not (3, 11) <= sys.version_info[:2] <= (3, 13):
         version = ".".join(map(str, sys.version_info[:2]))
-        raise CannotInstall(f"SGLang needs Python 3.11, 3.12 or 3.13, and {sys.executable} is {version}")
+        raise CannotInstallError(f"SGLang needs Python 3.11, 3.12 or 3.13, and {sys.executable} is {version}")
     if not system and not _in_environment():
-        raise CannotInstall(
+        raise CannotInstallError(
             f"{sys.executable} is in no virtual environment\n"
             "Make one, and install SGLang-Kevlar there:  python3 -m venv kevlar && . kevlar/bin/activate\n"
             f"Or install into this Python all the same, as in a container:  {COMMAND} --system"
         )
     if device == "cpu" and installed_device() == "cuda":
-        raise CannotInstall(
+        raise CannotInstallError(
             f"{sys.prefix} has SGLang for a GPU, and its packages do not work with PyTorch for CPUs\n"
             "It serves on the CPU with --device cpu. For an environment without CUDA make another one."
         )
     if importlib.util.find_spec("pip") is None:
-        raise CannotInstall(f"{sys.executable} has no pip\nInstall it:  {sys.executable} -m ensurepip")
+        raise CannotInstallError(f"{sys.executable} has no pip\nInstall it:  {sys.executable} -m ensurepip")
     packages = sysconfig.get_path("purelib")
     free = shutil.disk_usage(packages).free / 1e9
     if importlib.util.find_spec("torch") is None and free < _DISK[device]:
-        raise CannotInstall(f"{_DISK[device]} GB of disk are needed in {packages}, and {free:.1f} GB are free")
+        raise CannotInstallError(f"{_DISK[device]} GB of disk are needed in {packages}, and {free:.1f} GB are free")
 
 
 def _in_environment() -> bool:
@@ -76,7 +76,8 @@ def _in_environment() -> bool:
 
 
 def check_for_cuda(release: str) -> None:
-    """``release``: of CUDA, such as ``13.0``. A machine without a GPU may install for others. Raises CannotInstall."""
+    """``release``: of CUDA, such as ``13.0``. A machine without a GPU may install for others. Raises
+    CannotInstallError."""
     if driver.lists_gpu() and (problem := driver.too_old_for(release)):
         raise WrongDriver(f"SGLang would find no GPU: {problem}\nWith --device cpu it serves on the CPU all the same.")
     # SGLang compiles kernels when they are first used, and Triton their launchers.
@@ -84,7 +85,7 @@ def check_for_cuda(release: str) -> None:
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         missing.append("Python.h")
     if missing:
-        raise CannotInstall(
+        raise CannotInstallError(
             f"SGLang compiles its kernels for a GPU, and {', '.join(missing)} are missing\n"
             "Debian and Ubuntu have them:  apt-get install g++ python3-dev"
         )

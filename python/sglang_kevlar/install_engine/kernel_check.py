@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from subprocess import CalledProcessError
 
 from sglang_kevlar.install_engine import toolkit
-from sglang_kevlar.install_engine.host import CannotInstall
+from sglang_kevlar.install_engine.host import CannotInstallError
 
 #: seconds for that, with SGLang's imports
 _LIMIT = 1800.0
@@ -20,10 +20,10 @@ _WITHOUT_GPU = (9, 0)
 
 
 def run() -> None:
-    """Raises CannotInstall."""
+    """Raises CannotInstallError."""
     home = toolkit.home()
     if home is None:
-        raise CannotInstall("pip has not installed nvcc, without which SGLang compiles no kernels")
+        raise CannotInstallError("pip has not installed nvcc, without which SGLang compiles no kernels")
     try:
         toolkit.complete(home)
         environment = {**os.environ, **toolkit.variables(os.environ)}
@@ -31,10 +31,10 @@ def run() -> None:
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_LIMIT)
     except (OSError, subprocess.SubprocessError) as error:
         said = error.stderr if isinstance(error, CalledProcessError) else ""
-        raise CannotInstall(f"the CUDA toolkit in {home} cannot be used: {error}\n{said}".rstrip()) from error
+        raise CannotInstallError(f"the CUDA toolkit in {home} cannot be used: {error}\n{said}".rstrip()) from error
     if done.returncode != 0:
         said = "\n".join(done.stderr.rstrip().splitlines()[-_LINES:])
-        raise CannotInstall(f"SGLang is installed, but cannot compile its kernels:\n{said}")
+        raise CannotInstallError(f"SGLang is installed, but cannot compile its kernels:\n{said}")
 
 
 def _compile() -> bool:

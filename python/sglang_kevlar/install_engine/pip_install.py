@@ -62,12 +62,12 @@ def end(log: str, lines: int = 12) -> str:
     return "\n".join(log.rstrip().splitlines()[-lines:])
 
 
-class PipFailed(Exception):
+class PipError(Exception):
     """``pip install`` failed. The message has the end of pip's log and the cause."""
 
 
 def pip_install(what: str, arguments: Sequence[str]) -> None:
-    """Install ``arguments`` with this Python's pip, whose own settings apply. Raises PipFailed."""
+    """Install ``arguments`` with this Python's pip, whose own settings apply. Raises PipError."""
     descriptor, name = tempfile.mkstemp(prefix="sglang-kevlar-pip-", suffix=".log")
     log = Path(name)
     command = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-input", *arguments]
@@ -89,7 +89,7 @@ def pip_install(what: str, arguments: Sequence[str]) -> None:
     if status != 0:
         text = log.read_text(errors="replace", encoding="utf-8")
         reason = cause(text) if status is not None else f"pip did not end within {_LIMIT / 3600:g} hours"
-        raise PipFailed(f"{end(text)}\n\n{what} could not be installed: {reason}\nAll of pip's log: {log}")
+        raise PipError(f"{end(text)}\n\n{what} could not be installed: {reason}\nAll of pip's log: {log}")
     log.unlink()
     _say(f"{what}: installed in {time.monotonic() - started:.0f} s", last=True)
 

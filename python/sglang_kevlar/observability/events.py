@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.observability.stalls import Standstill
+from sglang_kevlar.observability.stalls import Stall
 
 logger = logging.getLogger("sglang_kevlar.events")
 
@@ -280,7 +280,7 @@ def _log(level: int, **values: Any) -> None:
 PAUSES_KEPT = 1024
 
 
-class HandOverRecord:
+class HandoffRecord:
     """Records how requests went from groups that compute prompts to groups that go on with the answers.
 
     Hand-overs are planned, so they are no failovers, and stand in a record of their own.
@@ -312,19 +312,19 @@ class HandOverRecord:
 STANDSTILLS_KEPT = 64
 
 
-class StandstillRecord:
+class StallRecord:
     """Records which streams stood still although their group lives, and what the group did meanwhile."""
 
     def __init__(self) -> None:
         self._last: deque[dict[str, Any]] = deque(maxlen=STANDSTILLS_KEPT)
 
-    def add(self, one: Standstill, now: float, requests: int) -> None:
+    def add(self, one: Stall, now: float, requests: int) -> None:
         """``requests``: how many the group has. ``now`` is in monotonic seconds, as the times of ``one``."""
         at = datetime.fromtimestamp(time.time() - (now - one.until), UTC)
         told = {
             "at": at.isoformat(timespec="milliseconds"),
-            "group": one.life.group,
-            "epoch": one.life.epoch,
+            "group": one.lifecycle.group,
+            "epoch": one.lifecycle.epoch,
             "seconds": round(one.until - one.since, 3),
             "streams": len(one.rids),
             "of": max(requests, len(one.rids)),

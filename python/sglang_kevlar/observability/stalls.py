@@ -13,13 +13,13 @@ from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.failure_detection import Observation
-    from sglang_kevlar.core.group_lifecycle import GroupLife
+    from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 
 #: A stream stands still when its next token comes so many seconds late, and so many times the usual time.
-LEAST = 1.0
-TIMES = 10
+STALL_MIN_S = 1.0
+STALL_ITL_FACTOR = 10
 #: Streams of a group that go on within so many seconds are told of together.
-TOGETHER = 1.0
+STALL_MERGE_WINDOW_S = 1.0
 #: how many looks at the processes of a group are kept: those of the last half minute at least
 LOOKS = 600
 #: A pass over more tokens than so many for each running request computes prompts. Drafts take up to 16.
@@ -28,7 +28,7 @@ MOST_TOKENS_OF_ANSWER = 16
 UNKNOWN = "this frontend does not see its processes"
 
 
-class Doings:
+class ActivityLog:
     """What the processes of one life of a group did lately, as looks at their heartbeats show it."""
 
     def __init__(self) -> None:
@@ -84,10 +84,10 @@ def _doing(seen: Observation, requests: int) -> str:
 
 
 @dataclass
-class Standstill:
+class Stall:
     """Streams of one group that stood still at the same time."""
 
-    life: GroupLife
+    lifecycle: GroupLifecycle
     #: when the first one had its last token, and when the first one went on
     since: float
     until: float
@@ -96,32 +96,34 @@ class Standstill:
     set_aside: bool = False
 
     def meanwhile(self, requests: int) -> str:
-        did = self.life.watch.doings.between(self.since, self.until, requests)
+        did = self.lifecycle.watch.doings.between(self.since, self.until, requests)
         return f"it had no room for their KV; {did}" if self.set_aside else did
 
 
-class Standstills:
+class StallDetector:
     """Gathers them. ``usual``: gives the usual seconds between two tokens at a time, infinite if nobody knows."""
 
     def __init__(self, usual: Callable[[float], float]) -> None:
         self._usual = usual
         self._gap, self._known_at = 0.0, float("-inf")
-        self._open: dict[GroupLife, Standstill] = {}
+        self._open: dict[GroupLifecycle, Stall] = {}
 
-    def went_on(self, life: GroupLife, rid: str, since: float, now: float, tokens: int, set_aside: bool) -> None:
-        """A stream has got ``tokens``, its first ones since a time that is at least `LEAST` ago."""
-        if now - self._known_at > TOGETHER:
+    def went_on(
+        self, lifecycle: GroupLifecycle, rid: str, since: float, now: float, tokens: int, set_aside: bool
+    ) -> None:
+        """A stream has got ``tokens``, its first ones since a time that is at least `STALL_MIN_S` ago."""
+        if now - self._known_at > STALL_MERGE_WINDOW_S:
             self._known_at, self._gap = now, self._usual(now)
-        if now - since - tokens * self._gap <= max(LEAST, TIMES * self._gap):
+        if now - since - tokens * self._gap <= max(STALL_MIN_S, STALL_ITL_FACTOR * self._gap):
             return
-        found = self._open.setdefault(life, Standstill(life, since, now))
+        found = self._open.setdefault(lifecycle, Stall(lifecycle, since, now))
         found.since = min(found.since, since)
         found.rids.append(rid)
         found.set_aside |= set_aside
 
-    def over(self, now: float) -> list[Standstill]:
+    def over(self, now: float) -> list[Stall]:
         """Those that no stream joins any more. Each is returned once."""
-        over = [one for one in self._open.values() if now - one.until > TOGETHER]
+        over = [one for one in self._open.values() if now - one.until > STALL_MERGE_WINDOW_S]
         for one in over:
-            del self._open[one.life]
+            del self._open[one.lifecycle]
         return over

@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.group_messages import GroupFormed
 from sglang_kevlar.reform.policy import ASK_AGAIN, DEATH_SHOWS_WITHIN, HEALTHY_AFTER, LEAVE_WITHIN, Reforming
-from sglang_kevlar.runtime.supervisor.controller import EpochEnd, GroupLifeCycle, Occupant
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, MemberState
 
 #: shortest pause before an epoch in which ranks of the last one take part, in seconds
 _REFORM_BACKOFF = 0.02
@@ -20,7 +20,7 @@ _REFORM_BACKOFF = 0.02
 _SPARE_PAUSE = 5.0
 
 
-class LeavingOccupant(Occupant, Protocol):
+class LeavingMemberState(MemberState, Protocol):
     #: whether the process could leave its epoch and take part in the next
     can_leave: bool
     #: whether it was asked to leave
@@ -29,7 +29,7 @@ class LeavingOccupant(Occupant, Protocol):
     def ask_to_leave(self) -> None: ...
 
 
-L = TypeVar("L", bound=LeavingOccupant)
+L = TypeVar("L", bound=LeavingMemberState)
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class BlamedEnd(EpochEnd):
     guilty: Collection[str] = ()
 
 
-class ReformingGroup(GroupLifeCycle[L]):
+class ReformingGroup(EpochController[L]):
     """A subclass has real processes, as for the base class. No epoch is made ahead where ranks outlive one."""
 
     def _prepare(self) -> None:
@@ -212,9 +212,9 @@ class ReformingGroup(GroupLifeCycle[L]):
         served = self._served_for() is not None
         self._survivors = self._reforming.survivors(served, end.planned, fit, now)
         if not self._reforming.keeps_spares(served, now):
-            self._doomed += [*self._left.values(), *self._spares.values()]
+            self._terminating += [*self._left.values(), *self._spares.values()]
             self._left, self._spares = {}, {}
-            for member in self._doomed:
+            for member in self._terminating:
                 member.process.kill()
 
     def _forget_failures(self, now: float) -> bool:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Collection, Iterable
 
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 
 #: the signal that asks a rank to leave its epoch
 LEAVE = signal.SIGUSR2
@@ -47,9 +47,9 @@ class Reforming:
         self._wanted = tuple(spares)
         self._start_timeout = start_timeout
         #: counts failed re-forms
-        self._trust = Breaker()
+        self._trust = CircuitBreaker()
         #: counts starts that failed because weights were loaded first
-        self._loading = Breaker(failures=1)
+        self._loading = CircuitBreaker(failures=1)
         #: whether the group became ready with weights loaded first, and no such start has failed since
         self._proved = False
         #: whether the last start failed, perhaps because weights were loaded first;
@@ -162,5 +162,5 @@ class Reforming:
         return ""
 
 
-def _in_a_row(breaker: Breaker) -> str:
+def _in_a_row(breaker: CircuitBreaker) -> str:
     return "1 failed" if breaker.failures == 1 else f"{breaker.failures} in a row failed"

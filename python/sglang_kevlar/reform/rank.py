@@ -19,7 +19,7 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from sglang_kevlar.reform import communicators, device_aborts, teardown
 from sglang_kevlar.reform.epoch_loop import EpochLoop
 from sglang_kevlar.reform.policy import LEAVE
-from sglang_kevlar.reform.retained_model import KeptModel, why_not
+from sglang_kevlar.reform.retained_model import RetainedModel, why_not
 from sglang_kevlar.worker.rank_scheduler import RankEpoch, RankScheduler
 
 if TYPE_CHECKING:
@@ -37,10 +37,10 @@ def serve(rank: Rank, server_args: ServerArgs, gpu_id: int) -> bool:
     if (reason := sends or why_not(server_args)) is not None:
         logger.info("When one rank dies, all ranks of the group start again: %s", reason)
         return rank.serve(server_args, gpu_id)
-    return LastingRank(rank, server_args, gpu_id).serve()
+    return SurvivingRank(rank, server_args, gpu_id).serve()
 
 
-class LastingRank:
+class SurvivingRank:
     """What this process keeps from one epoch to the next."""
 
     def __init__(self, rank: Rank, server_args: ServerArgs, gpu_id: int) -> None:
@@ -56,7 +56,7 @@ class LastingRank:
         if plan.tp_size * plan.pp_size > 1:
             device_aborts.prepare()
         self._names = teardown.Names()
-        self.kept = KeptModel()
+        self.kept = RetainedModel()
         self.kept.load(server_args, gpu_id, rank.tp_rank, rank.pp_rank)
         signal.signal(LEAVE, self.loop.on_signal)
         self._rescue = device_aborts.Rescue(LEAVE, lambda: self.loop.running, communicators.give_up)
@@ -96,7 +96,7 @@ class LastingRank:
 class LeavingScheduler(RankScheduler):
     """Can end although its process goes on."""
 
-    def __init__(self, lasting: LastingRank, epoch: RankEpoch, server_args: ServerArgs, port_args: PortArgs) -> None:
+    def __init__(self, lasting: SurvivingRank, epoch: RankEpoch, server_args: ServerArgs, port_args: PortArgs) -> None:
         self._lasting = lasting
         super().__init__(epoch, server_args, port_args)
 

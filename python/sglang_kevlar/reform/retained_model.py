@@ -54,7 +54,7 @@ class _NoPorts:
     nccl_port = 0
 
 
-class KeptModel:
+class RetainedModel:
     """Stands in for the function by which upstream's model runner loads a model."""
 
     def __init__(self) -> None:

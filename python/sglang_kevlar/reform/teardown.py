@@ -13,7 +13,7 @@ from sglang_kevlar.reform import communicators
 from sglang_kevlar.upstream.adapter import scheduler_api
 
 if TYPE_CHECKING:
-    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
     from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
@@ -56,7 +56,7 @@ class Names:
             prometheus_client.REGISTRY.unregister(collector)
 
 
-def retire(scheduler: KevlarScheduler, chaos: OrderTaker | None) -> None:
+def retire(scheduler: KevlarScheduler, chaos: FaultInjectionServer | None) -> None:
     """Close everything that keeps the scheduler alive, so that it can be garbage-collected."""
     communicators.release()
     if chaos is not None:

@@ -16,18 +16,18 @@ from sglang_kevlar.core.drain import RETRY
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.outcome import Failure
-from sglang_kevlar.router.discovery.registry import ComingServers
+from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.source import PlainServers
-from sglang_kevlar.router.external.table import LEAVES, NamedServer, PlainServer, named_by_flags
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.router.external.table import LEAVES, ExternalWorker, WorkerAddress, named_by_flags
 from sglang_kevlar.router.relay.targets import RelayTargets
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
 
-def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]) -> PlainServers | None:
+def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]) -> ExternalWorkers | None:
     """None if there are no such servers, and none can come."""
     args = manager.plan.kevlar
     if not (args.worker_urls or args.only_routes):
@@ -45,17 +45,17 @@ def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]
         return ClientRequest(state.obj, entry.rid if is_named else None, headers)
 
     if os.path.exists(manager.paths.servers):
-        named = read_json(manager.paths.servers, list[NamedServer])
+        named = read_json(manager.paths.servers, list[WorkerAddress])
     else:
         named = named_by_flags(args, manager.server_args.api_key)
-    servers = PlainServers(args, args.worker_groups, named, on_event, lambda: _model(manager), original)
+    servers = ExternalWorkers(args, args.worker_groups, named, on_event, lambda: _model(manager), original)
     if not args.only_routes:
         ours = manager.server_args
         servers.own_model = {"model_path": ours.model_path, "served_model_name": ours.served_model_name}
     return servers
 
 
-async def take_over(manager: KevlarTokenizerManager, app: Any, server: NamedServer, differs: str) -> None:
+async def take_over(manager: KevlarTokenizerManager, app: Any, server: WorkerAddress, differs: str) -> None:
     """A server comes when all others are gone. ``differs``: why it cannot go on with their answers; empty if it can.
 
     What waits ends with an error if it has begun there, or if this server would read it in another way.
@@ -67,7 +67,7 @@ async def take_over(manager: KevlarTokenizerManager, app: Any, server: NamedServ
 
     def is_lost(entry: Entry) -> bool:
         channel = None if entry.attempt is None else groups.channels.get(entry.attempt.group)
-        waits = channel is None or channel.life.is_over
+        waits = channel is None or channel.lifecycle.is_over
         return waits and (side.unread != known or bool(differs and entry.delivered))
 
     why = f"its servers are gone, and {server.url}, which took their place, cannot go on with it"
@@ -75,24 +75,24 @@ async def take_over(manager: KevlarTokenizerManager, app: Any, server: NamedServ
     await manager.failover.refuse_running(is_lost, failure)
 
 
-class ServersOfFrontend(ComingServers):
+class FrontendWorkerRegistry(WorkerRegistry):
     """Gives the requests of servers that leave to the others."""
 
-    def __init__(self, manager: KevlarTokenizerManager, plain: PlainServers, relayed: RelayTargets) -> None:
+    def __init__(self, manager: KevlarTokenizerManager, plain: ExternalWorkers, relayed: RelayTargets) -> None:
         super().__init__(plain, manager.paths.servers, manager.server_args.api_key)
         self.model = manager.served_model_name
         self._manager, self._relayed = manager, relayed
 
-    def load(self, server: PlainServer) -> int:
+    def load(self, server: ExternalWorker) -> int:
         return self._manager.load(server.id) + self._relayed.running(server)
 
     def route(self) -> None:
         self._manager.failover.route()
 
-    def empty(self, server: PlainServer) -> None:
+    def empty(self, server: ExternalWorker) -> None:
         self._manager.failover.spawn(self._empty(server))
 
-    async def _empty(self, server: PlainServer) -> None:
+    async def _empty(self, server: ExternalWorker) -> None:
         """What cannot go on elsewhere ends there."""
         while self.plain.table.groups.get(server.id) is server and server.withheld == LEAVES:
             if not await self._manager.failover.emptied.move_away(server.id) and not self._relayed.running(server):

@@ -24,7 +24,7 @@ _TOOL_PARSERS = {
 _REASONING_PARSERS = {"deepseek_r1": "deepseek-r1", "qwen3_thinking": "qwen3-thinking"}
 
 
-class _NotThis(Exception):
+class _ValueFateError(Exception):
     """This value of a flag has another fate than the flag."""
 
     def __init__(self, fate: Fate, says: str) -> None:
@@ -35,26 +35,26 @@ class _NotThis(Exception):
 def _operators_key(keys: Sequence[tuple[str, str, str, str]]) -> str | None:
     admins = [key for _, _, key, role in keys if role == "admin"]
     if len(admins) > 1:
-        raise _NotThis("refused", "there is one key for operators, and this names several admins")
+        raise _ValueFateError("refused", "there is one key for operators, and this names several admins")
     return admins[0] if admins else None
 
 
 def _backend(name: str) -> str:
     if name != "sglang":
-        raise _NotThis("refused", ONLY_SGLANG)
+        raise _ValueFateError("refused", ONLY_SGLANG)
     return name
 
 
 def _tool_parser(name: str) -> str:
     if name in ("json", "passthrough"):
-        raise _NotThis("without effect", "SGLang has no such parser, so that of the servers counts")
+        raise _ValueFateError("without effect", "SGLang has no such parser, so that of the servers counts")
     return _TOOL_PARSERS.get(name, name)
 
 
 def _model(path: str) -> str:
     """Manifests name the servers' folder, which the router there does not need."""
     if flag_errors.missing(path):
-        raise _NotThis("without effect", f"{path} is not on this host, so what the servers say counts")
+        raise _ValueFateError("without effect", f"{path} is not on this host, so what the servers say counts")
     return path
 
 
@@ -66,7 +66,7 @@ def _labels(labels: Mapping[str, str]) -> list[str]:
     return [f"{key}={value}" for key, value in labels.items()]
 
 
-#: How the values of some flags are written here. None: the flag is left out. Each may raise _NotThis.
+#: How the values of some flags are written here. None: the flag is left out. Each may raise _ValueFateError.
 _VALUES: dict[str, Callable[[Any], Any]] = {
     "--host": lambda host: host.strip("[]"),
     "--policy": _policy,
@@ -128,7 +128,7 @@ def translate(values: Mapping[str, Any]) -> Translation:
         note = note_of(flag)
         try:
             value = _VALUES.get(flag.name, lambda as_it_is: as_it_is)(value)
-        except _NotThis as other:
+        except _ValueFateError as other:
             note = Note(flag.name, other.fate, str(other))
         if flag.name in _SERVERS:
             servers += value

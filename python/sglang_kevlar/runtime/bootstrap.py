@@ -31,7 +31,7 @@ from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderReader
-from sglang_kevlar.upstream.releases import UpstreamMismatch
+from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import PortArgs, ServerArgs
@@ -280,7 +280,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
     status = 1
     try:
         status = 0 if body() else 1
-    except UpstreamMismatch as mismatch:
+    except UpstreamMismatchError as mismatch:
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
         status = EXIT_CONFIG  # the supervisor does not try again, since the installed SGLang will not change
         membership.status.send({"status": "error", "error": describe(mismatch)})

@@ -18,28 +18,28 @@ from sglang.srt.managers.io_struct import (
 from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.group_lifecycle import GroupLife, KnownGroup
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_answer
-from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.version import __version__
 from sglang_kevlar.weights import control_guards
-from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+from sglang_kevlar.weights.rolling_state import RollingState
 from sglang_kevlar.weights.rolling_update import RollingWeights
 
 #: the group that a health probe must go to, or None to let the router choose
 probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
 
 
-class OperatorSide(frontend_api.TokenizerManager):
+class AdminMixin(frontend_api.TokenizerManager):
     """The part of `KevlarTokenizerManager` that clients do not need."""
 
     groups: WorkerGroups
     failover: Failover
-    others: OtherFrontends | None
-    rolling: WeightsUnderWay
+    others: SiblingFrontends | None
+    rolling: RollingState
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         """The JSON of GET /kevlar/history."""
@@ -53,7 +53,7 @@ class OperatorSide(frontend_api.TokenizerManager):
             known = self.groups.known(group["id"])
             assert known is not None
             # Until a group is up to date, it may have any weights, so none are shown.
-            group["weight_version"] = self._weight_version(known.life) if known.life.is_up_to_date else None
+            group["weight_version"] = self._weight_version(known.lifecycle) if known.lifecycle.is_up_to_date else None
             group["running"] = running[group["id"]]
             group["queued"] = self._queued(group["id"])
             group["work"] = self.failover.groups.router.roles.get(group["id"]) or known.half or None
@@ -72,13 +72,13 @@ class OperatorSide(frontend_api.TokenizerManager):
             "kept": self.kept.status(),
             "frontends": [] if self.peers is None else self.peers.records.status(),
             "failovers": self.failover.events.history(),
-            "standstills": self.failover.standstills.status(),
+            "standstills": self.failover.stalls.status(),
             "unprotected": None if self.plain is None else self.plain.status(),
             "hand_overs": self.failover.hand_overs.record.status() if self.failover.groups.have_roles else None,
         }
 
-    def _weight_version(self, life: GroupLife) -> Any:
-        return self.rolling.version_of(life.weights) or self.config_value("weight_version")
+    def _weight_version(self, lifecycle: GroupLifecycle) -> Any:
+        return self.rolling.version_of(lifecycle.weights) or self.config_value("weight_version")
 
     def _queued(self, group: int) -> int:
         load = self.load_snapshot_reader.read(group)
@@ -114,13 +114,13 @@ class OperatorSide(frontend_api.TokenizerManager):
     async def restart_group(self, group: int) -> None:
         """Move the group's requests to the others and start it anew, also if it hangs while it starts."""
         self.rolling.refuse_if_under_way()
-        life = self._known(group).life
-        if life.is_over:
-            raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {life.cause})")
+        lifecycle = self._known(group).lifecycle
+        if lifecycle.is_over:
+            raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")
         if self.others is not None:
             # They have to know why the group ends, before they see that it does.
-            await self.others.too("end_for_operator", group, life.epoch)
-        await self.end_for_operator(group, life.epoch)
+            await self.others.too("end_for_operator", group, lifecycle.epoch)
+        await self.end_for_operator(group, lifecycle.epoch)
 
     async def end_for_operator(self, group: int, epoch: int) -> None:
         self._known(group).moves_at = None

@@ -60,7 +60,7 @@ class _Server(uvicorn.Server):
         yield
 
 
-class PortBeside:
+class ExtraPort:
     """Answers for an application at another port than upstream's server."""
 
     def __init__(self, app: ASGIApp, marks: Sequence[str], sockets: list[socket.socket] | None, **config: Any) -> None:
@@ -91,11 +91,11 @@ class PortBeside:
 
 
 def tls_of(server_args: Any) -> dict[str, Any]:
-    """For `PortBeside`, as upstream's server has it."""
+    """For `ExtraPort`, as upstream's server has it."""
     return {name: getattr(server_args, name) for name in _TLS}
 
 
-class AdminPort(PortBeside):
+class AdminPort(ExtraPort):
     """The server on the admin port.
 
     It is created before the application serves, so that the start fails when another program has the port. Raises
@@ -117,7 +117,7 @@ class AdminPort(PortBeside):
         )
 
 
-class MetricsPort(PortBeside):
+class MetricsPort(ExtraPort):
     """The server on --prometheus-port. Raises OSError as `AdminPort` does."""
 
     def __init__(self, app: ASGIApp, plan: LaunchPlan, server_args: Any) -> None:

@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import SCOPE_KEY, Refused
+from sglang_kevlar.core.outcome import SCOPE_KEY, RefusedError
 from sglang_kevlar.streams.peers.forward import pieces
 
 #: most bytes of one body, unless --max-payload-size says otherwise
@@ -26,7 +26,7 @@ MOST_TOGETHER = 4 << 30
 RETRY_AFTER = 5
 
 
-class BodyRoom:
+class BodyBudget:
     """Counts bodies that are kept until their requests are answered."""
 
     def __init__(self, most: int = MOST) -> None:
@@ -37,17 +37,17 @@ class BodyRoom:
     def take(self, size: int, counted: int) -> int:
         """A body has come to ``size`` bytes, of which so many are counted. Returns how many are counted now.
 
-        A single body always finds room. Raises Refused.
+        A single body always finds room. Raises RefusedError.
         """
         if size > self.most:
             limit = f"{self.most} bytes" if self.most % (1 << 20) else f"{self.most >> 20} MiB"
-            raise Refused(413, f"the request is larger than {limit}")
+            raise RefusedError(413, f"the request is larger than {limit}")
         if size < LARGE:
             return counted
         others = self._large - counted
         if others and others + size > MOST_TOGETHER:
             full = f"large requests take all of the {MOST_TOGETHER >> 30} GiB that they may: try again later"
-            raise Refused(503, full, RETRY_AFTER)
+            raise RefusedError(503, full, RETRY_AFTER)
         self._large = others + size
         return size
 
@@ -56,7 +56,7 @@ class BodyRoom:
 
     @asynccontextmanager
     async def read(self, receive: Receive) -> AsyncIterator[bytes]:
-        """The whole body. Raises Refused."""
+        """The whole body. Raises RefusedError."""
         body, counted = bytearray(), 0
         try:
             async for piece in pieces(receive):
@@ -67,7 +67,7 @@ class BodyRoom:
             self.free(counted)
 
 
-class BodyLimit(BodyRoom):
+class BodyLimit(BodyBudget):
     """An ASGI middleware, inside `OutcomeMiddleware`, which tells the client of a failure."""
 
     def __init__(self, app: ASGIApp, routes: Sequence[BaseRoute], most: int = MOST) -> None:
@@ -101,7 +101,7 @@ class BodyLimit(BodyRoom):
                 size += len(message.get("body", b""))
             try:
                 counted = self.take(max(size, said), counted)
-            except Refused as refused:
+            except RefusedError as refused:
                 scope[SCOPE_KEY].fail(refused.failure)
                 raise HTTPException(refused.failure.status, str(refused)) from refused
             return message

@@ -16,13 +16,13 @@ from sglang.srt.lora.lora_registry import LoRARegistry
 from sglang_kevlar.core.in_flight import Call, InFlight
 
 if TYPE_CHECKING:
-    from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+    from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 
 #: seconds between two looks whether an adapter is still used
 LOOK = 0.02
 
 
-class CallsUnderWay:
+class ActiveCalls:
     """Also remembers aborts that come before a request is submitted, while a thread still tokenizes its text.
 
     Upstream does not need that: it tokenizes on the event loop, so no abort can come between the text and the request.
@@ -106,7 +106,7 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
     """Upstream's registry of LoRA adapters, which looks at what is under way where upstream counts."""
 
     def __init__(
-        self, adapters: Any, calls: CallsUnderWay, call: Callable[[], Call | None], others: OtherFrontends | None
+        self, adapters: Any, calls: ActiveCalls, call: Callable[[], Call | None], others: SiblingFrontends | None
     ) -> None:
         """``call`` returns the call that takes an adapter. ``others``: the other frontends of this launch."""
         super().__init__(adapters)

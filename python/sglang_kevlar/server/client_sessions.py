@@ -15,7 +15,7 @@ from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqIn
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class ClientSessions:
         """Let the group with the fewest requests open a session. Raises ConnectionError if none can."""
         home = self._homes.get(request.session_id)
         channel = None if home is None else self._channel(home)
-        if home is not None and channel is not None and not channel.life.is_emptied:
+        if home is not None and channel is not None and not channel.lifecycle.is_emptied:
             # Another group would open it, and the client's next turn would come without the earlier ones.
             home.streaming |= bool(request.streaming)  # the group may have closed the first one after its time
             self._groups.send(channel, request)
@@ -91,7 +91,7 @@ class ClientSessions:
     def group_of(self, request: Any) -> int | None:
         """The group to which this request has to go; None if it belongs to no session.
 
-        Raises Unsendable if its session is no more.
+        Raises InvalidRequestError if its session is no more.
         """
         params = messages_api.session_params(request)
         if params is None:
@@ -99,10 +99,10 @@ class ClientSessions:
         home = self._homes.get(params.id)
         if home is None:
             closed = f", or it was closed to make room: {MOST} others were used later" if self._was_full else ""
-            raise Unsendable(f"request {request.rid}: there is no session {params.id}{closed}")
+            raise InvalidRequestError(f"request {request.rid}: there is no session {params.id}{closed}")
         channel = self._channel(home)
-        if channel is None or channel.life.is_emptied:
-            raise Unsendable(
+        if channel is None or channel.lifecycle.is_emptied:
+            raise InvalidRequestError(
                 f"request {request.rid}: session {params.id} was in worker group {home.group}, which was lost or is "
                 f"being emptied; open another one"
             )
@@ -119,4 +119,4 @@ class ClientSessions:
 
     def _channel(self, home: _Home) -> Channel | None:
         channel = self._groups.channels.get(home.group)
-        return channel if channel is not None and channel.epoch == home.epoch and channel.life.is_ready else None
+        return channel if channel is not None and channel.epoch == home.epoch and channel.lifecycle.is_ready else None

@@ -16,13 +16,13 @@ from contextvars import ContextVar
 import uvicorn.config
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.server.http_protocol import HttpProtocol
 
 #: so many requests are read, or ended because their clients have left, in one turn of the event loop
 AT_ONCE = 16
 
-_gate = Gate(AT_ONCE)
+_gate = PerTickLimiter(AT_ONCE)
 _open: set[PacedConnection] = set()
 #: whether the connection of the present request was made when the end had begun
 _came_late: ContextVar[bool] = ContextVar("came_late", default=False)

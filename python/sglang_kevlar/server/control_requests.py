@@ -36,11 +36,11 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server.fan_out import GroupCommunicator, GroupEpoch, PartAnswers
-from sglang_kevlar.server.message_validation import Unsendable, check_message
+from sglang_kevlar.server.fan_out import DpRankReplies, GroupCommunicator, GroupEpoch
+from sglang_kevlar.server.message_validation import InvalidRequestError, check_message
 from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT, needs_idle_groups, wait_until_idle
 from sglang_kevlar.weights.peer_copy import WeightTransfers
-from sglang_kevlar.weights.update_log import OpenUpdateLost, RunTimeChanges, changes_weights
+from sglang_kevlar.weights.update_log import OpenUpdateLost, UpdateLog, changes_weights
 from sglang_kevlar.weights.update_split import UpdateGroups
 from sglang_kevlar.worker.messages import RefusedReqOutput, tag_of
 
@@ -101,7 +101,7 @@ class ControlRequests:
         self,
         failover: Failover,
         groups: WorkerGroups,
-        changes: RunTimeChanges,
+        changes: UpdateLog,
         tp_size: int,
         timeout: float,
         metrics: NoMetrics,
@@ -116,7 +116,7 @@ class ControlRequests:
         self._changes = changes
         changes.channels = failover.groups.channels
         self.timeout = timeout
-        self._parts = PartAnswers(parts)
+        self._parts = DpRankReplies(parts)
         self.update_groups = UpdateGroups(tp_size, pp_size, lambda: groups.ids())
         self._transfers = WeightTransfers(failover.groups, changes, self.weights_change, timeout, metrics)
         #: The key is the type of the answer to the request.
@@ -168,7 +168,7 @@ class ControlRequests:
         return [members[:1], members[1:]]
 
     def _up_to_date(self) -> dict[GroupEpoch, Channel]:
-        return {(c.group, c.epoch): c for c in self._groups.channels.values() if c.life.is_up_to_date}
+        return {(c.group, c.epoch): c for c in self._groups.channels.values() if c.lifecycle.is_up_to_date}
 
     def broadcast(self, request: Any, members: Collection[GroupEpoch] | None = None) -> set[GroupEpoch]:
         """Send a request to every group that serves, or only to ``members``. Returns the groups that it was sent to.
@@ -184,11 +184,11 @@ class ControlRequests:
         messages = self.update_groups.messages(request, channels.keys())
         if self._changes.is_recent(request):  # the first group has done it
             for channel in channels.values():
-                channel.life.has_changes = True
+                channel.lifecycle.has_changes = True
             self._changes.save_groups()
         elif self._changes.is_change(request):
             for channel in self._groups.channels.values():
-                channel.life.has_changes &= (channel.group, channel.epoch) in channels
+                channel.lifecycle.has_changes &= (channel.group, channel.epoch) in channels
         try:
             self._changes.record(request)
         except HTTPException:
@@ -205,7 +205,9 @@ class ControlRequests:
         if weights:
             # Each group gets this before the update, so it neither copies KV nor uses copies until the update is done.
             # Those that get it later have the old weights until then.
-            self._groups.set_weights([c for c in serving.values() if c.life.weights != self._changes.content], CHANGING)
+            self._groups.set_weights(
+                [c for c in serving.values() if c.lifecycle.weights != self._changes.content], CHANGING
+            )
         if _is_under_load(request):
             return {member for member, channel in channels.items() if self._send_under_load(channel, request)}
         sent = {member for member, channel in channels.items() if self._groups.send(channel, messages[member])}
@@ -349,15 +351,15 @@ class ControlRequests:
     async def prepare(self, channel: Channel) -> str | None:
         """Send all earlier changes to a group that starts, also those that come meanwhile.
 
-        Returns None, or why the group must not serve (`ClientSide.prepare_group`).
+        Returns None, or why the group must not serve (`ResponseSink.prepare_group`).
         """
         if self._changes.is_doubtful(channel.place.name):
             return "its weights were being changed when the frontend was lost, and are not known"
         # Epochs of groups on other hosts are counted by each frontend itself, so those of an earlier one say nothing.
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
-            channel.life.weights, channel.life.has_changes = self._changes.content, True
+            channel.lifecycle.weights, channel.lifecycle.has_changes = self._changes.content, True
             return None  # the group served an earlier frontend, and is up to date
-        if (found := channel.life.weights) in (CHANGING, AT_START):
+        if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
             return await self._bring_up_to_date(channel, [])
         # Its epoch was made ahead, and goes on with what an update has left on a GPU.
         if found != self._changes.content or self.rolling is not None:
@@ -417,10 +419,10 @@ class ControlRequests:
                     logger.warning("worker group %d drafts without a corpus: %s", channel.group, reason)
                 continue
             if not missing:
-                channel.life.weights = rolling.old if old and rolling is not None else self._changes.content
+                channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
                 if rolling is not None and not old:
                     self._changes.proven()
-                channel.life.has_changes = not old
+                channel.lifecycle.has_changes = not old
                 self._changes.save_groups()
                 self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
                 return None
@@ -443,7 +445,7 @@ class ControlRequests:
         name = type(change).__name__.removesuffix("ReqInput")
         if (reason := channel.refusal(change)) is not None:
             return f"{name} cannot be replayed to it: {reason}"
-        logger.info("%s: replaying %s", channel.life, name)
+        logger.info("%s: replaying %s", channel.lifecycle, name)
         if isinstance(change, _UNANSWERED):
             self._groups.send(channel, change)
             return None
@@ -515,7 +517,7 @@ class ControlRequests:
         """No group that stays up to date may have followed the request."""
         self._changes.retract(request)
         for channel in self._groups.channels.values():
-            channel.life.has_changes |= channel.life.is_up_to_date
+            channel.lifecycle.has_changes |= channel.lifecycle.is_up_to_date
         self._changes.save_groups()
         if changes_weights(request):
             self._serve_weights(self._up_to_date().values())
@@ -552,7 +554,7 @@ class ControlRequests:
             raise HTTPException(501, f"{kind.__name__} is not served: {why}")
         try:
             check_message(request)
-        except Unsendable as error:
+        except InvalidRequestError as error:
             raise HTTPException(400, f"{type(request).__name__}: {error}") from error
         for channel in channels:
             if (reason := channel.refusal(request)) is not None:

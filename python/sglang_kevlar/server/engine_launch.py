@@ -21,7 +21,7 @@ from sglang_kevlar.cluster.sessions.link import Event, Joined
 from sglang_kevlar.cluster.source import RETRY, listener_of
 from sglang_kevlar.config.plan import LaunchPlan, Paths, instance_id
 from sglang_kevlar.core.group_messages import GroupReportMessage
-from sglang_kevlar.router.external.probe import FirstAnswers, init_info
+from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
 from sglang_kevlar.runtime.bootstrap import port_args
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 from sglang_kevlar.upstream.adapter import frontend_api
@@ -78,7 +78,7 @@ def wait_for_first_group(plan: LaunchPlan, paths: Paths, key: str | None) -> Map
     if plan.init_info is not None:
         return plan.init_info
     first, kevlar = FirstGroup(), plan.kevlar
-    plain = FirstAnswers(kevlar.worker_urls, kevlar.worker_api_key or key) if kevlar.worker_urls else None
+    plain = FirstWorkerProbe(kevlar.worker_urls, kevlar.worker_api_key or key) if kevlar.worker_urls else None
     context = zmq.Context()
     listener = None if plan.kevlar.listen is None else listener_of(plan, first.on_session)
     try:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 GroupEpoch = tuple[int, int]
 
 
-class PartAnswers:
+class DpRankReplies:
     """Makes one answer of those of a group's parts (``--attn-dp-size``). It did only what all of them did."""
 
     def __init__(self, parts: int) -> None:
@@ -41,7 +41,7 @@ class PartAnswers:
         self._answers = {key: answers for key, answers in self._answers.items() if key[0] != member}
 
 
-class RefusedCall(HTTPException):
+class RefusedCallError(HTTPException):
     """A control call that cannot be followed, and has changed nothing. Some of upstream's endpoints send its text."""
 
     def __init__(self, name: str, reason: str) -> None:
@@ -51,7 +51,7 @@ class RefusedCall(HTTPException):
         return str(self.detail)
 
 
-class LostMeanwhile(HTTPException):
+class GroupLostError(HTTPException):
     """The first group that got a request was lost before it answered. It may have been chance, or the request."""
 
     def __init__(self, name: str, groups: str) -> None:
@@ -126,7 +126,7 @@ class GroupCommunicator:
             answers = {member: self._answers[member] for member in sorted(expected) if member in self._answers}
         if lost and turns:
             self._control.nobody_did(request, self._name, {})
-            raise LostMeanwhile(self._name, ", ".join(str(group) for group, _ in sorted(lost)))
+            raise GroupLostError(self._name, ", ".join(str(group) for group, _ in sorted(lost)))
         return self._result(request, answers, silent)
 
     def _result(self, request: Any, answers: dict[GroupEpoch, Any], silent: list[GroupEpoch]) -> list[Any]:
@@ -153,7 +153,7 @@ class GroupCommunicator:
             raise HTTPException(503, f"{self._name}: the worker groups were lost before they answered")
         if refused := [messages_api.error_message(answer) for answer in failed if isinstance(answer, RefusedReqOutput)]:
             # Upstream's callers cannot handle a `RefusedReqOutput`, so they get an exception.
-            raise RefusedCall(self._name, refused[0])
+            raise RefusedCallError(self._name, refused[0])
         return [*failed, *did.values()]
 
     def on_answer(self, member: GroupEpoch, answer: Any) -> None:

@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.observability.latency import RollingLatency
-from sglang_kevlar.observability.stalls import LEAST
+from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.server.keep_alive import KeepAlive
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class ClientConnections:
             connection.keep_alive.stop()
 
 
-class DirectStream:
+class FastPathStream:
     """The client's end of the way past the endpoint. It opens when the endpoint has written an event with text."""
 
     def __init__(self, connection: ClientConnection, name: bytes) -> None:
@@ -187,13 +187,13 @@ class DirectStream:
             self.ends = None
 
 
-class DirectLine:
+class FastPathWriter:
     """The short way of the tokens of one attempt: into the journal, and to the client's connection."""
 
     __slots__ = ("_attempt", "_count", "_entry", "_journal", "_latency", "_request", "_stream")
 
     def __init__(
-        self, journal: Journal, request: InFlight, stream: DirectStream, latency: RollingLatency, count: CountTokens
+        self, journal: Journal, request: InFlight, stream: FastPathStream, latency: RollingLatency, count: CountTokens
     ) -> None:
         """The attempt has had its first token. ``count``: for SGLang's metrics."""
         self._request, self._entry, self._attempt = request, request.entry, request.entry.attempt
@@ -216,7 +216,7 @@ class DirectLine:
             return False
         if now is None:
             now = time.monotonic()
-            if now - since > LEAST:  # `Outputs` looks at all that stood still
+            if now - since > STALL_MIN_S:  # `OutputProcessor` looks at all that stood still
                 return False
         self._journal.deliver(entry, tokens)
         stream.texts.append(text)

@@ -10,14 +10,14 @@ from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompletion
 
 from sglang_kevlar.core.outcome import outcome_of
-from sglang_kevlar.server.fast_path import SCOPE_KEY, DirectStream
+from sglang_kevlar.server.fast_path import SCOPE_KEY, FastPathStream
 from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 
 def install() -> None:
-    """Give these streams a `DirectStream`, in applications with `ClientConnections`."""
+    """Give these streams a `FastPathStream`, in applications with `ClientConnections`."""
     for owner, name, is_plain in (
         (OpenAIServingChat, b"content", _is_plain_chat),
         (OpenAIServingCompletion, b"text", _is_plain_completion),
@@ -32,7 +32,7 @@ def _noting(upstreams: Method, name: bytes, is_plain: Callable[[Any, Any], bool]
     async def method(serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
         outcome, connection = outcome_of(raw_request), raw_request.scope.get(SCOPE_KEY)
         if outcome is not None and outcome.kept is None and connection is not None and is_plain(serving, request):
-            outcome.direct = DirectStream(connection, name)
+            outcome.direct = FastPathStream(connection, name)
         return await upstreams(serving, adapted, request, raw_request)
 
     return method

@@ -14,10 +14,10 @@ from sglang_kevlar.config.plan import LAST_ANSWERS
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.outcome import Failure, RequestOutcome
 from sglang_kevlar.server import connections
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.middleware import end_unanswered
-from sglang_kevlar.server.midstream_errors import PassedAnswers
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.server.midstream_errors import RelayedResponses
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import Run
 
 logger = logging.getLogger(__name__)
@@ -42,17 +42,17 @@ def refuse_while_ending(ending: bool, outcome: RequestOutcome | None) -> None:
     if outcome.kept is not None and outcome.kept.recorded is not None:
         return  # another frontend had accepted it, and has ended
     outcome.fail(_ENDING)
-    raise Unsendable(_ENDING.message)
+    raise InvalidRequestError(_ENDING.message)
 
 
-class LastRequests:
+class GracefulShutdown:
     """What a frontend still has to answer when it was told to end."""
 
     def __init__(
         self,
         failover: Failover,
-        kept: KeptRuns,
-        passed: Sequence[PassedAnswers],
+        kept: ResumableStreams,
+        passed: Sequence[RelayedResponses],
         generating: Callable[[], int],
         seconds: float,
     ) -> None:

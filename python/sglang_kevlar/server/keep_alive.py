@@ -12,13 +12,13 @@ import time
 
 from starlette.types import Message, Send
 
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.streams.resumable.run import RID_HEADER
 
 #: An outage stalls all streams at the same moment. So many get a keep-alive in one iteration of the event loop.
 AT_ONCE = 64
 
-_gate = Gate(AT_ONCE)
+_gate = PerTickLimiter(AT_ONCE)
 
 
 def filler_for(start: Message) -> tuple[bytes, bytes] | None:

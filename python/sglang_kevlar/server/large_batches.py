@@ -17,7 +17,7 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import GenerateReqInput
 
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.upstream.adapter import frontend_api
 
 #: The most answers to one HTTP request: its prompts, times the answers to each (`n`). Each takes some 10 KB and 0.3 ms.
@@ -28,9 +28,9 @@ PORTION = 128
 AT_ONCE = 16
 
 #: the way of the parts of a batch that end together
-endings = Gate(PORTION)
+endings = PerTickLimiter(PORTION)
 #: the way of all parts that are tokenized, sent or answered, at 0.3 ms each
-_parts = Gate(16)
+_parts = PerTickLimiter(16)
 
 #: attribute of a request whose states exist already
 _BEGUN = "_kevlar_begun"

@@ -19,7 +19,7 @@ from sglang_kevlar.core.outcome import Failure
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.server.midstream_errors import BegunAnswer
+from sglang_kevlar.server.midstream_errors import StartedResponse
 from sglang_kevlar.upstream.adapter import http_api
 
 #: seconds after which a client may try again that found no room
@@ -90,7 +90,7 @@ class Limits:
             await answer.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
 
 
-class _TimedAnswer(BegunAnswer):
+class _TimedAnswer(StartedResponse):
     """When the time is over, the endpoint hears that the client has left, and ends the request as it always does
     then."""
 

@@ -14,7 +14,7 @@ from typing import Any
 import fastapi
 
 from sglang_kevlar.core.outcome import Failure, RequestOutcome
-from sglang_kevlar.server.tokenizer_threads import LONG, TextsFull, TextThreads
+from sglang_kevlar.server.tokenizer_threads import LONG, TokenizerBusyError, TokenizerThreads
 from sglang_kevlar.upstream.adapter import frontend_api
 
 #: seconds after which a client that was refused may try again
@@ -34,7 +34,7 @@ class LongPrompts:
     def __init__(self, manager: Any) -> None:
         """``manager`` is the tokenizer manager, after upstream's ``__init__``."""
         # The processor of a multimodal model uses the same tokenizer, and changes its padding.
-        self.threads = TextThreads(manager.tokenizer, settings_change=manager.processor is not None)
+        self.threads = TokenizerThreads(manager.tokenizer, settings_change=manager.processor is not None)
         self._manager = manager
 
     def begin(self, request: Any) -> None:
@@ -77,10 +77,10 @@ class LongPrompts:
 
 @contextlib.contextmanager
 def refusals_told_to(outcome: RequestOutcome | None) -> Iterator[None]:
-    """Turn TextsFull into an error response with status 503, even when upstream has begun a stream by then."""
+    """Turn TokenizerBusyError into an error response with status 503, even when upstream has begun a stream by then."""
     try:
         yield
-    except TextsFull as full:
+    except TokenizerBusyError as full:
         if outcome is not None:
             outcome.fail(Failure(503, str(full), "queue_full", RETRY_AFTER))
         raise fastapi.HTTPException(503, str(full), {"Retry-After": str(RETRY_AFTER)}) from full

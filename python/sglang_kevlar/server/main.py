@@ -59,12 +59,12 @@ def main() -> None:
     plan = read_json(paths.plan, LaunchPlan)
     if plan.hides_gpus_from_frontends:  # before torch is imported
         os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["HIP_VISIBLE_DEVICES"] = ""
-    from sglang_kevlar.upstream.releases import UpstreamMismatch
+    from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
     try:
         turn = partial(wait_for_turn, args.turn_fd)
         serve(plan, paths, load_upstream(plan), lambda: status.send({"status": "ready"}), args.sockets, turn)
-    except UpstreamMismatch as mismatch:
+    except UpstreamMismatchError as mismatch:
         # This status tells the launcher not to try again, since the installed SGLang will not change.
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr, flush=True)
         sys.exit(EXIT_CONFIG)
@@ -127,7 +127,7 @@ def serve(
     from sglang_kevlar.server.admin_port import AdminPort, MetricsPort
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
-    from sglang_kevlar.server.startup_banner import log_first_steps
+    from sglang_kevlar.server.startup_banner import log_startup_banner
     from sglang_kevlar.streams.resumable import endpoints as kept_endpoints
     from sglang_kevlar.streams.shared_port import forwarding as passing
     from sglang_kevlar.streams.shared_port import ports
@@ -166,7 +166,7 @@ def serve(
                 from sglang_kevlar.router.relay.reload import reload_settings
 
                 manager.plain.reload = partial(reload_settings, manager)
-            coming = frontend.ServersOfFrontend(manager, servers, manager.plain.relay.servers)
+            coming = frontend.FrontendWorkerRegistry(manager, servers, manager.plain.relay.servers)
             routes.install(app, coming)
             pods = watches_of(plan.kevlar, coming)
     admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
@@ -193,7 +193,7 @@ def serve(
 
     def ready() -> None:
         if paths.frontend == 0:
-            log_first_steps(server_args, plan.kevlar, manager, templates)
+            log_startup_banner(server_args, plan.kevlar, manager, templates)
         on_ready()
 
     others_warm_up = {"execute_warmup_func": without_warm_up} if plan.kevlar.only_routes else {}

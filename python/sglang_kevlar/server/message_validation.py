@@ -43,7 +43,7 @@ _lax_decoders = {
 }
 
 
-class Unsendable(ValueError):
+class InvalidRequestError(ValueError):
     """A scheduler could not take in this message.
 
     The text goes to the client. Upstream answers every ValueError with status 400.
@@ -58,7 +58,7 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
     try:
         if message.rid.startswith(HEALTH_CHECK_RID_PREFIX):
             # Upstream never answers requests with such an id, so the client would wait for ever.
-            raise Unsendable(f"a request id must not start with {HEALTH_CHECK_RID_PREFIX}")
+            raise InvalidRequestError(f"a request id must not start with {HEALTH_CHECK_RID_PREFIX}")
         if isinstance(message, TokenizedGenerateReqInput) and isinstance(message.return_logprob, list):
             # Clients may send a list for a single prompt, too. Upstream then only looks whether it is empty.
             message.return_logprob = bool(message.return_logprob)
@@ -70,13 +70,13 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
             check_message(bare)
         for name in _INT32:
             if not -(2**31) <= getattr(message.sampling_params, name) < 2**31:
-                raise Unsendable(f"sampling_params.{name}: it is out of range")
+                raise InvalidRequestError(f"sampling_params.{name}: it is out of range")
         if isinstance(message, TokenizedGenerateReqInput) and message.return_logprob and message.logprob_start_len < -1:
             # An assertion of upstream's scheduler would fail when the prompt is computed.
-            raise Unsendable(f"logprob_start_len: it must be at least -1, got {message.logprob_start_len}")
+            raise InvalidRequestError(f"logprob_start_len: it must be at least -1, got {message.logprob_start_len}")
         overrides = message.positional_embed_overrides
         if overrides is not None and not isinstance(overrides, PositionalEmbeds):
-            raise Unsendable("positional_embed_overrides: it has no positions and embeddings")
+            raise InvalidRequestError("positional_embed_overrides: it has no positions and embeddings")
         if overrides is not None:
             _check_positions("positional_embed_overrides", overrides.positions, message)
         for name in _POSITIONS:
@@ -87,14 +87,14 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
         for name, value in zip(names, values(message), strict=True):
             # A number of any size can be pickled, but the scheduler's tensors and sockets take 64 bits at most.
             if isinstance(value, int) and not -(2**63) <= value < 2**63:
-                raise Unsendable(f"{name}: it is out of range")
-    except Unsendable as error:
-        raise Unsendable(f"request {printable(message.rid)}: {error}") from error.__cause__
+                raise InvalidRequestError(f"{name}: it is out of range")
+    except InvalidRequestError as error:
+        raise InvalidRequestError(f"request {printable(message.rid)}: {error}") from error.__cause__
 
 
 def _check_positions(name: str, positions: list[int], message: Any) -> None:
     if not all(0 <= position < len(message.input_ids or ()) for position in positions):
-        raise Unsendable(f"{name}: a position is outside the prompt")
+        raise InvalidRequestError(f"{name}: a position is outside the prompt")
 
 
 def check_message(message: Any) -> None:
@@ -105,7 +105,7 @@ def check_message(message: Any) -> None:
         else:
             io_struct.msgpack_decode(io_struct.msgpack_encode(message))
     except _ERRORS as error:
-        raise Unsendable(_cause(message, error)) from error
+        raise InvalidRequestError(_cause(message, error)) from error
 
 
 def printable(text: str) -> str:
@@ -130,7 +130,7 @@ def _check_types(message: Any) -> None:
     try:
         declared = _lax_decoders[type(message)].decode(_encoder.encode(bare))
     except _ERRORS as error:
-        raise Unsendable(_cause(message, error)) from error
+        raise InvalidRequestError(_cause(message, error)) from error
     _take_types(message, declared)
     _take_types(message.sampling_params, declared.sampling_params)
 

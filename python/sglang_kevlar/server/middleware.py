@@ -38,9 +38,9 @@ from sglang_kevlar.server.error_formats import (
     retry_header,
     with_openai_error,
 )
-from sglang_kevlar.server.midstream_errors import BegunAnswer, is_stream
-from sglang_kevlar.streams.resumable.middleware import KeptMiddleware
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.server.midstream_errors import StartedResponse, is_stream
+from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +134,7 @@ class _GuardedResponse:
         self._scope = scope
         self._outcome = outcome
         self._receive = receive
-        self._answer = BegunAnswer(scope, receive, send)
+        self._answer = StartedResponse(scope, receive, send)
         self._endpoint = asyncio.current_task()
         #: ends the endpoint when nobody waits for its answer any more
         self._listener: asyncio.Task[None] | None = None
@@ -265,12 +265,12 @@ async def _internal_error(request: Request, error: Exception) -> Response:
     return refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
 
 
-def install(app: Any, kept: KeptRuns) -> None:
+def install(app: Any, kept: ResumableStreams) -> None:
     """Add the middleware to upstream's app. To be called before the app serves.
 
     `OutcomeMiddleware` is inside upstream's middleware, so that CORS headers, key check and metrics apply to its
-    responses, too. `KeptMiddleware` goes around it, so that kept responses have their errors in the right form.
-    `BodyLimit` is inside both.
+    responses, too. `ResumableStreamMiddleware` goes around it, so that kept responses have their errors in the right
+    form. `BodyLimit` is inside both.
 
     Raises RuntimeError when the app lacks an endpoint whose error form we know.
     """
@@ -293,6 +293,6 @@ def install(app: Any, kept: KeptRuns) -> None:
     for middleware in app.user_middleware:
         if middleware.cls is CORSMiddleware:
             middleware.kwargs["expose_headers"] = EXPOSED_HEADERS
-    app.user_middleware.append(Middleware(KeptMiddleware, runs=kept, routes=routes))
+    app.user_middleware.append(Middleware(ResumableStreamMiddleware, runs=kept, routes=routes))
     app.user_middleware.append(Middleware(OutcomeMiddleware))
     app.user_middleware.append(Middleware(BodyLimit, routes=routes))

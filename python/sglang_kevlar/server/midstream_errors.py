@@ -23,7 +23,7 @@ def is_stream(start: Message) -> bool:
     return False
 
 
-class BegunAnswer:
+class StartedResponse:
     """Stands between whoever answers and the client, and remembers what an error event has to repeat."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -58,7 +58,7 @@ class BegunAnswer:
         # Else our HTTP server closes the connection, and the client misses the rest.
 
 
-class PassedAnswers:
+class RelayedResponses:
     """Answers that other processes make, and that pass through this one. At the end of this one they are cut."""
 
     def __init__(self) -> None:
@@ -71,10 +71,10 @@ class PassedAnswers:
         return len(self._open)
 
     async def run(
-        self, scope: Scope, receive: Receive, send: Send, pass_on: Callable[[BegunAnswer], Awaitable[None]]
+        self, scope: Scope, receive: Receive, send: Send, pass_on: Callable[[StartedResponse], Awaitable[None]]
     ) -> None:
         """Let ``pass_on`` send the answer, until `cut` is called."""
-        answer = BegunAnswer(scope, receive, send)
+        answer = StartedResponse(scope, receive, send)
         if self._refused is not None and connections.is_late():
             await answer.fail(self._refused)
             return

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 
-from sglang_kevlar.core.loop_budget import Gate
+from sglang_kevlar.core.loop_budget import PerTickLimiter
 
 #: So many endpoints get output in one turn of the event loop, at 0.1 ms each. Ten thousand streams may get a token, or
 #: be aborted, at the same moment.
 AT_ONCE = 64
 
-_gate = Gate(AT_ONCE)
+_gate = PerTickLimiter(AT_ONCE)
 
 
 class OutputEvent:

@@ -16,15 +16,15 @@ from sglang.srt.runtime_context import get_observability
 
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.output_processor import FENCED_RID
-from sglang_kevlar.core.response_sink import BatchOutput, ClientSide
+from sglang_kevlar.core.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server.tracing import redirect_span
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.upstream.state import unlisted_attributes
-from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+from sglang_kevlar.weights.rolling_state import RollingState
 
 if TYPE_CHECKING:
-    from sglang_kevlar.router.relay.compatibility import PlainSide
+    from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
@@ -68,13 +68,13 @@ def _log_skipped(step: str, error: Exception) -> None:
         logger.error("A request is missing from the %s. Its response is not affected", step, exc_info=error)
 
 
-class AnswerSide(frontend_api.TokenizerManager, ClientSide):
+class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
     """The part of `KevlarTokenizerManager` that `core.output_processor` and `core.dispatcher` call for each request."""
 
     failover: Failover
-    rolling: WeightsUnderWay
+    rolling: RollingState
     #: None without external workers
-    plain: PlainSide | None = None
+    plain: WorkerCompatibility | None = None
 
     @cached_property
     def _unrestored_state(self) -> str:

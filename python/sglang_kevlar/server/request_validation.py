@@ -21,7 +21,7 @@ from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedG
 
 from sglang_kevlar.server.client_sessions import ClientSessions
 from sglang_kevlar.server.large_batches import asked_for
-from sglang_kevlar.server.message_validation import Unsendable
+from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
 
@@ -53,7 +53,7 @@ def check_generates(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqIn
         return
     wanted = message.sampling_params.max_new_tokens
     if wanted is None or wanted > 1:
-        raise Unsendable(f"request {message.rid}: this model makes embeddings or scores, and no text")
+        raise InvalidRequestError(f"request {message.rid}: this model makes embeddings or scores, and no text")
 
 
 def check_embeddings(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, size: int) -> None:
@@ -68,7 +68,9 @@ def check_embeddings(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqI
         return
     if sizes != {size}:
         found = ", ".join(map(str, sorted(sizes))) or "none"
-        raise Unsendable(f"request {message.rid}: each embedding in {name} must have {size} numbers, got {found}")
+        raise InvalidRequestError(
+            f"request {message.rid}: each embedding in {name} must have {size} numbers, got {found}"
+        )
 
 
 def check_vocabulary(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, vocab_size: int) -> None:
@@ -80,7 +82,7 @@ def check_vocabulary(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqI
     if isinstance(message, TokenizedGenerateReqInput):
         message.top_logprobs_num = max(message.top_logprobs_num, 0)
     if (problem := _problem(message, vocab_size)) is not None:
-        raise Unsendable(f"request {message.rid}: {problem}")
+        raise InvalidRequestError(f"request {message.rid}: {problem}")
     sampling = message.sampling_params
     stops = sampling.stop_token_ids
     if stops and not all(0 <= token < vocab_size for token in stops):

@@ -22,7 +22,7 @@ def first_steps(url: str, page_url: str, path: str, body: dict[str, object], key
     return f"SGLang-Kevlar serves at {url}. Try it:\n\n  {copied}\n\nThe worker groups, live: {page_url}"
 
 
-def log_first_steps(server_args: Any, kevlar: KevlarArgs, manager: Any, templates: Any) -> None:
+def log_startup_banner(server_args: Any, kevlar: KevlarArgs, manager: Any, templates: Any) -> None:
     """``server_args``, ``manager`` and ``templates`` are those of upstream's server."""
     scheme = "https" if server_args.ssl_certfile else "http"
     url = url_to_type(scheme, server_args.host, server_args.port)

@@ -55,35 +55,35 @@ from sglang_kevlar.router import frontend
 from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.server import large_batches, schema_cache
-from sglang_kevlar.server.admin_mixin import OperatorSide, probed_group
-from sglang_kevlar.server.calls import AdapterRegistry, CallsUnderWay, WorkersAdapters
+from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
+from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, WorkersAdapters
 from sglang_kevlar.server.client_errors import MISREAD, misread
 from sglang_kevlar.server.client_sessions import OPEN_AGAIN, OPEN_TIMEOUT
 from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.fast_path import synced_state
-from sglang_kevlar.server.graceful_shutdown import LastRequests, refuse_while_ending
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_while_ending
 from sglang_kevlar.server.large_batches import LargeBatches, endings, refuse_too_many_answers
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
-from sglang_kevlar.server.message_validation import Unsendable, check_request
+from sglang_kevlar.server.message_validation import InvalidRequestError, check_request
 from sglang_kevlar.server.output_event import OutputEvent
-from sglang_kevlar.server.output_mixin import AnswerSide
+from sglang_kevlar.server.output_mixin import OutputMixin
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.tokenizer_threads import TokenizerOfThread
 from sglang_kevlar.streams.peers import startup as peers
-from sglang_kevlar.streams.peers.takeover import KeptPeers
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.peers.takeover import PeerTakeover
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.metrics import SharedMetrics
-from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.published import PublishedWeights
 from sglang_kevlar.weights.rolling_update import RollingWeights
 from sglang_kevlar.weights.trainer_groups import ProcessGroups
 from sglang_kevlar.weights.update_lock import UpdateLock
-from sglang_kevlar.weights.update_log import RunTimeChanges
-from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChanged
+from sglang_kevlar.weights.update_log import UpdateLog
+from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError
 from sglang_kevlar.worker.messages import CloseSessionsReq, register_wire_types
 
 logger = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ _current_outcome: contextvars.ContextVar[RequestOutcome | None] = contextvars.Co
 _current_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("call", default=None)
 
 
-class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
+class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     """Upstream's tokenizer manager, with `Failover` in place of the sockets to a scheduler."""
 
     tokenizer = TokenizerOfThread()
@@ -116,7 +116,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         self._generating: dict[int, RequestOutcome | None] = {}
         self._is_ending = False
         #: requests with an Idempotency-Key, which outlive their connection
-        self.kept = KeptRuns(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
+        self.kept = ResumableStreams(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
         #: the HTTP application, or None in an Engine
         self.app: Any = None
         #: lets requests pass through to plain servers; None without any
@@ -125,16 +125,16 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         self.published: PublishedWeights | None = None
         self.process_groups = ProcessGroups(paths, plan.kevlar.control_timeout)
         #: the other frontends; None without any, and until this one serves
-        self.peers: KeptPeers | None = None
+        self.peers: PeerTakeover | None = None
         #: the other frontends of this launch, or None if there is only one
-        self.others = OtherFrontends(self, plan, paths) if plan.frontends > 1 else None
+        self.others = SiblingFrontends(self, plan, paths) if plan.frontends > 1 else None
         register_wire_types()
         super().__init__(server_args, port_args)
         if self.changes.content != AT_START:
             # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for them.
             self.initial_weights_loaded = True
         self.long_prompts = LongPrompts(self)
-        self.calls = CallsUnderWay(self.failover.requests.in_flight)
+        self.calls = ActiveCalls(self.failover.requests.in_flight)
         registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
         self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, self.others)
         in_flight = self.failover.requests.in_flight
@@ -196,7 +196,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
     def init_communicators(self) -> None:
         super().init_communicators()
         at_start = frozenset(ref.lora_name for ref in get_lora().lora_paths or ())
-        self.changes = RunTimeChanges(at_start, self.paths.changes)
+        self.changes = UpdateLog(at_start, self.paths.changes)
         args = self.plan.kevlar
         self._control = ControlRequests(
             self.failover,
@@ -295,7 +295,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
                 if wish is not None and request is not None:
                     self.policy_versions.check(wish, output, request)
                 yield output
-        except VersionChanged:
+        except VersionChangedError:
             for rid in [] if outcome is None else list(outcome.rids):
                 self.failover.abort(AbortReq(rid=rid))
             raise
@@ -303,7 +303,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             if call.weights is not None:
                 raise
             # No request was submitted yet, so upstream's code failed at a value in the client's request.
-            raise _refused(Unsendable(misread(error))) from error
+            raise _refused(InvalidRequestError(misread(error))) from error
         finally:
             self._generating.pop(id(call), None)
             self.failover.requests.call_ended(call)
@@ -332,7 +332,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             self._check([obj])
             try:
                 self.failover.requests.sessions.group_of(obj)
-            except Unsendable as error:
+            except InvalidRequestError as error:
                 raise _refused(error) from None
             self._submit(obj, probed_group.get())
         elif isinstance(obj, BatchTokenizedGenerateReqInput | BatchTokenizedEmbeddingReqInput):
@@ -362,14 +362,15 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             raise fastapi.HTTPException(501, f"{type(obj).__name__}: needs --tokenizer-worker-num 1")
 
     def _check(self, requests: Iterable[Any]) -> None:
-        """Check all requests of a call before any is submitted. Raises Unsendable, and notes it in the HTTP outcome."""
+        """Check all requests of a call before any is submitted. Raises InvalidRequestError, and notes it in the HTTP
+        outcome."""
         try:
             for request in requests:
                 check_request(request)
                 check_vocabulary(request, self.model_config.vocab_size)
                 check_generates(request, self.is_generation)
                 check_embeddings(request, self.model_config.hidden_size)
-        except Unsendable as error:
+        except InvalidRequestError as error:
             raise _refused(error) from error.__cause__
 
     def _submit(self, request: Any, pinned_group: int | None = None) -> None:
@@ -406,7 +407,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
             # The client of a stream has got nothing yet, so it can be told like others, for example of a wrong grammar.
             for sibling in list(outcome.rids):
                 self.failover.abort(AbortReq(rid=sibling))
-            raise _refused(Unsendable(reason["message"]))
+            raise _refused(InvalidRequestError(reason["message"]))
         return aborted
 
     async def _async_dispatch_to_scheduler(self, obj: Any) -> None:
@@ -428,7 +429,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         except TimeoutError:
             raise fastapi.HTTPException(503, f"no worker group has opened it for {OPEN_TIMEOUT:g} s") from None
 
-    # ---- what `Failover` says of groups (`ClientSide`) -----------------------------------------------------------
+    # ---- what `Failover` says of groups (`ResponseSink`) -----------------------------------------------------------
 
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         if not self._control.answer((group, epoch), reply):
@@ -483,7 +484,7 @@ class KevlarTokenizerManager(OperatorSide, AnswerSide, LargeBatches):
         seconds = self.plan.kevlar.drain_timeout
         if self.groups.sessions is not None:
             self.groups.sessions.listener.sessions.ending = True
-        last = LastRequests(self.failover, self.kept, passed, self._count_generating, seconds)
+        last = GracefulShutdown(self.failover, self.kept, passed, self._count_generating, seconds)
         self._is_ending = True
         await last.end()
         if self.peers is not None:
@@ -510,7 +511,7 @@ async def _goes_on() -> bool:
     return False
 
 
-def _refused(error: Unsendable) -> Unsendable:
+def _refused(error: InvalidRequestError) -> InvalidRequestError:
     if (outcome := _current_outcome.get()) is not None:
         # Upstream may have begun a stream by now. With this outcome, the middleware sends a real error response.
         outcome.fail(Failure(400, str(error), "invalid"))

@@ -32,7 +32,7 @@ THREADS = 4
 MOST_CHARACTERS = 64 << 20
 
 
-class TextsFull(Exception):
+class TokenizerBusyError(Exception):
     """The threads have too much text to take more. The message goes to the client."""
 
 
@@ -87,7 +87,7 @@ class _IdsOnly:
         setattr(self._backend, name, value)
 
 
-class TextThreads:
+class TokenizerThreads:
     """Runs functions of upstream in threads, each of which sees a tokenizer that threads can share."""
 
     def __init__(self, tokenizer: Any, *, settings_change: bool = False) -> None:
@@ -116,13 +116,13 @@ class TextThreads:
         characters: int,
         check_length: Callable[[int], None] | None = None,
     ) -> Result:
-        """Call ``function(*args)`` in a thread, with the context variables of the caller. Raises TextsFull.
+        """Call ``function(*args)`` in a thread, with the context variables of the caller. Raises TokenizerBusyError.
 
         If the caller is cancelled, a thread that has begun still finishes its work.
         """
         with self._lock:
             if self._characters and self._characters + characters > MOST_CHARACTERS:
-                raise TextsFull("the server is busy with long texts: try again later")
+                raise TokenizerBusyError("the server is busy with long texts: try again later")
             self._characters += characters
         call = functools.partial(contextvars.copy_context().run, self._call, check_length, function, *args)
         future = self._pool.submit(call)

@@ -21,7 +21,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from sglang_kevlar.upstream.releases import (
-    UpstreamMismatch,
+    UpstreamMismatchError,
     base_of,
     how_to_install,
     release,
@@ -95,13 +95,14 @@ def without(seams: Iterable[Seam], absent: set[str]) -> tuple[Seam, ...]:
 
 
 def check(role: Role) -> None:
-    """Check the essential seams of this kind of process. Raises `UpstreamMismatch`, which names all that have moved.
+    """Check the essential seams of this kind of process. Raises `UpstreamMismatchError`, which names all that have
+    moved.
 
     This imports SGLang's modules.
     """
     if problems := _problems(seam for seam in declarations(tested_version()) if role in seam.roles):
         heading = f"SGLang {release()} has changed what failover depends on:"
-        raise UpstreamMismatch("\n  ".join([heading, *problems]) + f"\n{how_to_install()}")
+        raise UpstreamMismatchError("\n  ".join([heading, *problems]) + f"\n{how_to_install()}")
 
 
 @cache

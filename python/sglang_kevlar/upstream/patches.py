@@ -28,7 +28,7 @@ from types import CodeType, ModuleType
 
 import msgspec
 
-from sglang_kevlar.upstream.releases import PATCHES, UpstreamMismatch, is_untested, tested_version
+from sglang_kevlar.upstream.releases import PATCHES, UpstreamMismatchError, is_untested, tested_version
 
 _HUNK = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
 
@@ -59,17 +59,19 @@ class FilePatch(msgspec.Struct, frozen=True):
     def apply(self, content: bytes) -> bytes:
         """The patched content.
 
-        Raises ``UpstreamMismatch`` unless ``content`` is upstream's original or patched already.
+        Raises ``UpstreamMismatchError`` unless ``content`` is upstream's original or patched already.
         """
         if hashlib.sha256(content).hexdigest() == self.sha256:
             return self._replace(content, [(h.old_start, h.old, h.new) for h in self.hunks])
         try:
             before = self._replace(content, [(h.new_start, h.new, h.old) for h in self.hunks])
-        except UpstreamMismatch:
+        except UpstreamMismatchError:
             before = b""
         if hashlib.sha256(before).hexdigest() == self.sha256:
             return content
-        raise UpstreamMismatch(f"patch {self.patch}: {self.path} is not the file it was made for (SHA-256 differs)")
+        raise UpstreamMismatchError(
+            f"patch {self.patch}: {self.path} is not the file it was made for (SHA-256 differs)"
+        )
 
     def _replace(self, content: bytes, hunks: Sequence[tuple[int, list[bytes], list[bytes]]]) -> bytes:
         lines = content.splitlines(keepends=True)
@@ -77,7 +79,7 @@ class FilePatch(msgspec.Struct, frozen=True):
             # In a diff, lines are inserted behind the given line, but replaced from that line on.
             first = start - 1 if old else start
             if lines[first : first + len(old)] != old:
-                raise UpstreamMismatch(f"patch {self.patch}: line {start} of {self.path} is not what it replaces")
+                raise UpstreamMismatchError(f"patch {self.patch}: line {start} of {self.path} is not what it replaces")
             lines[first : first + len(old)] = new
         return b"".join(lines)
 
@@ -118,10 +120,11 @@ def parse(name: str, text: bytes, version: str) -> list[FilePatch]:
 
 
 def load(directory: Path, version: str, expected: Sequence[str]) -> list[FilePatch]:
-    """Read all patches for a version. Raises ``UpstreamMismatch`` unless their file names are exactly ``expected``."""
+    """Read all patches for a version. Raises ``UpstreamMismatchError`` unless their file names are exactly
+    ``expected``."""
     found = sorted(path.name for path in (directory / version).glob("*.patch"))
     if found != sorted(expected):
-        raise UpstreamMismatch(f"patches in {directory / version} are {found}, expected {sorted(expected)}")
+        raise UpstreamMismatchError(f"patches in {directory / version} are {found}, expected {sorted(expected)}")
     files = [file for name in found for file in parse(name, (directory / version / name).read_bytes(), version)]
     paths = [file.path for file in files]
     if twice := {path for path in paths if paths.count(path) > 1}:
@@ -171,17 +174,18 @@ class PatchFinder(importlib.abc.MetaPathFinder):
 def install() -> None:
     """Let all patches apply in this process. To be called before SGLang is imported. A second call does nothing.
 
-    Raises ``UpstreamMismatch`` if a module that has a patch was imported before. If a file is not the one that its
-    patch was made for, the later import of that file raises ``UpstreamMismatch``.
+    Raises ``UpstreamMismatchError`` if a module that has a patch was imported before. If a file is not the one that its
+    patch was made for, the later import of that file raises ``UpstreamMismatchError``.
     """
     install_patches([patch for patch in _declared() if not in_effect(patch)])
 
 
 def verify() -> None:
-    """Raise ``UpstreamMismatch`` if a patch is not in effect in this process. The message names all such patches."""
+    """Raise ``UpstreamMismatchError`` if a patch is not in effect in this process. The message names all such
+    patches."""
     if missing := [patch for patch in _declared() if not in_effect(patch)]:
         names = ", ".join(f"{patch.patch} ({patch.module})" for patch in missing)
-        raise UpstreamMismatch(f"SGLang patches that are not in effect: {names}")
+        raise UpstreamMismatchError(f"SGLang patches that are not in effect: {names}")
 
 
 def left_out() -> list[FilePatch]:
@@ -206,7 +210,7 @@ def _counts(patch: FilePatch) -> bool:
     assert package is not None and package.origin is not None
     try:
         patch.apply(Path(package.origin).parents[1].joinpath(patch.path).read_bytes())
-    except (OSError, UpstreamMismatch):
+    except (OSError, UpstreamMismatchError):
         return False
     return True
 
@@ -226,7 +230,7 @@ def install_patches(patches: Sequence[FilePatch]) -> None:
     if in_time := [patch for patch in patches if patch.module not in sys.modules]:
         sys.meta_path.insert(0, PatchFinder(in_time))
     if late:
-        raise UpstreamMismatch(f"imported before it could be patched: {', '.join(late)}")
+        raise UpstreamMismatchError(f"imported before it could be patched: {', '.join(late)}")
 
 
 def apply_to(directory: Path, patches: Sequence[FilePatch]) -> list[str]:
@@ -235,7 +239,7 @@ def apply_to(directory: Path, patches: Sequence[FilePatch]) -> list[str]:
     for patch in patches:
         file = directory / patch.path
         if not file.is_file():
-            raise UpstreamMismatch(f"patch {patch.patch}: {file} does not exist")
+            raise UpstreamMismatchError(f"patch {patch.patch}: {file} does not exist")
         before = file.read_bytes()
         if (after := patch.apply(before)) != before:
             changed.append((file, after))
@@ -251,7 +255,7 @@ def main(argv: Sequence[str]) -> int:
         raise SystemExit("usage: python -m sglang_kevlar.upstream.patches apply DIR   (DIR contains sglang/)")
     try:
         changed = apply_to(Path(argv[1]), _declared())
-    except UpstreamMismatch as mismatch:
+    except UpstreamMismatchError as mismatch:
         print(f"error: {mismatch}", file=sys.stderr)
         return 1
     print("\n".join(changed) if changed else "nothing to change")

@@ -10,7 +10,7 @@ from sglang.srt.plugins.hook_registry import HookRegistry
 
 import sglang_cpu
 from sglang_kevlar.upstream import contract, patches
-from sglang_kevlar.upstream.releases import UpstreamMismatch, how_to_install
+from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
 
 if TYPE_CHECKING:
     from sglang_kevlar.upstream.hooks import Hook
@@ -61,14 +61,16 @@ def _keep_h11() -> None:
 
 
 def verify_applied() -> None:
-    """Raise UpstreamMismatch if a hook or patch is not in effect in this process. SGLang itself only logs that.
+    """Raise UpstreamMismatchError if a hook or patch is not in effect in this process. SGLang itself only logs that.
 
     To be called after ``sglang.srt.plugins.load_plugins()``.
     """
     missing = [hook.target for hook in hooks() if not is_applied(hook)]
     if missing:
         names = ", ".join(missing)
-        raise UpstreamMismatch(f"SGLang hooks that were not applied (see the log above): {names}\n{how_to_install()}")
+        raise UpstreamMismatchError(
+            f"SGLang hooks that were not applied (see the log above): {names}\n{how_to_install()}"
+        )
     patches.verify()
 
 

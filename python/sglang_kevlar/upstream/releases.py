@@ -18,23 +18,23 @@ PATCHES = {
 }
 
 
-class UpstreamMismatch(Exception):
+class UpstreamMismatchError(Exception):
     """The installed SGLang lacks something that we rely on, or has changed it. The message names what."""
 
 
 def release() -> str:
-    """The installed release. Raises `UpstreamMismatch` if SGLang is not installed."""
+    """The installed release. Raises `UpstreamMismatchError` if SGLang is not installed."""
     try:
         return version("sglang")
     except PackageNotFoundError:
-        raise UpstreamMismatch(f"SGLang is not installed.\n{how_to_install()}") from None
+        raise UpstreamMismatchError(f"SGLang is not installed.\n{how_to_install()}") from None
 
 
 def tested_version() -> str:
     """The one of `SUPPORTED` whose adapter and tables apply to the installed release.
 
     An untested release gets the newest supported one of its major version, or the newest of all. `contract.check` says
-    whether those tables still hold. Raises `UpstreamMismatch` if SGLang is not installed, or is too old.
+    whether those tables still hold. Raises `UpstreamMismatchError` if SGLang is not installed, or is too old.
     """
     found = release()
     if found in SUPPORTED:
@@ -42,7 +42,7 @@ def tested_version() -> str:
     major = _numbers(found)[0]
     nearest = [each for each in SUPPORTED if _numbers(each)[0] <= major][-1]
     if major == 0 and _numbers(found) < _numbers(nearest):
-        raise UpstreamMismatch(f"SGLang {found} is installed, which is not supported.\n{how_to_install()}")
+        raise UpstreamMismatchError(f"SGLang {found} is installed, which is not supported.\n{how_to_install()}")
     return nearest
 
 

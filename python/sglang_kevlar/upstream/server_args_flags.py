@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
 
-class NoSuchFlags(ValueError):
+class NoSuchFlagsError(ValueError):
     """The arguments have values that no flags can express. The message names them."""
 
 
@@ -28,11 +28,11 @@ class _Parser(argparse.ArgumentParser):
     """Raises an error where argparse would print 300 lines of usage and end the process."""
 
     def error(self, message: str) -> NoReturn:
-        raise NoSuchFlags(message)
+        raise NoSuchFlagsError(message)
 
 
 def flags_of(server_args: ServerArgs) -> list[str]:
-    """The flags from which SGLang makes equal arguments. Raises NoSuchFlags."""
+    """The flags from which SGLang makes equal arguments. Raises NoSuchFlagsError."""
     from sglang.srt.plugins import load_plugins
 
     load_plugins()  # some flags accept values that plug-ins define
@@ -54,7 +54,7 @@ def flags_of(server_args: ServerArgs) -> list[str]:
     ]
     if different:
         shown = ", ".join(f"{name}={getattr(server_args, name)!r}" for name in different)
-        raise NoSuchFlags(f"SGLang has no flags for {shown}")
+        raise NoSuchFlagsError(f"SGLang has no flags for {shown}")
     return flags
 
 

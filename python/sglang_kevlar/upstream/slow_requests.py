@@ -112,7 +112,7 @@ OF_STOP_REGEX = Limit(at_once=0.05, in_all=0.5)
 _until = math.inf
 
 
-class _TooLong(Exception):
+class _TooSlowError(Exception):
     """The timer has interrupted what ran."""
 
 
@@ -153,7 +153,7 @@ def _within(seconds: float, call: Callable[[], bool]) -> bool | None:
         found = call()
         _until = math.inf
         return found
-    except _TooLong:
+    except _TooSlowError:
         return None
     finally:
         _until = math.inf
@@ -163,4 +163,4 @@ def _within(seconds: float, call: Callable[[], bool]) -> bool | None:
 def _interrupt(*_: object) -> None:
     # The signal may come late, and this process may have had no CPU since the timer began.
     if time.thread_time() > _until:
-        raise _TooLong
+        raise _TooSlowError

@@ -37,11 +37,11 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_exec, get_memory, get_model
 
 from sglang_kevlar.runtime.processes.port_probe import reach
-from sglang_kevlar.server.fan_out import LostMeanwhile, RefusedCall
+from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights import trainer_groups
 from sglang_kevlar.weights.pulled import INDEX, newest
-from sglang_kevlar.weights.update_log import FOR_TRAINER, RunTimeChanges, changes_weights
+from sglang_kevlar.weights.update_log import FOR_TRAINER, UpdateLog, changes_weights
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.failover import Failover
@@ -147,7 +147,7 @@ async def _execute_profile(self: KevlarTokenizerManager, req: Any) -> Any:
     try:
         return await TokenizerManager._execute_profile(self, req)
     except RuntimeError as error:
-        raise RefusedCall("profile", str(error)) from error
+        raise RefusedCallError("profile", str(error)) from error
 
 
 def _configure_logging(self: KevlarTokenizerManager, obj: ConfigureLoggingReq) -> None:
@@ -155,7 +155,7 @@ def _configure_logging(self: KevlarTokenizerManager, obj: ConfigureLoggingReq) -
     try:
         TokenizerManager.configure_logging(self, obj)
     except (TypeError, ValueError) as error:
-        raise RefusedCall("configure_logging", str(error)) from error
+        raise RefusedCallError("configure_logging", str(error)) from error
 
 
 def _checked(name: str) -> Any:
@@ -171,7 +171,7 @@ def _checked(name: str) -> Any:
         if self.others is None or self.others.is_first:
             if (reason := await why_refused(obj, self.changes, self.plan.kevlar.hang_timeout)) is not None:
                 if name not in WEIGHTS:
-                    raise RefusedCall(name, reason)
+                    raise RefusedCallError(name, reason)
                 return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)
             memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
             if isinstance(obj, memory) and not _leaves_some(obj, self.changes):
@@ -212,11 +212,11 @@ async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
     """One loss of a group may be chance. At the second, the request is to blame."""
     try:
         return await call(request)
-    except LostMeanwhile:
+    except GroupLostError:
         return await call(request)
 
 
-async def why_refused(request: Any, changes: RunTimeChanges, longest_step: float) -> str | None:
+async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> str | None:
     """Why the groups cannot follow the request after these ``changes``, or None if they can.
 
     ``longest_step``: after so many seconds a forward pass counts as hanging.
@@ -263,9 +263,7 @@ async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
     return await asyncio.to_thread(why_unreadable, request.model_path)
 
 
-def _leaves_some(
-    request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: RunTimeChanges
-) -> bool:
+def _leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog) -> bool:
     """Leave out what is done already. Returns whether anything is left.
 
     Trainers send these calls again, and a scheduler ends that is to release or resume memory twice.
@@ -276,7 +274,7 @@ def _leaves_some(
     return bool(request.tags)
 
 
-def refuse_while_released(changes: RunTimeChanges) -> None:
+def refuse_while_released(changes: UpdateLog) -> None:
     """Raise HTTPException 503 for a request that would end every group, because they have no memory to compute in."""
     if changes.released and saves_memory():
         raise HTTPException(503, "memory is released: the server generates again after /resume_memory_occupation")
@@ -304,8 +302,8 @@ def needs_idle_groups(request: Any) -> bool:
     return messages_api.flushes_cache(request) or isinstance(request, ReleaseMemoryOccupationReqInput)
 
 
-async def wait_until_idle(name: str, request: Any, failover: Failover, changes: RunTimeChanges, flush: Any) -> None:
-    """Raise RefusedCall if the groups do not get idle in time. Nothing was changed then.
+async def wait_until_idle(name: str, request: Any, failover: Failover, changes: UpdateLog, flush: Any) -> None:
+    """Raise RefusedCallError if the groups do not get idle in time. Nothing was changed then.
 
     ``flush`` is the `GroupCommunicator` for flushes.
     """
@@ -324,7 +322,7 @@ async def wait_until_idle(name: str, request: Any, failover: Failover, changes: 
         else:
             break
     paused = ", paused in place: pause with mode retract or abort" if changes.paused else ""
-    raise RefusedCall(name, f"requests still run{paused}; nothing was changed")
+    raise RefusedCallError(name, f"requests still run{paused}; nothing was changed")
 
 
 async def _are_running(failover: Failover, deadline: float) -> bool:

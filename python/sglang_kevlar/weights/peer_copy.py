@@ -24,7 +24,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.weights.update_log import RunTimeChanges
+from sglang_kevlar.weights.update_log import UpdateLog
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class WeightTransfers:
     def __init__(
         self,
         groups: ConnectedGroups,
-        changes: RunTimeChanges,
+        changes: UpdateLog,
         changing: Callable[[], bool],
         timeout: float,
         metrics: NoMetrics,
@@ -104,7 +104,7 @@ class WeightTransfers:
                     return content, None
                 else:
                     if (said := f"worker group {donor.group}: {reason}") != why:
-                        logger.warning("%s did not get the weights of %s", channel.life, said)
+                        logger.warning("%s did not get the weights of %s", channel.lifecycle, said)
                     why = said
                     if busy:
                         await asyncio.sleep(RETRY)
@@ -116,20 +116,25 @@ class WeightTransfers:
         fit = [
             other
             for other in self._groups.channels.values()
-            if other.life.is_up_to_date and other.group != channel.group
+            if other.lifecycle.is_up_to_date and other.group != channel.group
             if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
         ]
         # Best is a group on the same host, and a standby before a busy group.
         return min(
             fit,
-            key=lambda o: (bool(o.life.suspicions), o.place.local != channel.place.local, not o.place.standby, o.group),
+            key=lambda o: (
+                bool(o.lifecycle.suspicions),
+                o.place.local != channel.place.local,
+                not o.place.standby,
+                o.group,
+            ),
             default=None,
         )
 
     async def _transfer(self, donor: Channel, channel: Channel, deadline: float) -> tuple[bool, str | None, int]:
         """Returns whether to try the same donor again, why the transfer failed (or None), and how many bytes came."""
         ticket, began = uuid.uuid4().hex, time.monotonic()
-        logger.info("%s: copies the weights of worker group %d", channel.life, donor.group)
+        logger.info("%s: copies the weights of worker group %d", channel.lifecycle, donor.group)
         network = not (donor.place.local and channel.place.local)
         offer = await self._ask(donor, ServeWeightsReq(ticket=ticket, network=network), 0.0)
         if isinstance(offer, str) or not offer.success:
@@ -139,7 +144,7 @@ class WeightTransfers:
         if isinstance(done, str) or not done.success:
             return (False, done, 0) if isinstance(done, str) else (done.busy, done.message, 0)
         came = f"{done.bytes / 1e6:.1f} MB in {time.monotonic() - began:.2f} s"
-        logger.info("%s: has the weights of worker group %d, %s", channel.life, donor.group, came)
+        logger.info("%s: has the weights of worker group %d, %s", channel.lifecycle, donor.group, came)
         return False, None, done.bytes
 
     async def _ask(self, channel: Channel, request: Any, timeout: float) -> Any:

@@ -19,7 +19,7 @@ _LONGEST_NAME, LONGEST_WAIT = 256, 3600.0
 
 
 @dataclass(frozen=True)
-class Wish:
+class VersionConstraint:
     """What a request says. It gets no answer of any other version."""
 
     least: str | None = None
@@ -31,7 +31,7 @@ class Wish:
         return f"version {self.exact}" if self.exact is not None else f"version {self.least} or a later one"
 
 
-def wish_of(field: object) -> Wish | None:
+def wish_of(field: object) -> VersionConstraint | None:
     """Read ``weight_version`` of a body. Raises ValueError."""
     if field is None:
         return None
@@ -44,7 +44,7 @@ def wish_of(field: object) -> Wish | None:
     wait = field.get("wait") or 0
     if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 <= wait <= LONGEST_WAIT:
         raise ValueError(f"weight_version: wait must be 0 to {LONGEST_WAIT:g} seconds, got {str(wait)[:64]!r}")
-    return None if least is None and exact is None else Wish(least, exact, float(wait))
+    return None if least is None and exact is None else VersionConstraint(least, exact, float(wait))
 
 
 def _name(field: dict[object, object], key: str) -> str | None:
@@ -87,7 +87,7 @@ class PublishedVersions:
         del self._order[:-MOST]
         return True
 
-    def grants(self, wish: Wish, version: str | None = None) -> bool:
+    def grants(self, wish: VersionConstraint, version: str | None = None) -> bool:
         """Whether this version may answer; None: the present one."""
         version = self.now if version is None else _same(version)
         return wish.exact in (None, version) and (wish.least is None or self._follows(version, wish.least))

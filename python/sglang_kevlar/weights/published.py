@@ -134,7 +134,7 @@ class PublishedWeights:
         groups = self._manager.groups
         if len(groups.ids()) == 1:
             return True
-        if sum(channel.life.is_up_to_date for channel in self._manager.failover.groups.channels.values()) > 1:
+        if sum(channel.lifecycle.is_up_to_date for channel in self._manager.failover.groups.channels.values()) > 1:
             self._alone_since = None
             return False
         self._alone_since = self._alone_since or time.monotonic()

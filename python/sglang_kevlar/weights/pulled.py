@@ -33,7 +33,7 @@ _LIBZSTD = "libzstd.so.1"
 _THREADS = min(16, os.cpu_count() or 1)
 
 
-class CannotPull(Exception):
+class PullError(Exception):
     """The text says why."""
 
 
@@ -55,7 +55,7 @@ def newest(model_path: str) -> str:
 def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[str]) -> None:
     """Make version ``target`` in ``local``. Version 0 is ``base``. Older versions go, except those ``in_use``.
 
-    Raises CannotPull, OSError and ValueError, and leaves no part of the version behind.
+    Raises PullError, OSError and ValueError, and leaves no part of the version behind.
     """
     local.mkdir(parents=True, exist_ok=True)
     with open(local / ".lock", "w", encoding="utf-8") as lock:
@@ -67,7 +67,7 @@ def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[
                 start -= 1
             seed = made.get(start) or (_published(source, start) if start else base)
             if not seed.is_dir():
-                raise CannotPull(f"{seed}, with which the versions begin, is no folder of this host")
+                raise PullError(f"{seed}, with which the versions begin, is no folder of this host")
             unfinished = local / f"{target}.unfinished"
             shutil.rmtree(unfinished, ignore_errors=True)
             try:
@@ -90,7 +90,7 @@ def _published(source: Path, version: int) -> Path:
 
 def is_delta(checkpoint: Path) -> bool:
     if not checkpoint.is_dir():
-        raise CannotPull(f"{checkpoint} is not there")
+        raise PullError(f"{checkpoint} is not there")
     return "delta_encoding" in _metadata(checkpoint)
 
 
@@ -114,7 +114,7 @@ def _apply(delta: Path, checkpoint: Path) -> None:
     metadata = _metadata(delta)
     encoding, digest = metadata["delta_encoding"], metadata["checksum_format"]
     if metadata["compression_format"] != "zstd" or encoding not in ("xor", "overwrite"):
-        raise CannotPull(f"{delta} is compressed or encoded in a way that is not known here: {metadata}")
+        raise PullError(f"{delta} is compressed or encoded in a way that is not known here: {metadata}")
     mapped = {file: _map(file, mmap.ACCESS_WRITE) for file in checkpoint.glob("*.safetensors")}
     places = {name: mapped[file][begin:end] for file in mapped for name, begin, end, _ in _tensors(file)}
     changes = [(file, *each) for file in sorted(delta.glob("*.safetensors")) for each in _tensors(file)]
@@ -123,7 +123,7 @@ def _apply(delta: Path, checkpoint: Path) -> None:
 
     def change(file: Path, name: str, begin: int, end: int, wanted: str | None) -> None:
         if name not in places:
-            raise CannotPull(f"{delta} changes {name}, which the version before does not have")
+            raise PullError(f"{delta} changes {name}, which the version before does not have")
         tensor = places[name]
         if encoding == "xor":
             tensor ^= decompress(read[file][begin:end].tobytes(), tensor.size)
@@ -133,7 +133,7 @@ def _apply(delta: Path, checkpoint: Path) -> None:
             count = int(content[:4].view("<u4")[0])
             tensor[content[4 : 4 + 4 * count].view("<u4")] = content[4 + 4 * count : 4 + 5 * count]
         if _checksum(digest, tensor) != wanted:
-            raise CannotPull(f"{name} has another checksum than {delta} says")
+            raise PullError(f"{name} has another checksum than {delta} says")
 
     with ThreadPoolExecutor(_THREADS) as pool:
         for done in [pool.submit(change, *each) for each in changes]:
@@ -156,10 +156,10 @@ def _checksum(kind: str, content: Any) -> str:
         try:
             import blake3
         except ImportError:
-            raise CannotPull("checksums of the kind 'blake3' need its package: pip install blake3") from None
+            raise PullError("checksums of the kind 'blake3' need its package: pip install blake3") from None
 
         return str(blake3.blake3(content).hexdigest())
-    raise CannotPull(f"checksums of the kind {kind!r} are not known here")
+    raise PullError(f"checksums of the kind {kind!r} are not known here")
 
 
 def _decompressor() -> Any:
@@ -167,7 +167,7 @@ def _decompressor() -> Any:
     try:
         library = ctypes.CDLL(_LIBZSTD)
     except OSError as error:
-        raise CannotPull(f"deltas need {_LIBZSTD} (Debian: apt-get install libzstd1): {error}") from error
+        raise PullError(f"deltas need {_LIBZSTD} (Debian: apt-get install libzstd1): {error}") from error
     library.ZSTD_decompress.restype = library.ZSTD_isError.restype = ctypes.c_size_t
     library.ZSTD_decompress.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p, ctypes.c_size_t]
     library.ZSTD_isError.argtypes = [ctypes.c_size_t]
@@ -176,7 +176,7 @@ def _decompressor() -> Any:
         whole = np.empty(most, np.uint8)
         size = library.ZSTD_decompress(whole.ctypes.data, most, content, len(content))
         if library.ZSTD_isError(size):
-            raise CannotPull("a delta cannot be decompressed")
+            raise PullError("a delta cannot be decompressed")
         return whole[:size]
 
     return decompress

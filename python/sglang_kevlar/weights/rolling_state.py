@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.weights.rolling_plan import Progress
 
 
-class WeightsUnderWay:
+class RollingState:
     """What requests notice of an update. Call its methods on the event loop's thread only."""
 
     def __init__(self, failover: Failover, name_weights: Callable[[], None]) -> None:
@@ -57,7 +57,7 @@ class WeightsUnderWay:
 
     def _fit(self) -> list[Channel]:
         """The groups that could take requests."""
-        return [c for c in self._connected.channels.values() if c.life.is_up_to_date]
+        return [c for c in self._connected.channels.values() if c.lifecycle.is_up_to_date]
 
     def _old_requests_here(self) -> int:
         """How many requests with the old weights are under way. Calls that may still submit more of them count, too."""

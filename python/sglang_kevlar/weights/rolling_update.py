@@ -33,12 +33,12 @@ from sglang_kevlar.weights.rolling_plan import (
     Wait,
     version_of,
 )
-from sglang_kevlar.weights.rolling_state import WeightsUnderWay
-from sglang_kevlar.weights.update_log import RunTimeChanges
+from sglang_kevlar.weights.rolling_state import RollingState
+from sglang_kevlar.weights.update_log import UpdateLog
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.failover import Failover
-    from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+    from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 
 logger = logging.getLogger(__name__)
 
@@ -48,11 +48,11 @@ POLL = 0.05
 REFUSED = 30.0
 
 
-class _Failed(Exception):
+class _UpdateError(Exception):
     """The update has failed and has to be taken back. No group serves the new weights."""
 
 
-class RollingWeights(WeightsUnderWay):
+class RollingWeights(RollingState):
     """Carries out at most one update at a time. Call its methods on the event loop's thread only."""
 
     def __init__(
@@ -60,10 +60,10 @@ class RollingWeights(WeightsUnderWay):
         failover: Failover,
         groups: WorkerGroups,
         control: ControlRequests,
-        changes: RunTimeChanges,
+        changes: UpdateLog,
         timeout: float,
         name_weights: Callable[[], None],
-        others: OtherFrontends | None = None,
+        others: SiblingFrontends | None = None,
     ) -> None:
         """``timeout`` is how many seconds to wait for a group. ``others``: the other frontends of this launch."""
         super().__init__(failover, name_weights)
@@ -104,7 +104,7 @@ class RollingWeights(WeightsUnderWay):
             raise HTTPException(409, "another change of weights or adapters is under way")
         if self._changes.paused:
             raise HTTPException(409, "generation is paused: requests would not end")
-        if draining := [c.group for c in self._fit() if c.life.known.draining]:
+        if draining := [c.group for c in self._fit() if c.lifecycle.known.draining]:
             raise HTTPException(409, f"worker group {draining[0]} is drained: undrain it first")
         if len(channels) < 2:
             serve = f"{len(channels)} worker {'group serves' if len(channels) == 1 else 'groups serve'}"
@@ -152,7 +152,7 @@ class RollingWeights(WeightsUnderWay):
     async def _run(self, course: RollingUpdate) -> None:
         try:
             await self._go_through(course)
-        except _Failed as failure:
+        except _UpdateError as failure:
             self._failure = str(failure)
             logger.error("weights of %s, group by group: taken back: %s", self._request.model_path, failure)
             self._control.take_back(self._request)
@@ -173,7 +173,7 @@ class RollingWeights(WeightsUnderWay):
                 if await self._take(course, self._connected.channels[step.group], step.last):
                     progress = time.monotonic()
                 elif time.monotonic() - progress > self._timeout and not self._proven(course):
-                    raise _Failed(f"no worker group can be emptied for {self._timeout:g} s")
+                    raise _UpdateError(f"no worker group can be emptied for {self._timeout:g} s")
                 await asyncio.sleep(POLL)
             elif isinstance(step, Switch):
                 course.switched = True
@@ -190,7 +190,7 @@ class RollingWeights(WeightsUnderWay):
                     await self._refuse_all()
                 elif not course.switched and waited > self._timeout:
                     # There must be no await before this: a group with the new weights could begin to serve.
-                    raise _Failed(f"{step.why} for {self._timeout:g} s")
+                    raise _UpdateError(f"{step.why} for {self._timeout:g} s")
                 await asyncio.sleep(POLL)
 
     def _proven(self, course: RollingUpdate) -> bool:
@@ -201,8 +201,8 @@ class RollingWeights(WeightsUnderWay):
     def _serving(self) -> dict[int, WeightsName]:
         """The weights of each group that could take requests, least busy groups first (for `RollingUpdate.next`)."""
         running = self._requests.running()
-        fit = sorted(self._fit(), key=lambda c: (c.life.known.role == "active", running[c.group], c.group))
-        return {c.group: c.life.weights for c in fit}
+        fit = sorted(self._fit(), key=lambda c: (c.lifecycle.known.role == "active", running[c.group], c.group))
+        return {c.group: c.lifecycle.weights for c in fit}
 
     def _old_requests(self) -> int:
         return self._old_requests_here() + self._elsewhere.old_requests
@@ -216,14 +216,14 @@ class RollingWeights(WeightsUnderWay):
         course = self._course
         if course is None or not self.under_way:
             return None
-        groups = {c.group: (c.epoch, c.life.weights, c.life.taken) for c in self._fit()}
+        groups = {c.group: (c.epoch, c.lifecycle.weights, c.lifecycle.taken) for c in self._fit()}
         return Progress(course.old, course.new, self._versions, course.switched, groups)
 
     def _end(self) -> None:
         self._ended, self._doing = time.monotonic(), ""
         self._changes.end_rolling()
         for channel in self._connected.channels.values():
-            channel.life.taken = False
+            channel.lifecycle.taken = False
         self._requests.journal.other_weights = None
         self._control.rolling, self.under_way = None, False
         self._failover.route()
@@ -240,24 +240,24 @@ class RollingWeights(WeightsUnderWay):
         """
         self._doing = f"worker group {channel.group}: its requests end" + ("" if last else " or move")
         # The last group with the old weights goes on taking requests that need them, such as the rest of a batch.
-        channel.life.taken = not last
+        channel.lifecycle.taken = not last
         self._failover.route()
         if not await self._emptied(course, channel, last):
-            channel.life.taken = False
+            channel.lifecycle.taken = False
             self._failover.route()
             return False
         self._doing = f"worker group {channel.group}: loads the weights"
-        channel.life.taken = False
-        channel.life.leave()
+        channel.lifecycle.taken = False
+        channel.lifecycle.leave()
         self._connected.set_weights([channel], CHANGING)
         self._failover.route()
         await self._keep_in_step()
         reason = await self._control.take_new_weights(channel)
-        if channel.life.is_over:
+        if channel.lifecycle.is_over:
             self._lost += 1
             # One loss may be chance. At the second, the new weights are to blame.
             if self._lost > 1 and not self._proven(course):
-                raise _Failed(f"{self._lost} worker groups were lost while they loaded them")
+                raise _UpdateError(f"{self._lost} worker groups were lost while they loaded them")
             return False
         course.proven |= reason is None
         if reason is None:
@@ -267,11 +267,11 @@ class RollingWeights(WeightsUnderWay):
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
         if reason is not None and not course.proven:
             self._connected.set_weights([channel], course.old)
-        if not channel.life.is_over and (reason is None or not course.proven):
-            channel.life.join()
+        if not channel.lifecycle.is_over and (reason is None or not course.proven):
+            channel.lifecycle.join()
         self._failover.route()
         if reason is not None and not course.proven:
-            raise _Failed(f"worker group {channel.group}: {reason}")
+            raise _UpdateError(f"worker group {channel.group}: {reason}")
         return reason is None
 
     async def _emptied(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
@@ -282,7 +282,7 @@ class RollingWeights(WeightsUnderWay):
         await self._failover.emptied.move_away(channel.group)  # whatever the grace is
         while True:
             await self._keep_in_step()
-            if channel.life.is_over:
+            if channel.lifecycle.is_over:
                 return False
             if not last and not self._connected.router.having(course.old):
                 return False
@@ -292,7 +292,7 @@ class RollingWeights(WeightsUnderWay):
             if time.monotonic() > deadline + REFUSED:
                 stuck = "it does not get empty for a weight update"
                 if not self._proven(course):
-                    raise _Failed(f"worker group {channel.group}: {stuck}")
+                    raise _UpdateError(f"worker group {channel.group}: {stuck}")
                 self._groups.kill(*member, stuck)
                 return False
             if time.monotonic() > deadline:

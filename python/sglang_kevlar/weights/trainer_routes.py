@@ -12,7 +12,7 @@ from sglang.srt.managers.io_struct import BeginWeightUpdateReqInput, EndWeightUp
 from starlette.responses import JSONResponse, Response
 
 from sglang_kevlar.upstream.adapter import http_api
-from sglang_kevlar.weights.pulled import CannotPull, pull
+from sglang_kevlar.weights.pulled import PullError, pull
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
@@ -47,7 +47,7 @@ def install(app: FastAPI, manager: KevlarTokenizerManager) -> None:
         in_use = [] if loaded is None else [loaded.model_path]
         try:
             await asyncio.to_thread(pull, source, local, base, order.target_version, in_use)
-        except (CannotPull, OSError, LookupError, ValueError) as error:
+        except (PullError, OSError, LookupError, ValueError) as error:
             return _answer(False, f"pull_weights: {error}")
         return _answer(True, "Success")
 

@@ -62,7 +62,7 @@ class AddedCorpora:
     """
 
     def __init__(self, file: str | None) -> None:
-        """``file``: as for `RunTimeChanges`."""
+        """``file``: as for `UpdateLog`."""
         self._file = file
         self._corpora: dict[str, AddExternalCorpusReqInput] = {}
         #: the request that was recorded last, and the one that had its id before
@@ -157,7 +157,7 @@ def _without_files(now: _Changes) -> _Changes:
     return replace(now, version=version, not_replayable=why)
 
 
-class RunTimeChanges:
+class UpdateLog:
     """The changes since the start.
 
     It keeps only those that still matter: one for the weights, and those of adapters.
@@ -243,9 +243,13 @@ class RunTimeChanges:
         if self._file is None:
             return
         changes = self._old if self._unproven and self._old is not None else self._changes
-        known = {group: channel.life for group, channel in self.channels.items() if not channel.remote}
+        known = {group: channel.lifecycle for group, channel in self.channels.items() if not channel.remote}
         having = {group: epoch for group, epoch in self._had.items() if group not in known}
-        having |= {group: life.epoch for group, life in known.items() if life.has_changes and not life.is_over}
+        having |= {
+            group: lifecycle.epoch
+            for group, lifecycle in known.items()
+            if lifecycle.has_changes and not lifecycle.is_over
+        }
         write_whole(self._file, pickle.dumps((changes, having, self._doubtful)))
 
     def record(self, request: Any) -> None:
@@ -342,7 +346,7 @@ class RunTimeChanges:
             self._unproven = False
             self._had = {}
             for channel in self.channels.values():
-                channel.life.has_changes = False
+                channel.lifecycle.has_changes = False
             self._doubtful.clear()
             self.save_groups()
 

@@ -14,8 +14,8 @@ import fastapi
 
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.core.outcome import Failure, outcome_of
-from sglang_kevlar.server.message_validation import Unsendable
-from sglang_kevlar.weights.policy_versions import PublishedVersions, Wish, wish_of
+from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, wish_of
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ RETRY_AFTER = 1
 _LOOK = 1.0
 
 
-class VersionChanged(Unsendable):
+class VersionChangedError(InvalidRequestError):
     """Tokens of an answer are of a version that its request does not want."""
 
 
@@ -54,8 +54,8 @@ class PolicyVersions:
                 except OSError as error:
                     logger.error("the next frontend will not know in which order versions came: %s", error)
 
-    async def admit(self, request: fastapi.Request | None) -> Wish | None:
-        """Wait until the request may begin, if it wishes for a version. Raises Unsendable when it may not."""
+    async def admit(self, request: fastapi.Request | None) -> VersionConstraint | None:
+        """Wait until the request may begin, if it wishes for a version. Raises InvalidRequestError when it may not."""
         # Starlette keeps a JSON body's bytes here. SGLang drops the parsed body, so it may have to be parsed again.
         if request is None or FIELD.encode() not in getattr(request, "_body", b""):
             return None
@@ -70,7 +70,7 @@ class PolicyVersions:
             await self._wait(wish, request)
         return wish
 
-    async def _wait(self, wish: Wish, request: fastapi.Request) -> None:
+    async def _wait(self, wish: VersionConstraint, request: fastapi.Request) -> None:
         if wish.wait and self._waiting >= self._most_waiting:
             full = f"{self._waiting} requests wait for another version of the weights already (--hold-queue)"
             self._refuse(request, Failure(HTTPStatus.SERVICE_UNAVAILABLE, full, "queue_full", RETRY_AFTER))
@@ -87,8 +87,9 @@ class PolicyVersions:
         finally:
             self._waiting -= 1
 
-    def check(self, wish: Wish, output: Any, request: fastapi.Request) -> None:
-        """Raise VersionChanged if a token is of another version. Note in the answer which its first and last are of.
+    def check(self, wish: VersionConstraint, output: Any, request: fastapi.Request) -> None:
+        """Raise VersionChangedError if a token is of another version. Note in the answer which its first and last are
+        of.
 
         The weights may have changed after the request was let in, if generation was paused meanwhile.
         """
@@ -102,11 +103,11 @@ class PolicyVersions:
                     failure = self._not_ready(wish, span["version"])
                     if (outcome := outcome_of(request)) is not None:
                         outcome.fail(failure)
-                    raise VersionChanged(failure.message)
+                    raise VersionChangedError(failure.message)
             meta_info.update(weight_version_start=spans[0]["version"], weight_version_end=spans[-1]["version"])
 
     @staticmethod
-    def _not_ready(wish: Wish, served: str) -> Failure:
+    def _not_ready(wish: VersionConstraint, served: str) -> Failure:
         said = f"weight_version: the request wants {wish}, and version {served} serves; ask again"
         return Failure(HTTPStatus.CONFLICT, said, "weights", RETRY_AFTER)
 
@@ -114,4 +115,4 @@ class PolicyVersions:
     def _refuse(request: fastapi.Request, failure: Failure) -> NoReturn:
         if (outcome := outcome_of(request)) is not None:
             outcome.fail(failure)
-        raise Unsendable(failure.message)
+        raise InvalidRequestError(failure.message)

@@ -17,20 +17,20 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.utils import broadcast_pyobj
 
 from sglang_kevlar.runtime.monitor.loads import of_parts
-from sglang_kevlar.worker.dp_rank_choice import PartChoice, PartLoad
+from sglang_kevlar.worker.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.worker.messages import REQUESTS
 
 logger = logging.getLogger(__name__)
 
 
-class AttentionParts:
+class DpAttentionRouter:
     """This rank's view of them."""
 
     def __init__(self, instance_id: str) -> None:
         """``instance_id``: upstream's name for the group, under which schedulers publish their loads."""
         parallel = get_parallel()
         self._parts = int(parallel.attn_dp_size)
-        self._choice = PartChoice(self._parts)
+        self._choice = DpRankChoice(self._parts)
         self._loads_file = shm_path_for(instance_id)
         self._loads: ShmLoadSnapshotReader | None = None
 
@@ -66,7 +66,7 @@ class AttentionParts:
             logger.warning("Request %r: %s. The least busy one gets the request.", request.rid, error)
             return self._choice.choose(tokens)
 
-    def _published(self) -> Iterator[PartLoad]:
+    def _published(self) -> Iterator[DpRankLoad]:
         if self._loads is None:
             self._loads = ShmLoadSnapshotReader(self._loads_file, self._parts)
         return of_parts(self._loads.read_all())

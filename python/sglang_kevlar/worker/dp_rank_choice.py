@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.prefix_index import PromptMemory
+from sglang_kevlar.core.prefix_index import PrefixIndex
 
 
-class PartLoad(NamedTuple):
+class DpRankLoad(NamedTuple):
     part: int
     #: when the part said this, by its own clock
     at: float
@@ -17,7 +17,7 @@ class PartLoad(NamedTuple):
     tokens: int
 
 
-class PartChoice:
+class DpRankChoice:
     """The least busy part gets a request, or the one that has computed its beginning. What parts have said is older
     than what was given to them since, so that counts too."""
 
@@ -25,10 +25,10 @@ class PartChoice:
         self._args = args or KevlarArgs()
         self._parts = range(parts)
         #: what each part has probably cached
-        self.prompts = [PromptMemory() for _ in self._parts]
-        self._load = [PartLoad(part, 0.0, 0, 0) for part in self._parts]
+        self.prompts = [PrefixIndex() for _ in self._parts]
+        self._load = [DpRankLoad(part, 0.0, 0, 0) for part in self._parts]
 
-    def observe(self, loads: Iterable[PartLoad]) -> None:
+    def observe(self, loads: Iterable[DpRankLoad]) -> None:
         for load in loads:
             if load.at != self._load[load.part].at:
                 self._load[load.part] = load

@@ -69,7 +69,7 @@ _HALF_DONE = "the model may be partially updated"
 TOLD = 1.0
 
 
-class NotBegun(ValueError):
+class NotStartedError(ValueError):
     """A control request cannot be followed, and has changed nothing yet. The text says why."""
 
 
@@ -92,7 +92,7 @@ def guard_payloads(worker: Any, ranks: Any) -> None:
             reasons *= torch.distributed.get_world_size(group=ranks)
             torch.distributed.all_gather_object(reasons, reason, group=ranks)
         if any(reasons):
-            raise NotBegun(next(filter(None, reasons)))
+            raise NotStartedError(next(filter(None, reasons)))
         return tensors
 
     worker.deserialize_own_rank = read_together
@@ -118,7 +118,7 @@ class GuardedIntake:
         try:
             self._check_memory(message)
             answer = self._take_in(message)
-        except NotBegun as reason:
+        except NotStartedError as reason:
             return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_CAUSE_LENGTH])
         except self._caught as error:
             self._refused_in_a_row += 1
@@ -139,15 +139,15 @@ class GuardedIntake:
         self._refused_in_a_row = 0
 
     def _check_memory(self, message: Any) -> None:
-        """Raise NotBegun where upstream's scheduler would end although it has changed nothing."""
+        """Raise NotStartedError where upstream's scheduler would end although it has changed nothing."""
         scheduler: Any = self._scheduler
         if isinstance(message, ReleaseMemoryOccupationReqInput):
             if not scheduler.is_fully_idle(ignore_waiting=scheduler_api.is_paused(scheduler)):
-                raise NotBegun("requests still run")
+                raise NotStartedError("requests still run")
         elif isinstance(message, ResumeMemoryOccupationReqInput):
             released = scheduler.weight_updater.offload_tags
             if missing := set(message.tags or GPU_MEMORY_ALL_TYPES) - released:
-                raise NotBegun(f"{', '.join(sorted(missing))}: not released")
+                raise NotStartedError(f"{', '.join(sorted(missing))}: not released")
 
     def _tell(self, message: Any, error: Exception) -> None:
         """Answer a request that has changed a part of the model. Its sender cannot know otherwise why this ends."""

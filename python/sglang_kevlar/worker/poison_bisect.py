@@ -26,7 +26,7 @@ from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
-from sglang_kevlar.core.resume_state import CULPRIT, ResumeState
+from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
 from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.messages import as_resumed
@@ -69,7 +69,7 @@ def suspects_of(error: BaseException) -> list[Req]:
     return []
 
 
-class TrialOver(Exception):
+class TrialOverError(Exception):
     """Ends a trial: the request has passed, or there is no time left."""
 
 
@@ -89,18 +89,18 @@ class Trial:
         self._begun.setdefault(req, len(req.output_ids))
 
     def turn(self) -> list[Any]:
-        """Raises TrialOver."""
+        """Raises TrialOverError."""
         ended = sum(req.finished() or len(req.output_ids) >= had + _TOKENS for req, had in self._begun.items())
         # The clocks of the ranks differ, and all have to leave their loops in the same turn.
         states = np.array([time.monotonic() <= self._deadline, ended == self._count], np.int64)
         in_time, self.passed = map(bool, least(states))
         if self.passed or not in_time:
-            raise TrialOver
+            raise TrialOverError
         messages, self._messages = self._messages, ()
         return [_with_own_images(message) for message in messages]
 
 
-class CulpritSearch:
+class PoisonBisect:
     """One for the end of a scheduler."""
 
     def __init__(self, scheduler: KevlarScheduler, loop: Callable[[], None]) -> None:
@@ -127,7 +127,7 @@ class CulpritSearch:
         logger.error("the scheduler ends of request %r, as was found out in %.2f s: %s", message.rid, took, cause)
         said = f"Request {message.rid} ends the scheduler that computes it: {cause}"
         status = HTTPStatus.INTERNAL_SERVER_ERROR
-        reason = {"type": "abort", "status_code": status, "message": said, "err_type": CULPRIT}
+        reason = {"type": "abort", "status_code": status, "message": said, "err_type": POISON_ERR_TYPE}
         abort = AbortReq(rid=message.rid, finished_reason=reason)
         self._scheduler.ipc_channels.send_to_tokenizer.send_output(abort, message)
         time.sleep(_SENT_WITHIN)
@@ -157,7 +157,7 @@ class CulpritSearch:
         raised: Exception | None = None
         try:
             self._loop()
-        except TrialOver:
+        except TrialOverError:
             pass
         except Exception as error:
             raised = error

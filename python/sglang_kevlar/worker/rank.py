@@ -24,7 +24,7 @@ from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, argument_p
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
-    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
     from sglang_kevlar.weights.rank.loader import StartWeights
     from sglang_kevlar.worker.rank_scheduler import RankScheduler
 
@@ -121,10 +121,12 @@ class Rank:
         scheduler, epoch.scheduler = epoch.scheduler, None
         return scheduler
 
-    def _orders(self, incarnation: Incarnation) -> OrderTaker:
-        from sglang_kevlar.chaos.fault_injection import OrderTaker
+    def _orders(self, incarnation: Incarnation) -> FaultInjectionServer:
+        from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
 
-        return OrderTaker(incarnation.paths.channel(incarnation.group, incarnation.epoch, f"chaos{self._rank}"))
+        return FaultInjectionServer(
+            incarnation.paths.channel(incarnation.group, incarnation.epoch, f"chaos{self._rank}")
+        )
 
 
 def main() -> None:

@@ -13,9 +13,9 @@ from sglang.srt.runtime_context import get_exec
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core.group_messages import FOR_PROMPTS, KV_ADDRESS, WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
-from sglang_kevlar.kv.persistent.peer_copy import Neighbours
-from sglang_kevlar.kv.persistent.pool import KeptPool
-from sglang_kevlar.kv.persistent.standby_memory import NotNow
+from sglang_kevlar.kv.persistent.peer_copy import PeerPools
+from sglang_kevlar.kv.persistent.pool import PersistentPool
+from sglang_kevlar.kv.persistent.standby_memory import StandbyUnavailableError
 from sglang_kevlar.kv.persistent.startup import PoolStart
 from sglang_kevlar.kv.replication import rank as shadow
 from sglang_kevlar.kv.replication.links import LOOPBACK
@@ -31,7 +31,7 @@ from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 if TYPE_CHECKING:
-    from sglang_kevlar.chaos.fault_injection import OrderTaker
+    from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
     from sglang_kevlar.kv.disaggregation.incoming import Incoming
     from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
 
@@ -47,7 +47,7 @@ class RankEpoch:
     rank: int
     weights: StartWeights
     #: orders to fail on purpose, if the launcher allows them
-    orders: OrderTaker | None
+    orders: FaultInjectionServer | None
     #: None until it is made
     scheduler: RankScheduler | None = None
 
@@ -69,7 +69,7 @@ class RankScheduler(KevlarScheduler):
             with self._kept_pool.in_lasting_memory(server_args):
                 super().__init__(server_args, port_args)
         except Exception as error:
-            if incarnation.ahead and isinstance(error, NotNow | torch.OutOfMemoryError):
+            if incarnation.ahead and isinstance(error, StandbyUnavailableError | torch.OutOfMemoryError):
                 incarnation.send({"status": "not now", "error": " ".join(str(error).split())[:300]})
                 time.sleep(_ENDED_WITHIN)
                 os._exit(1)
@@ -98,7 +98,7 @@ class RankScheduler(KevlarScheduler):
             self._epoch.incarnation.wait_for_turn()
             self._epoch.weights.go_on()
 
-    def take_over_pool(self) -> tuple[KeptPool | None, Neighbours | None]:
+    def take_over_pool(self) -> tuple[PersistentPool | None, PeerPools | None]:
         return self._kept_pool.take_over(self)
 
     def start_shadow(self) -> tuple[RankShadow | None, Promoter | None]:
@@ -117,7 +117,7 @@ class RankScheduler(KevlarScheduler):
     # --- what the process wants to know, and to decide
 
     @property
-    def orders(self) -> OrderTaker | None:
+    def orders(self) -> FaultInjectionServer | None:
         return self._epoch.orders
 
     def get_init_info(self) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from sglang.srt.managers.schedule_batch import Req
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.core.resumability import why_left_behind
+from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.core.resume_state import MOVED, ResumeState
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
@@ -46,7 +46,7 @@ class ResumingScheduler(GuardedRequestsScheduler):
 
     def handle_resumed_request(self, recv_req: ResumedGenerateReqInput) -> None:
         """Take in a request that another group began. If that fails, the request ends, and the scheduler goes on."""
-        if reason := why_left_behind(recv_req):
+        if reason := non_resumable_reason(recv_req):
             self._refuse_resume(recv_req, reason)
             return
         self.handle_generate_request(recv_req)

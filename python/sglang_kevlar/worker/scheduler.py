@@ -20,8 +20,8 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.server_args import PortArgs
 
 from sglang_kevlar.core.group_messages import COPIES_KV, SHADOW_ENDPOINT
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, Neighbours
-from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
+from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.prefetch import LOOK
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.lookup import PromoteReq
@@ -34,7 +34,7 @@ from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
 from sglang_kevlar.upstream.sampling_guard import mark_results
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq, ServeWeightsReq
 from sglang_kevlar.weights.rank.transfer import RankWeights
-from sglang_kevlar.worker.dp_attention import AttentionParts
+from sglang_kevlar.worker.dp_attention import DpAttentionRouter
 from sglang_kevlar.worker.forced_decode import ForcedDecode
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
 from sglang_kevlar.worker.messages import (
@@ -45,7 +45,7 @@ from sglang_kevlar.worker.messages import (
     StartedReqOutput,
     register_wire_types,
 )
-from sglang_kevlar.worker.poison_bisect import CulpritSearch
+from sglang_kevlar.worker.poison_bisect import PoisonBisect
 from sglang_kevlar.worker.resume import ResumingScheduler
 from sglang_kevlar.worker.warmup import compute_first_passes
 
@@ -61,7 +61,7 @@ class PromotingReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
 
     promote: Callable[[list[Any]], list[Any]]
     #: what gives requests to the parts of the group, if attention is data-parallel
-    parts: AttentionParts | None = None
+    parts: DpAttentionRouter | None = None
 
     def _pull_raw_reqs(self) -> list[Any] | None:
         # `super()` without arguments does not work here, because the decorator makes a second class with slots.
@@ -87,9 +87,9 @@ class KevlarScheduler(ResumingScheduler):
     #: whether frontends get token ids, so that there is no detokenizer in between
     skips_detokenizer: bool = False
     #: what makes the KV outlive this process, if anything does
-    pool: KeptPool | None = None
+    pool: PersistentPool | None = None
     #: what copies KV from other groups on this host, if anything does
-    neighbours: Neighbours | None = None
+    neighbours: PeerPools | None = None
     #: whether this rank belongs to a later stage of a pipeline, which gets its work from the stage before
     _later_stage = False
     #: how many parts the group has, each with requests of its own
@@ -130,7 +130,7 @@ class KevlarScheduler(ResumingScheduler):
         A scheduler in a test is alone.
         """
 
-    def take_over_pool(self) -> tuple[KeptPool | None, Neighbours | None]:
+    def take_over_pool(self) -> tuple[PersistentPool | None, PeerPools | None]:
         """Use the KV that an earlier rank has left. In a test there is none."""
         return None, None
 
@@ -224,7 +224,7 @@ class KevlarScheduler(ResumingScheduler):
 
     def init_request_receiver(self) -> None:
         super().init_request_receiver()
-        parts = AttentionParts(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
+        parts = DpAttentionRouter(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
         plain: SchedulerRequestReceiver = self.request_receiver  # type: ignore[has-type]
         fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
         self.request_receiver = PromotingReceiver(**fields, promote=self._with_promotions, parts=parts)
@@ -361,7 +361,7 @@ class KevlarScheduler(ResumingScheduler):
             if self.pool is not None:
                 self.pool.after_exception()
             try:
-                CulpritSearch(self, loop).run(error)
+                PoisonBisect(self, loop).run(error)
             except Exception:
                 logger.exception("whether the scheduler ends of a request cannot be found out")
             raise error

@@ -18,7 +18,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.kv.persistent.allocation import is_plain_pool
-from sglang_kevlar.worker.poison_bisect import Trial, TrialOver, forget_requests, in_silence, made_up_request
+from sglang_kevlar.worker.poison_bisect import Trial, TrialOverError, forget_requests, in_silence, made_up_request
 
 if TYPE_CHECKING:
     from sglang_kevlar.worker.scheduler import KevlarScheduler
@@ -65,7 +65,7 @@ def _run(messages: Sequence[Any], scheduler: KevlarScheduler, loop: Callable[[],
     scheduler.trial = Trial(messages, time.monotonic() + _LONGEST)
     try:
         loop()
-    except TrialOver:
+    except TrialOverError:
         pass
     finally:
         scheduler.trial = None

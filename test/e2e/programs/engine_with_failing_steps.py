@@ -42,7 +42,7 @@ def steps(manager):
     """(class, method, whether a call's arguments are those of the faulty request)"""
     from sglang.srt.managers.tokenizer_manager import ReqState, TokenizerManager
 
-    from sglang_kevlar.core.output_processor import Outputs
+    from sglang_kevlar.core.output_processor import OutputProcessor
 
     def has_its_state(*args):
         return any(isinstance(each, ReqState) and each.obj.rid == "faulty" for each in args)
@@ -56,7 +56,7 @@ def steps(manager):
         yield TokenizerManager, name, has_its_state
     yield ReqState, "append_text", has_its_state
     yield APIServerReqTimeStats, "set_finished_time", has_its_times  # which ends the trace
-    yield Outputs, "_write_down", lambda _, request, *__: request.entry.rid == "faulty"
+    yield OutputProcessor, "_write_down", lambda _, request, *__: request.entry.rid == "faulty"
 
 
 if __name__ == "__main__":

@@ -62,7 +62,7 @@ def print_mismatch() -> None:
 
     try:
         plugin.verify_applied()
-    except plugin.UpstreamMismatch as error:
+    except plugin.UpstreamMismatchError as error:
         print("refused:", error)
 
 

@@ -15,10 +15,10 @@ from sglang.srt.managers.io_struct import AbortReq
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
-from sglang_kevlar.core.group_source import ChannelFull
+from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
 from sglang_kevlar.runtime.monitor.channels import GroupChannel
-from sglang_kevlar.runtime.monitor.local_groups import GroupsOfThisHost
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class LocalGroup:
         self._plan = plan
         self._on_message = on_message
         self._on_change = on_change
-        self._monitor = GroupsOfThisHost(plan, paths, self._on_event)
+        self._monitor = LocalGroups(plan, paths, self._on_event)
         #: what was last said of an epoch that became ready, and the channel to it while it is
         self._ready: GroupReady | None = None
         self._channel: GroupChannel | None = None
@@ -66,7 +66,7 @@ class LocalGroup:
     @property
     def serving_epoch(self) -> int | None:
         """The epoch that takes requests now; None if none does."""
-        return self._channel.epoch if self._channel is not None and self._channel.life.has_joined else None
+        return self._channel.epoch if self._channel is not None and self._channel.lifecycle.has_joined else None
 
     @property
     def kv_source(self) -> str:
@@ -74,23 +74,23 @@ class LocalGroup:
         return "" if self._ready is None else str(self._ready.init_info.get(KV_SOURCE) or "")
 
     def state(self) -> GroupState:
-        life = self._monitor.table.groups[GROUP].life
-        ready = self._ready if self.serving_epoch == life.epoch else None
-        phase: GroupPhase = "ready" if ready else "down" if life.is_over else "starting"
+        lifecycle = self._monitor.table.groups[GROUP].lifecycle
+        ready = self._ready if self.serving_epoch == lifecycle.epoch else None
+        phase: GroupPhase = "ready" if ready else "down" if lifecycle.is_over else "starting"
         load = self._channel.load() if ready and self._channel is not None else None
         join = self._plan.join
         assert join is not None
         return GroupState(
-            epoch=life.epoch,
+            epoch=lifecycle.epoch,
             phase=phase,
             init_info=ready.init_info if ready else None,
-            cause="" if ready else life.cause,
+            cause="" if ready else lifecycle.cause,
             kind=self._kind if phase == "down" else None,
-            suspicions=list(life.suspicions),
+            suspicions=list(lifecycle.suspicions),
             pids={"launcher": os.getppid(), "gateway": os.getpid(), **self._monitor.pids(GROUP)},
             role="standby" if join.standby else "active",
             loads=[] if load is None else [msgspec.to_builtins(load)],
-            shadow=self._monitor.shadows.read(GROUP, life.epoch),
+            shadow=self._monitor.shadows.read(GROUP, lifecycle.epoch),
             shadow_endpoints=ready.shadow_endpoints if ready else [],
         )
 
@@ -99,12 +99,12 @@ class LocalGroup:
         if (channel := self._channel) is not None:
             try:
                 channel.send(message)
-            except ChannelFull as full:
+            except ChannelFullError as full:
                 self.kill(channel.epoch, str(full))
 
     def flush(self) -> None:
         """Pass on all messages that have arrived already."""
-        if (channel := self._channel) is not None and channel.life.has_joined:
+        if (channel := self._channel) is not None and channel.lifecycle.has_joined:
             for message in channel.drain():
                 self._on_message(channel.epoch, message)
 
@@ -138,7 +138,7 @@ class LocalGroup:
             return
         # Requests of an earlier gateway may still run. Its sessions ended with it, so no one waits for them.
         channel.send(AbortReq(abort_all=True))
-        channel.life.join()
+        channel.lifecycle.join()
         logger.info("the group (epoch %d) is ready", channel.epoch)
         self._on_change()
         while not channel.closed:

@@ -34,13 +34,13 @@ LAST_SECONDS = 2.0
 STAYS = 60.0
 
 
-class GatewayRefused(Exception):
+class GatewayRefusedError(Exception):
     """The frontends have refused this group, and another try would not help."""
 
 
 async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
-    """Serve until SIGTERM, or until a cloud takes the machine back. Raises GatewayRefused, or the exception of a task
-    that failed."""
+    """Serve until SIGTERM, or until a cloud takes the machine back. Raises GatewayRefusedError, or the exception of a
+    task that failed."""
     from sglang_kevlar.cluster.gateway import spot_watch
     from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
     from sglang_kevlar.runtime.monitor.loop_heartbeat import beats
@@ -83,7 +83,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
             shared.tick()
             shared.group.check()
             if shared.is_refused:
-                raise GatewayRefused("; ".join(f"{at}: {why}" for at, why in shared.refused.items()))
+                raise GatewayRefusedError("; ".join(f"{at}: {why}" for at, why in shared.refused.items()))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TICK):
                     await leaving.wait()
@@ -131,10 +131,10 @@ def main() -> None:
 
         register_wire_types()
         asyncio.run(serve(plan, paths, status))
-    except releases.UpstreamMismatch as mismatch:
+    except releases.UpstreamMismatchError as mismatch:
         status.send({"status": "failed", "cause": str(mismatch)})
         sys.exit(EXIT_CONFIG)
-    except GatewayRefused as refusal:
+    except GatewayRefusedError as refusal:
         status.send({"status": "failed", "cause": str(refusal)})
         sys.exit(EXIT_CONFIG)
 

@@ -240,7 +240,7 @@ class SharedGroup:
     def _on_request(self, number: int, epoch: int, payload: bytes) -> None:
         try:
             message = wire.decode_request(payload)
-        except wire.NotForNetwork as problem:
+        except wire.NotEncodableError as problem:
             self._ways[number].reject(f"a request that cannot be read: {problem}")
             return
         if epoch != self.group.serving_epoch:
@@ -299,7 +299,7 @@ class SharedGroup:
         owners = [self._owners.get(rid) for rid in rids]
         try:
             parts = {number: wire.encode(part) for number, part in batches.cut(batch, owners).items()}
-        except (wire.NotForNetwork, batches.UnknownShape) as problem:
+        except (wire.NotEncodableError, batches.UnknownShapeError) as problem:
             for rid, owner in zip(rids, owners, strict=True):
                 if owner is not None:
                     self._owners.pop(rid, None)
@@ -324,7 +324,7 @@ class SharedGroup:
     def _send(self, number: int, epoch: int, message: Any) -> None:
         try:
             payload = wire.encode(message)
-        except wire.NotForNetwork as problem:
+        except wire.NotEncodableError as problem:
             self._log("answer", "an answer was not sent: %s", problem)
             return
         self._outgoing(number, epoch, payload)

@@ -156,7 +156,7 @@ class Follower(NodeSupervisor):
         # The first node is told before any process ends, and then orders the end. Otherwise its own ranks would fail
         # first, because they lose these, and would be taken for the cause.
         self._phase, self._cause, self._kind = "stopped", "this node shuts down", None
-        self._signs.clear()
+        self._pending_failures.clear()
         self._report()
 
     # -- reports

@@ -39,7 +39,7 @@ from sglang_kevlar.cluster.protocol import (
     clip,
     payload_problem,
 )
-from sglang_kevlar.cluster.sessions.link import Effect, Ended, EndKind, HangUp, Joined, Link, NotRead, Send
+from sglang_kevlar.cluster.sessions.link import BacklogFullError, Effect, Ended, EndKind, HangUp, Joined, Link, Send
 
 #: how many sessions may be open at once
 MAX_GROUPS = 256
@@ -100,7 +100,7 @@ class FrontendSession:
             raise ValueError(problem)
         try:
             number = self.link.number(len(payload))
-        except NotRead as error:
+        except BacklogFullError as error:
             return self.end("unread", str(error), now)
         message = RequestsMessage(session=self.session, number=number, epoch=epoch, payload=payload, more=more)
         return [Send(self.sender, message)]
@@ -108,7 +108,7 @@ class FrontendSession:
     def kill(self, epoch: int, cause: str, planned: bool, now: float) -> list[Effect]:
         try:
             number = self.link.number(len(cause))
-        except NotRead as error:
+        except BacklogFullError as error:
             return self.end("unread", str(error), now)
         cause = clip(cause)
         return [

@@ -31,7 +31,17 @@ from sglang_kevlar.cluster.protocol import (
     clip,
     payload_problem,
 )
-from sglang_kevlar.cluster.sessions.link import Dial, Effect, Ended, EndKind, HangUp, Link, NotJoined, NotRead, Send
+from sglang_kevlar.cluster.sessions.link import (
+    BacklogFullError,
+    Dial,
+    Effect,
+    Ended,
+    EndKind,
+    HangUp,
+    Link,
+    NotJoined,
+    Send,
+)
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import MAX_TICK
 
@@ -171,7 +181,7 @@ class GroupSession:
             raise ValueError(problem)
         try:
             number = self._current().number(len(payload))
-        except NotRead as error:
+        except BacklogFullError as error:
             return self._ended("unread", str(error), now, now)
         return [Send(b"", OutputsMessage(session=self.session, number=number, epoch=epoch, payload=payload))]
 
@@ -202,7 +212,7 @@ class GroupSession:
     def _state(self, now: float) -> list[Effect]:
         try:
             number = self._current().number(0)
-        except NotRead as error:
+        except BacklogFullError as error:
             return self._ended("unread", str(error), now, now)
         return [Send(b"", StateMessage(session=self.session, number=number, state=self.state))]
 

@@ -128,7 +128,7 @@ Event = (
 Effect = Send | HangUp | Dial | Event
 
 
-class NotRead(Exception):
+class BacklogFullError(Exception):
     """The other side has left too much unread, so nothing more was sent."""
 
 
@@ -194,9 +194,9 @@ class Link:
         return None
 
     def number(self, size: int) -> int:
-        """Number for a message of about ``size`` bytes that is about to be sent. Raises NotRead."""
+        """Number for a message of about ``size`` bytes that is about to be sent. Raises BacklogFullError."""
         if len(self._unseen) >= MAX_UNSEEN or (self._unseen and self.unseen_bytes + size > MAX_UNSEEN_BYTES):
-            raise NotRead(f"it has left {len(self._unseen)} messages of {self.unseen_bytes} bytes unread")
+            raise BacklogFullError(f"it has left {len(self._unseen)} messages of {self.unseen_bytes} bytes unread")
         number = self.next
         self.next += 1
         self._unseen.append(size)

@@ -90,7 +90,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
             return []
         events = self._lose(g, Loss(kind, cause, since), now, kill=False)
         g.session, g.link, g.away_since = None, "down", now
-        g.life.watch.suspicions = ()
+        g.lifecycle.watch.suspicions = ()
         if kind == "left":
             self._forget(g)
         return events
@@ -108,7 +108,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         g = self.groups.get(group)
         if g is None:
             g = self.groups[group] = JoinedGroup(group, name, self._args)
-            g.life.epoch = epoch
+            g.lifecycle.epoch = epoch
         return g
 
     def _free_id(self) -> tuple[int, int]:
@@ -129,18 +129,18 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         was_primary = g.is_primary()
         g.state, g.role = state, state.role
         events += self._on_phase(g, state.phase, state.cause, state.kind, now)
-        if g.life.state == "starting":
-            g.life.cause = state.cause
+        if g.lifecycle.state == "starting":
+            g.lifecycle.cause = state.cause
             if state.phase == "ready":
-                g.life.become_ready()
-                events.append(GroupReady(g.life, state.init_info or {}, state.shadow_endpoints))
-        elif g.life.is_ready and was_primary != g.is_primary():
+                g.lifecycle.become_ready()
+                events.append(GroupReady(g.lifecycle, state.init_info or {}, state.shadow_endpoints))
+        elif g.lifecycle.is_ready and was_primary != g.is_primary():
             events.append(GroupChanged(g.id, g.epoch))
         return events + self._update_suspicions(g)
 
     def _update_suspicions(self, g: JoinedGroup) -> list[Event]:
         """Judge anew whether the group is suspect: its gateway watches the processes, and we notice a silent host."""
-        g.life.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
+        g.lifecycle.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
         if g.link == "silent":
-            g.life.watch.suspicions += ("its host is silent",)
+            g.lifecycle.watch.suspicions += ("its host is silent",)
         return self._tell_suspicion(g)

@@ -12,14 +12,14 @@ from collections import Counter
 from dataclasses import dataclass
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.dispatcher import Requests
+from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import HandedOver, InFlight
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.disaggregation.roles import MOST_MISSING, role_for, successor
-from sglang_kevlar.kv.disaggregation.transfer_paths import KvWay
-from sglang_kevlar.observability.events import HandOverRecord
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
+from sglang_kevlar.observability.events import HandoffRecord
 from sglang_kevlar.worker.messages import CopiedKvOutput
 
 #: The request gets tokens while its KV is copied. The KV of more than so many follows before the request moves, at most
@@ -45,7 +45,7 @@ class _Copy:
     attempt: Attempt
     group: int
     epoch: int
-    way: KvWay
+    way: KvPath
     #: that it may need there
     tokens: int
     #: so many tokens it had when the copy began
@@ -55,10 +55,10 @@ class _Copy:
     follows: int
 
 
-class HandOvers:
+class Handoffs:
     """All methods are called in a turn of `core.failover`."""
 
-    def __init__(self, requests: Requests, groups: ConnectedGroups, record: HandOverRecord, early: bool) -> None:
+    def __init__(self, requests: Dispatcher, groups: ConnectedGroups, record: HandoffRecord, early: bool) -> None:
         """``early``: whether groups can copy KV before its request comes."""
         self._requests = requests
         self._groups = groups
@@ -102,7 +102,7 @@ class HandOvers:
         for copy in self._copies.values():
             coming[copy.group] += copy.tokens
         having = self._groups.router.having(entry.weights)
-        ways = {group: way for group in having if (way := self._groups.kv_way(attempt.group, group)) is not None}
+        ways = {group: way for group in having if (way := self._groups.kv_path(attempt.group, group)) is not None}
         group = successor(entry, {group: having[group] for group in ways}, roles, coming)
         if group is None:
             if too_large is not None:
@@ -111,7 +111,7 @@ class HandOvers:
         if not self._copy(request, attempt, group, ways[group]) and ways[group] == "memory":
             self._hand_over(request, group)  # the next group finds the KV there when the request comes
 
-    def _copy(self, request: InFlight, attempt: Attempt, group: int, way: KvWay, follows: int = 0) -> bool:
+    def _copy(self, request: InFlight, attempt: Attempt, group: int, way: KvPath, follows: int = 0) -> bool:
         """Let the next group copy KV of a request that still runs. Returns whether that can be done."""
         source, channel, entry = self._groups.channels[attempt.group], self._groups.channels[group], request.entry
         order = request.copy_early(way, source.kv.source) if self._early else None

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.given_flags import given
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.kv import transport
@@ -30,8 +30,8 @@ def decided(
     where they can, or in copies from other hosts.
 
     ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are not more groups.
-    ``others``: whether there may be groups of other launches. Raises LaunchRefused if the operator asks for what cannot
-    be.
+    ``others``: whether there may be groups of other launches. Raises LaunchRefusedError if the operator asks for what
+    cannot be.
     """
     kevlar = plan.kevlar
     if not kevlar.prefill_groups and not others:
@@ -39,7 +39,7 @@ def decided(
     active = kevlar.worker_groups - kevlar.standby_groups
     if kevlar.prefill_groups > active or (kevlar.prefill_groups == active and not others):
         why = f", because {few}" if few else ""
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--prefill-groups {kevlar.prefill_groups}: leaves no group for the answers, because {active} of "
             f"--worker-groups serve{why}; give more --worker-groups"
         )
@@ -53,7 +53,7 @@ def decided(
         logger.info("KV goes from groups that compute prompts to the others by SGLang's transfer (%s).", backend)
         return msgspec.structs.replace(plan, transfers_kv=True)
     if asked and kevlar.prefill_groups:
-        raise LaunchRefused(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
+        raise LaunchRefusedError(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
     logger.warning("KV cannot go from groups that compute prompts to the others: %s.", reason)
     return plan
 

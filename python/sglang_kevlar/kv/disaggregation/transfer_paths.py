@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 
 #: "memory": the target reads it in the source's pool. "transfer": SGLang's own transfer (`kv_transfer`).
 #: "copies": the target keeps the source's shadow, so that copies of it arrive there all the time.
-KvWay: TypeAlias = Literal["memory", "transfer", "copies"]
+KvPath: TypeAlias = Literal["memory", "transfer", "copies"]
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class KvEnd:
     reached_from: Literal["nowhere", "host", "network"] = "nowhere"
 
 
-def kv_way(source: KvEnd, target: KvEnd, keeps_shadow: bool) -> KvWay | None:
+def kv_path(source: KvEnd, target: KvEnd, keeps_shadow: bool) -> KvPath | None:
     """How KV gets from one group to the other; None if it does not.
 
     ``keeps_shadow``: whether ``target`` keeps the shadow of ``source``.

@@ -22,7 +22,7 @@ from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written
 from sglang_kevlar.kv.persistent.page_hashing import goes_on
-from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.upstream.adapter import scheduler_api
 
@@ -42,11 +42,11 @@ class _Begun(NamedTuple):
     arrived: Any
 
 
-class DevicePool(KeptPool):
+class DevicePool(PersistentPool):
     def __init__(
         self, scheduler: Scheduler, memory: PoolMemory, tensors: DeviceTensors, owner: str, least: Least
     ) -> None:
-        """``tensors`` has made the pool. ``owner``, ``least``: as for `LastingPool`. Raises OSError."""
+        """``tensors`` has made the pool. ``owner``, ``least``: as for `HostPool`. Raises OSError."""
         super().__init__(scheduler, memory, least)
         buffers = buffers_of(self.auxiliary.kv)
         #: All KV, with a row for each page. In some of SGLang's layouts it has that already.

@@ -13,7 +13,7 @@ from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
 from sglang_kevlar.kv.persistent.page_hashing import EndedPass, goes_on
-from sglang_kevlar.kv.persistent.pool import KeptPool
+from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.persistent.request_table import RequestTableWriter
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
 
 
-class LastingPool(KeptPool):
+class HostPool(PersistentPool):
     """Of a rank on a CPU. Whoever runs on this host can read it."""
 
     is_readable = True

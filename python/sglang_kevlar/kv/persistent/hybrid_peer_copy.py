@@ -15,10 +15,10 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixPara
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.persistent.auxiliary_states import Source
-from sglang_kevlar.kv.persistent.host_pool import LastingPool
+from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, words_of
-from sglang_kevlar.kv.persistent.peer_copy import LEAST_TOKENS, CopyKvReq, Neighbours
+from sglang_kevlar.kv.persistent.peer_copy import LEAST_TOKENS, CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.replication.index import Origin
@@ -27,8 +27,8 @@ from sglang_kevlar.upstream.adapter import kv_api
 logger = logging.getLogger(__name__)
 
 
-class HybridNeighbours(Neighbours):
-    _pool: LastingPool
+class HybridPeerPools(PeerPools):
+    _pool: HostPool
 
     def _lacking(self, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
         namespace = Namespace(self._pool.content, *origin)

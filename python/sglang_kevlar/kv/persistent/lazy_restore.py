@@ -14,7 +14,7 @@ from sglang_kevlar.upstream.adapter import kv_api
 _PATHS, _PAGES = 8, 4096
 
 
-class UnplacedPages:
+class LazyRestore:
     """They are allocated, and the tree does not have them yet. All ranks of a group place the same ones."""
 
     def __init__(
@@ -72,7 +72,7 @@ class UnplacedPages:
 class CountedAsEvictable:
     """Makes upstream's tree count pages that it does not have yet, and place them before it evicts."""
 
-    def __init__(self, tree: Any, rest: UnplacedPages, page: int, place_some: Callable[[], None]) -> None:
+    def __init__(self, tree: Any, rest: LazyRestore, page: int, place_some: Callable[[], None]) -> None:
         """``place_some`` is called until the tree can evict as much as is asked for, or ``rest`` is empty."""
         self._tree = tree
         size = tree.evictable_size

@@ -103,7 +103,7 @@ def is_owned(path: str) -> bool:
 def disown(path: str) -> None:
     """Take the signature away, so that no rank finds the KV that is there now.
 
-    A rank that is starting forgets that KV, and signs again (`LastingPool.follow`).
+    A rank that is starting forgets that KV, and signs again (`HostPool.follow`).
     """
     try:
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)

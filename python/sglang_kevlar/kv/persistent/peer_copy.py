@@ -19,12 +19,12 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
-from sglang_kevlar.kv.persistent.host_pool import LastingPool
+from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.insertion import insert_copies
 from sglang_kevlar.kv.persistent.memory import Description
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, rows_of, words_of
-from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context, EarlyCopies
+from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context, KvPrefetcher
 from sglang_kevlar.kv.persistent.request_context import context_of, is_moved
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
@@ -56,11 +56,11 @@ class CopyKvReq:
     pages: np.ndarray | None = None
 
 
-class Neighbours:
+class PeerPools:
     """The scheduler calls all methods, on its thread."""
 
     def __init__(
-        self, pool: LastingPool | DevicePool, own: Description, paths: dict[int, str], tree: Any, least: Least
+        self, pool: HostPool | DevicePool, own: Description, paths: dict[int, str], tree: Any, least: Least
     ) -> None:
         """``own`` describes our pool. ``paths``: the memory of each other rank that has the same part of the model as
         this one, by a number that it has at all ranks of the group."""
@@ -71,7 +71,7 @@ class Neighbours:
         self.are_readable = pool.is_readable
         self._views = {group: pool.reader(path, own) for group, path in paths.items()}
         #: on the first rank: what is copied before its request comes
-        self.early = EarlyCopies(self)
+        self.early = KvPrefetcher(self)
         #: whether other groups may still have KV from before a flush
         self._flushing = False
 

@@ -16,7 +16,7 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
-from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, UnplacedPages
+from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, LazyRestore
 from sglang_kevlar.kv.persistent.memory import Counts, PoolMemory
 from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 _ALLOCATIONS = ("alloc", "alloc_extend", "alloc_decode")
 
 
-class KeptPool:
+class PersistentPool:
     """The scheduler calls all methods, on its thread."""
 
     #: whether other processes of this host can read the KV
@@ -68,7 +68,7 @@ class KeptPool:
         #: what an earlier rank has left, until it is taken over or written over
         self._left: PagePaths | None = None
         #: what of it the tree does not have yet
-        self._rest: UnplacedPages | None = None
+        self._rest: LazyRestore | None = None
         #: by hash: those of the paths in it
         self._rest_namespaces: dict[bytes, Namespace] = {}
         self._counted: CountedAsEvictable | None = None
@@ -131,7 +131,7 @@ class KeptPool:
             for its_hash, namespace in self._namespaces.read().items()
             if namespace.content == self.content
         }
-        self._rest = UnplacedPages(left, namespaces, self._pages, self._hashes.age, self._place)
+        self._rest = LazyRestore(left, namespaces, self._pages, self._hashes.age, self._place)
         free = ~self._rest.unplaced
         free[0] = False
         self._give_back(free)

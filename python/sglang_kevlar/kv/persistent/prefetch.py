@@ -57,7 +57,7 @@ class Source(Protocol):
         """How many tokens have no KV here, without those that count only together with later ones."""
 
 
-class EarlyCopies:
+class KvPrefetcher:
     """The first rank has one for each source, and uses it in each step."""
 
     def __init__(self, source: Source) -> None:

@@ -18,11 +18,11 @@ from sglang_kevlar.kv.persistent.device_memory import DeviceMemory, DeviceTensor
 from sglang_kevlar.runtime.processes import persistent_memory
 
 
-class NotNow(Exception):
+class StandbyUnavailableError(Exception):
     """Why a rank cannot be made while another one serves. That may change."""
 
 
-class RoomForNext:
+class StandbyMemory:
     """Leaves room on a GPU for what the next epoch takes beside weights and KV: as much as SGLang leaves for one."""
 
     def __init__(self, mem_fraction_static: float, ahead: bool) -> None:
@@ -34,7 +34,9 @@ class RoomForNext:
         free, total = torch.cuda.mem_get_info()
         needed = int((1 - self._fraction) * total)
         if self._ahead and free < needed:
-            raise NotNow(f"it may take {needed / 2**30:.1f} GiB of its GPU, of which {free / 2**30:.1f} are free")
+            raise StandbyUnavailableError(
+                f"it may take {needed / 2**30:.1f} GiB of its GPU, of which {free / 2**30:.1f} are free"
+            )
         if before:
             return before
         needed += total - int(free_before_load * 2**30)  # a context and communicators
@@ -68,7 +70,7 @@ class BorrowedTensors(DeviceTensors):
         return memory.tensor(piece, shape, kind)
 
     def go_on(self) -> None:
-        """The other rank is gone. Raises OSError or NotNow if its memory is, too."""
+        """The other rank is gone. Raises OSError or StandbyUnavailableError if its memory is, too."""
         torch.cuda.synchronize()  # first passes may still write
         self._waits = False
         for number, piece in enumerate(self.pieces):
@@ -98,5 +100,5 @@ class BorrowedTensors(DeviceTensors):
         if found is None or found[1] != size:
             if found is not None:
                 os.close(found[0])
-            raise NotNow("the rank that serves has nothing that another one could go on with")
+            raise StandbyUnavailableError("the rank that serves has nothing that another one could go on with")
         return found[0]

@@ -20,11 +20,11 @@ from sglang_kevlar.kv.persistent.allocation import as_before, in_file, is_plain_
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
-from sglang_kevlar.kv.persistent.host_pool import LastingPool
+from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.memory import PoolMemory
-from sglang_kevlar.kv.persistent.peer_copy import Neighbours
-from sglang_kevlar.kv.persistent.pool import KeptPool
-from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, NotNow, RoomForNext
+from sglang_kevlar.kv.persistent.peer_copy import PeerPools
+from sglang_kevlar.kv.persistent.pool import PersistentPool
+from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyMemory, StandbyUnavailableError
 from sglang_kevlar.upstream.adapter import flags_api, kv_api
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class PoolStart:
             if not memory.is_signed:
                 self._tensors.forget()
             memory.prove(False)  # if there is no room for the weights beside the pool, the next rank begins afresh
-        room = RoomForNext(fraction, self._turn.ahead).size if self._plan.makes_next else as_before
+        room = StandbyMemory(fraction, self._turn.ahead).size if self._plan.makes_next else as_before
         return pools_in(memory, least, self._tensors.take, "cuda", room)
 
     def _open(self) -> PoolMemory:
@@ -139,12 +139,12 @@ class PoolStart:
             return PoolMemory(self._path, self._turn.afresh, in_use=self._turn.ahead)
         except OSError as error:
             if self._plan.on_device and self._turn.ahead:
-                raise NotNow(str(error)) from error
+                raise StandbyUnavailableError(str(error)) from error
             # The other ranks wait for this one when they compare what they have, so it takes part with nothing.
             logger.warning("The KV pool will not outlive this rank: %s", error)
             return PoolMemory(f"/proc/{os.getpid()}/fd/{os.memfd_create('kevlar', os.MFD_CLOEXEC)}")
 
-    def take_over(self, scheduler: Scheduler) -> tuple[KeptPool | None, Neighbours | None]:
+    def take_over(self, scheduler: Scheduler) -> tuple[PersistentPool | None, PeerPools | None]:
         """To be called before the scheduler has used its pool. The second is what copies KV of other groups, if there
         are any."""
         if self._memory is None:
@@ -164,7 +164,7 @@ class PoolStart:
             f"tp{parallel.attn_tp_rank}/{parallel.attn_tp_size} pp{parallel.pp_rank}/{parallel.pp_size} "
             f"page {scheduler.page_size} {weight_files(args.model_path)}"
         )
-        pool: DevicePool | LastingPool
+        pool: DevicePool | HostPool
         if self._tensors is not None:
             if not auxiliary.plain:
                 logger.info("A rank that takes this one's place begins without KV: windows or states on a GPU")
@@ -175,12 +175,12 @@ class PoolStart:
                 return None, None
             owner = pool.owner
         else:
-            pool = LastingPool(scheduler, self._memory, owner, least_of_part, auxiliary)
+            pool = HostPool(scheduler, self._memory, owner, least_of_part, auxiliary)
         if not self._neighbours or not kv_api.has_radix_core(scheduler):
             return pool, None
-        neighbours = Neighbours
+        neighbours = PeerPools
         if not auxiliary.plain:
-            from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridNeighbours as neighbours
+            from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools as neighbours
         own = self._memory.description(owner)
         return pool, neighbours(pool, own, self._neighbours, scheduler.tree_cache, least_of_part)
 

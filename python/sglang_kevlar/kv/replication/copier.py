@@ -27,7 +27,7 @@ from sglang_kevlar.kv.persistent.request_table import Request, RequestTable, req
 from sglang_kevlar.kv.replication.blocks import by_width
 from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
-from sglang_kevlar.kv.replication.links import Lines
+from sglang_kevlar.kv.replication.links import Links
 from sglang_kevlar.kv.replication.protocol import CopyOrder, Layout, ShadowCounters
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.sockets import Network
@@ -213,7 +213,7 @@ def main() -> None:
     order = read_json(paths.copy_order(*at), CopyOrder)
     args, counters = plan.kevlar, ShadowCounters(ranks=order.ranks)
     report = CountersFile(paths.copier_counters(*at), counters)
-    lines = Lines(args, Network(keys.load(args.cluster_key_file)))
+    lines = Links(args, Network(keys.load(args.cluster_key_file)))
     sender = ShadowSender(plan.launch_id, at, order.layout, args.shadow_bandwidth * 1e6, lines, counters)
     reader = PoolReader(order.pool, None, order.layout.page_size, 0)
     copier = Copier(reader, sender, order.layout, args.shadow_min_context, counters)

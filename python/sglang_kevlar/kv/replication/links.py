@@ -10,7 +10,7 @@ from sglang_kevlar.kv.transport import Transport, choose
 LOOPBACK = "127.0.0.1"
 
 
-class Lines:
+class Links:
     def __init__(self, args: KevlarArgs, network: Network) -> None:
         """Raises TransportError."""
         #: how KV is sent to ranks that are reached through files, and over the network

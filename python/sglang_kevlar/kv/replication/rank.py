@@ -19,14 +19,14 @@ from sglang.srt.runtime_context import get_parallel
 from sglang_kevlar.cluster import keys
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.kv.persistent.prefetch import Context, EarlyCopies
+from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import block_tokens
-from sglang_kevlar.kv.replication.links import LOOPBACK, Lines
+from sglang_kevlar.kv.replication.links import LOOPBACK, Links
 from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promoter import Promoter
@@ -38,7 +38,7 @@ from sglang_kevlar.kv.replication.protocol import (
     ShadowTarget,
     StoreAddress,
 )
-from sglang_kevlar.kv.replication.sender import Harm, ShadowSender
+from sglang_kevlar.kv.replication.sender import FaultInjector, ShadowSender
 from sglang_kevlar.kv.replication.server import Port, ShadowServer
 from sglang_kevlar.kv.replication.sockets import Network, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
@@ -112,7 +112,7 @@ class CopierOrders:
 class RankShadow:
     """Everything but the threads' inner life is called by the scheduler, on its thread."""
 
-    def __init__(self, scheduler: Scheduler, place: Place, harm: Harm | None = None) -> None:
+    def __init__(self, scheduler: Scheduler, place: Place, harm: FaultInjector | None = None) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
         at = group, epoch, rank = place.group, place.epoch, place.rank
         capacity = min(
@@ -130,7 +130,7 @@ class RankShadow:
         self.endpoint = ""
         ports: list[Port] = []
         try:
-            lines = Lines(args, network)
+            lines = Links(args, network)
             if args.advertise is not None or args.shadow_transport == "tcp":
                 largest = max(layout.block_bytes, lines.tcp.push_bytes)
                 socket, self.endpoint = network.listen(args.advertise or LOOPBACK, largest)
@@ -177,7 +177,7 @@ class RankShadow:
             self.counters,
         )
         #: what is promoted for requests that are handed over to this group
-        self.awaited = EarlyCopies(self._lookups)
+        self.awaited = KvPrefetcher(self._lookups)
         #: when KV may be promoted ahead again, monotonic seconds
         self._ahead_at = math.inf if args.shadow_audit else 0.0
         self._server.start()
@@ -272,7 +272,7 @@ def start(
     group: int,
     epoch: int,
     rank: int,
-    harm: Harm | None = None,
+    harm: FaultInjector | None = None,
 ) -> tuple[RankShadow | None, Promoter | None]:
     """The second alone at a rank whose KV another one keeps for it. ``harm``: what damages KV on its way.
 
@@ -295,7 +295,7 @@ def start(
 
 
 def _make(
-    scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: Harm | None
+    scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: FaultInjector | None
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or KeyProblem with the reason why there cannot be a shadow."""
     if not kv_api.has_radix_core(scheduler):

@@ -25,7 +25,7 @@ import zmq
 from sglang_kevlar.config.plan import window_name
 from sglang_kevlar.kv.replication.blocks import Rows, pack
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
-from sglang_kevlar.kv.replication.links import Lines
+from sglang_kevlar.kv.replication.links import Links
 from sglang_kevlar.kv.replication.protocol import (
     AcceptMessage,
     AckMessage,
@@ -79,7 +79,7 @@ class _Piece:
     at: float
 
 
-class Harm(Protocol):
+class FaultInjector(Protocol):
     """Damages what is sent, where a test wants that (`chaos.fault_injection`)."""
 
     def flip(self, data: np.ndarray) -> None: ...
@@ -96,9 +96,9 @@ class ShadowSender:
         at: tuple[int, int, int],
         layout: Layout,
         bandwidth: float,
-        lines: Lines,
+        lines: Links,
         counters: ShadowCounters,
-        harm: Harm | None = None,
+        harm: FaultInjector | None = None,
     ) -> None:
         """``at``: group, epoch and rank. ``bandwidth``: bytes a second, 0 for no limit."""
         self._launch, self._at = launch, at

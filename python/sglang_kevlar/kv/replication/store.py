@@ -34,7 +34,7 @@ def take_large_pages(size: int) -> mmap.mmap | None:
     return memory
 
 
-class DamagedBlock(TransportError):
+class DamagedBlockError(TransportError):
     """The bytes of a block do not have the checksum or digest that they were sent with."""
 
 
@@ -80,7 +80,7 @@ class ShadowStore:
         """Keep the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
 
         ``request``: the running one that they are for. Returns the keys of those that there was no room for, or no
-        block before. Raises DamagedBlock; what came before it is kept.
+        block before. Raises DamagedBlockError; what came before it is kept.
         """
         width = len(parcel.tokens) // len(parcel.keys)
         parent = parcel.parent
@@ -99,7 +99,7 @@ class ShadowStore:
                     block = self.memory[slot].data
                     if checksum(block) != sum_sent or (parcel.digests and digest(block) != parcel.digests[position]):
                         self._index.remove(key)
-                        raise DamagedBlock(f"a block of parcel {parcel.sequence} has another checksum or digest")
+                        raise DamagedBlockError(f"a block of parcel {parcel.sequence} has another checksum or digest")
                 if request is not None:
                     self._index.extend_live(request, key)
             parent = key

@@ -19,8 +19,8 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.discovery import kubernetes_api
 from sglang_kevlar.router.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.discovery.pod_types import Change, Failure, Pod, PodList
-from sglang_kevlar.router.discovery.registry import ComingServers
-from sglang_kevlar.router.external.table import NamedServer, TooMany
+from sglang_kevlar.router.discovery.registry import WorkerRegistry
+from sglang_kevlar.router.external.table import TooManyWorkersError, WorkerAddress
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ RETRY, MOST_RETRY = 0.5, 15.0
 _LINE, _LIST = 16 << 20, 1 << 30
 
 
-def watches_of(args: KevlarArgs, servers: ComingServers) -> list[PodWatch]:
+def watches_of(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
     """Those that the flags ask for: none without --service-discovery."""
     if not args.service_discovery:
         return []
@@ -41,16 +41,16 @@ def watches_of(args: KevlarArgs, servers: ComingServers) -> list[PodWatch]:
     return [PodWatch(kubernetes_api.of_this_pod(), args, servers, labels) for labels in selectors]
 
 
-class _Outdated(Exception):
+class _WatchExpiredError(Exception):
     """The API server does not know any more what has changed since."""
 
 
-class _Refused(Exception):
+class _ApiError(Exception):
     """The API server answers with an error."""
 
 
 class PodWatch:
-    def __init__(self, at: Cluster, args: KevlarArgs, servers: ComingServers, labels: Sequence[str]) -> None:
+    def __init__(self, at: Cluster, args: KevlarArgs, servers: WorkerRegistry, labels: Sequence[str]) -> None:
         """``labels``: the pods have all of them."""
         self._cluster, self._servers = at, servers
         self._key = args.worker_api_key or servers.key
@@ -77,9 +77,9 @@ class PodWatch:
                     while True:
                         version = await self._follow(session, version)
                         await asyncio.sleep(RETRY)  # whoever stands in between may end each watch at once
-            except _Outdated:
+            except _WatchExpiredError:
                 pass  # the next list has what was missed
-            except (aiohttp.ClientError, OSError, _Refused) as error:
+            except (aiohttp.ClientError, OSError, _ApiError) as error:
                 self._say(str(error) or type(error).__name__)
             except Exception as error:
                 logger.exception("what the API server says cannot be read")
@@ -124,7 +124,8 @@ class PodWatch:
         return found.metadata.resource_version
 
     async def _follow(self, session: aiohttp.ClientSession, version: str) -> str:
-        """Take over changes until the API server ends its answer. Returns the last version. Raises _Outdated."""
+        """Take over changes until the API server ends its answer. Returns the last version. Raises
+        _WatchExpiredError."""
         query = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH)}
         async with self._ask(session, resourceVersion=version, **query) as response:
             if response.status != 200:
@@ -154,13 +155,13 @@ class PodWatch:
                 servers.withhold(known, why)
         elif pod.is_ready:
             try:
-                servers.come(NamedServer(url, self._key, pod.name, self.labels))
-            except TooMany as error:
+                servers.come(WorkerAddress(url, self._key, pod.name, self.labels))
+            except TooManyWorkersError as error:
                 logger.error("pod %s is left out: %s", pod.name, error)
 
 
 def _check(status: int, said: bytes | msgspec.Raw) -> None:
-    """Raises _Outdated or _Refused if this is no answer."""
+    """Raises _WatchExpiredError or _Refused if this is no answer."""
     if status == 200:
         return
     try:
@@ -169,9 +170,9 @@ def _check(status: int, said: bytes | msgspec.Raw) -> None:
         failure = Failure()
     code = failure.code or status
     if code == 410:
-        raise _Outdated
+        raise _WatchExpiredError
     rights = "; the service account needs the rights to list and watch pods" if code == 403 else ""
-    raise _Refused(f"status {code}: {failure.message}{rights}")
+    raise _ApiError(f"status {code}: {failure.message}{rights}")
 
 
 async def _limited(response: aiohttp.ClientResponse, most: int) -> AsyncIterator[bytes]:
@@ -179,7 +180,7 @@ async def _limited(response: aiohttp.ClientResponse, most: int) -> AsyncIterator
     async for piece in response.content.iter_any():
         size += len(piece)
         if size > most:
-            raise _Refused(f"it says more than {most >> 20} MiB")
+            raise _ApiError(f"it says more than {most >> 20} MiB")
         yield piece
 
 
@@ -194,4 +195,4 @@ async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
                 if line.strip():
                     yield bytes(line)
         if len(begun) > _LINE:
-            raise _Refused(f"it says more than {_LINE >> 20} MiB of one pod")
+            raise _ApiError(f"it says more than {_LINE >> 20} MiB of one pod")

@@ -9,28 +9,28 @@ from collections.abc import Iterable
 import msgspec
 
 from sglang_kevlar.config.files import write_whole
-from sglang_kevlar.router.external.source import PlainServers
-from sglang_kevlar.router.external.table import LEAVES, NamedServer, PlainServer
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.router.external.table import LEAVES, ExternalWorker, WorkerAddress
 
 logger = logging.getLogger(__name__)
 
 
-class ComingServers:
+class WorkerRegistry:
     #: name of their model for clients, as far as it is known
     model = "unknown"
 
-    def __init__(self, plain: PlainServers, file: str, key: str | None) -> None:
+    def __init__(self, plain: ExternalWorkers, file: str, key: str | None) -> None:
         """``file``: where the next frontend finds who serves. ``key``: what clients send, and servers get that came
         without a key of their own."""
         self.plain, self.key = plain, key
         self._file = file
 
-    def staying(self) -> Iterable[PlainServer]:
+    def staying(self) -> Iterable[ExternalWorker]:
         """All but those that leave."""
         return (g for g in self.plain.table.groups.values() if g.withheld != LEAVES)
 
-    def come(self, named: NamedServer) -> None:
-        """A server has come, or one that was about to leave stays. Raises TooMany."""
+    def come(self, named: WorkerAddress) -> None:
+        """A server has come, or one that was about to leave stays. Raises TooManyWorkersError."""
         known = next((each for each in self.plain.table.groups.values() if each.url == named.url), None)
         if known is None:
             self.plain.add(named)
@@ -44,13 +44,13 @@ class ComingServers:
             return
         self._save()
 
-    def leave(self, server: PlainServer) -> None:
+    def leave(self, server: ExternalWorker) -> None:
         logger.info("%s was removed", server.url)
         self.withhold(server, LEAVES)
         self._save()
         self.empty(server)
 
-    def withhold(self, server: PlainServer, why: str) -> None:
+    def withhold(self, server: ExternalWorker, why: str) -> None:
         """Give it no new requests while ``why`` is not empty."""
         server.withheld = why
         self.route()
@@ -60,13 +60,13 @@ class ComingServers:
 
     # ---- what a frontend does, which has requests ----------------------------------------------------------------
 
-    def load(self, server: PlainServer) -> int:
+    def load(self, server: ExternalWorker) -> int:
         """How many requests it has from here."""
         return 0
 
     def route(self) -> None:
         """Decide anew which servers get requests."""
 
-    def empty(self, server: PlainServer) -> None:
+    def empty(self, server: ExternalWorker) -> None:
         """Move its requests away, and forget it then."""
         self.plain.forget(server)

@@ -12,8 +12,8 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 from sglang_kevlar.config.address_flags import usable_key, worker_url
-from sglang_kevlar.router.discovery.registry import ComingServers
-from sglang_kevlar.router.external.table import NamedServer, PlainServer, TooMany
+from sglang_kevlar.router.discovery.registry import WorkerRegistry
+from sglang_kevlar.router.external.table import ExternalWorker, TooManyWorkersError, WorkerAddress
 from sglang_kevlar.upstream.adapter import http_api
 
 PATH = "/workers"
@@ -21,7 +21,7 @@ PATH = "/workers"
 _KINDS = ("regular", "prefill", "decode")
 
 
-class _Refused(Exception):
+class _RefusedError(Exception):
     def __init__(self, status: HTTPStatus, code: str, message: str) -> None:
         super().__init__(message)
         self.status, self.code = status, code
@@ -30,14 +30,14 @@ class _Refused(Exception):
         return JSONResponse({"error": str(self), "code": self.code}, self.status)
 
 
-def install(app: FastAPI, servers: ComingServers) -> None:
+def install(app: FastAPI, servers: WorkerRegistry) -> None:
     """Add the routes. Whoever may call them names servers, to which the requests of all clients go."""
 
     async def answer(request: Request) -> JSONResponse:
         try:
             if request.method != "GET" and "origin" in request.headers:
                 # Upstream lets pages of all sites call this server, and no page needs this.
-                raise _Refused(HTTPStatus.FORBIDDEN, "FORBIDDEN", "pages in a browser name no servers")
+                raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "pages in a browser name no servers")
             if request.method == "POST":
                 return _accepted(_added(servers, _named(servers, request, await request.body())), "addition")
             if "worker_id" not in request.path_params:
@@ -47,7 +47,7 @@ def install(app: FastAPI, servers: ComingServers) -> None:
                 return JSONResponse(_described(servers, found))
             servers.leave(found)
             return _accepted(found.url, "removal")
-        except _Refused as refused:
+        except _RefusedError as refused:
             return refused.answer()
 
     for path, methods in ((PATH, ["GET", "POST"]), (f"{PATH}/{{worker_id}}", ["GET", "DELETE"])):
@@ -59,8 +59,8 @@ def id_of(url: str) -> str:
     return str(uuid.uuid5(uuid.NAMESPACE_URL, url))
 
 
-def _described(servers: ComingServers, server: PlainServer) -> dict[str, Any]:
-    life = server.life
+def _described(servers: WorkerRegistry, server: ExternalWorker) -> dict[str, Any]:
+    lifecycle = server.lifecycle
     return {
         "id": id_of(server.url),
         "url": server.url,
@@ -68,7 +68,7 @@ def _described(servers: ComingServers, server: PlainServer) -> dict[str, Any]:
         "priority": 50,  # this and the next are what sglang-router says of a server of which nobody said them
         "cost": 1.0,
         "worker_type": server.half or "regular",
-        "is_healthy": life.is_ready and not life.is_emptied,
+        "is_healthy": lifecycle.is_ready and not lifecycle.is_emptied,
         "load": servers.load(server),
         "connection_mode": "HTTP",
         "disable_health_check": False,
@@ -81,45 +81,45 @@ def _listed(workers: list[dict[str, Any]]) -> dict[str, Any]:
     return {"workers": workers, "total": len(workers), "stats": stats}
 
 
-def _found(servers: ComingServers, asked: str) -> PlainServer:
+def _found(servers: WorkerRegistry, asked: str) -> ExternalWorker:
     try:
         wanted = str(uuid.UUID(asked))
     except ValueError:
-        raise _Refused(HTTPStatus.BAD_REQUEST, "BAD_REQUEST", f"{asked[:64]!r} is no id of a worker") from None
+        raise _RefusedError(HTTPStatus.BAD_REQUEST, "BAD_REQUEST", f"{asked[:64]!r} is no id of a worker") from None
     found = next((each for each in servers.staying() if id_of(each.url) == wanted), None)
     if found is None:
-        raise _Refused(HTTPStatus.NOT_FOUND, "WORKER_NOT_FOUND", f"there is no worker {wanted}")
+        raise _RefusedError(HTTPStatus.NOT_FOUND, "WORKER_NOT_FOUND", f"there is no worker {wanted}")
     return found
 
 
-def _named(servers: ComingServers, request: Request, body: bytes) -> NamedServer:
+def _named(servers: WorkerRegistry, request: Request, body: bytes) -> WorkerAddress:
     bad = HTTPStatus.BAD_REQUEST
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-        raise _Refused(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BAD_REQUEST", "Content-Type must be application/json")
+        raise _RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BAD_REQUEST", "Content-Type must be application/json")
     try:
         fields = json.loads(body)
     except ValueError as error:
-        raise _Refused(bad, "BAD_REQUEST", f"the body is not JSON: {error}") from None
+        raise _RefusedError(bad, "BAD_REQUEST", f"the body is not JSON: {error}") from None
     if not isinstance(fields, dict) or not isinstance(fields.get("url"), str):
-        raise _Refused(HTTPStatus.UNPROCESSABLE_ENTITY, "BAD_REQUEST", "url is missing: http://HOST:PORT")
+        raise _RefusedError(HTTPStatus.UNPROCESSABLE_ENTITY, "BAD_REQUEST", "url is missing: http://HOST:PORT")
     kind, key = fields.get("worker_type") or "regular", fields.get("api_key") or None
     if kind not in _KINDS:
-        raise _Refused(bad, "BAD_REQUEST", f"worker_type {str(kind)[:64]!r}: must be one of {', '.join(_KINDS)}")
+        raise _RefusedError(bad, "BAD_REQUEST", f"worker_type {str(kind)[:64]!r}: must be one of {', '.join(_KINDS)}")
     if key is not None and not isinstance(key, str):
-        raise _Refused(bad, "BAD_REQUEST", "api_key: must be a string")
+        raise _RefusedError(bad, "BAD_REQUEST", "api_key: must be a string")
     if problem := usable_key(key):
-        raise _Refused(bad, "BAD_REQUEST", f"api_key: {problem}")
+        raise _RefusedError(bad, "BAD_REQUEST", f"api_key: {problem}")
     try:
-        return NamedServer(worker_url(fields["url"]), key or servers.key)
+        return WorkerAddress(worker_url(fields["url"]), key or servers.key)
     except ValueError as error:
-        raise _Refused(bad, "BAD_REQUEST", f"url: {error}") from None
+        raise _RefusedError(bad, "BAD_REQUEST", f"url: {error}") from None
 
 
-def _added(servers: ComingServers, named: NamedServer) -> str:
+def _added(servers: WorkerRegistry, named: WorkerAddress) -> str:
     try:
         servers.come(named)
-    except TooMany as error:
-        raise _Refused(HTTPStatus.CONFLICT, "TOO_MANY", str(error)) from None
+    except TooManyWorkersError as error:
+        raise _RefusedError(HTTPStatus.CONFLICT, "TOO_MANY", str(error)) from None
     return named.url
 
 

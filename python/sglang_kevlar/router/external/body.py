@@ -19,7 +19,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.sampling.sampling_params import SamplingParams
 
-from sglang_kevlar.core.group_source import CannotSend
+from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.upstream.sampling_guard import tame
@@ -74,13 +74,13 @@ def explicit(given: Mapping[str, Any], server: ServerFacts) -> Mapping[str, Any]
 
 
 def _refuse(name: str) -> None:
-    raise CannotSend(f"{name}: not served through a plain SGLang server; send the request to one directly")
+    raise CannotSendError(f"{name}: not served through a plain SGLang server; send the request to one directly")
 
 
 def asked(
     message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, original: Any, server: ServerFacts
 ) -> dict[str, Any]:
-    """The body without its tokens and sampling parameters. Raises CannotSend.
+    """The body without its tokens and sampling parameters. Raises CannotSendError.
 
     ``original``: the client's request, or None. It has images as the client gave them.
     """
@@ -112,7 +112,7 @@ def asked(
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
     missing = body.keys() - server.fields.get(route, body.keys())
     if missing:
-        raise CannotSend(f"{', '.join(sorted(missing))}: SGLang {server.version} does not know it")
+        raise CannotSendError(f"{', '.join(sorted(missing))}: SGLang {server.version} does not know it")
     return body
 
 
@@ -171,7 +171,7 @@ def _as_given(value: Any) -> Any:
     if isinstance(value, str | int | float | bool | None):
         return value
     if not isinstance(url := messages_api.media_url(value), str):
-        raise CannotSend(f"an image or the like as {type(value).__name__}: only its text or address can be sent")
+        raise CannotSendError(f"an image or the like as {type(value).__name__}: only its text or address can be sent")
     for name, more in vars(value).items():
         if more is not None and name not in _NO_EFFECT:
             _refuse(name)

@@ -25,26 +25,34 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
-from sglang_kevlar.core.group_lifecycle import GroupLife
-from sglang_kevlar.core.group_source import QueuedChannel, TokenLine
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import QueuedChannel, TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resume_state import MOVED
 from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.router.external import batches
 from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.continuation import CannotGoOn, Part, next_part
-from sglang_kevlar.router.external.events import BadEvent, Event, EventReader, Failed, Meta
-from sglang_kevlar.router.external.http import BAD_GATEWAY, PlainServerHttp, message_of, parsed
+from sglang_kevlar.router.external.continuation import CannotResumeError, Segment, next_segment
+from sglang_kevlar.router.external.events import BadEventError, Event, EventReader, Failed, Meta
+from sglang_kevlar.router.external.http import BAD_GATEWAY, WorkerHttp, message_of, parsed
 from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.pd_pairs import Alone, Busy, Pairs, Prompt, PromptFailed, PromptLost, PromptRefused
-from sglang_kevlar.router.external.prefill_throttle import PAUSE, PromptTurns
-from sglang_kevlar.router.external.response import Answer, OtherTokens, Row
+from sglang_kevlar.router.external.pd_pairs import (
+    BusyError,
+    KVTransferUnreachableError,
+    PdPairs,
+    PrefillFailedError,
+    PrefillLost,
+    PrefillRefusedError,
+    Prompt,
+)
+from sglang_kevlar.router.external.prefill_throttle import PAUSE, PrefillThrottle
+from sglang_kevlar.router.external.response import DivergedError, Row, WorkerResponse
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.wire_ids import WireIds
 from sglang_kevlar.runtime.monitor.loads import of_parts, together
-from sglang_kevlar.worker.dp_rank_choice import PartChoice
+from sglang_kevlar.worker.dp_rank_choice import DpRankChoice
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
@@ -65,26 +73,26 @@ CONTROL_TIMEOUT = 60.0
 _CONTROL = (FlushCacheReqInput, GetInternalStateReq, FreezeGCReq)
 
 
-class PlainServerChannel(QueuedChannel):
+class ExternalWorkerChannel(QueuedChannel):
     remote = True
 
     def __init__(
         self,
-        life: GroupLife,
+        lifecycle: GroupLifecycle,
         place: Place,
         server: ServerFacts,
-        http: PlainServerHttp,
+        http: WorkerHttp,
         model: Model,
         original: Callable[[str], ClientRequest],
         lives: Callable[[], Awaitable[bool]],
         exact_only: bool,
-        pairs: Pairs | None = None,
-        ranks: PartChoice | None = None,
+        pairs: PdPairs | None = None,
+        ranks: DpRankChoice | None = None,
     ) -> None:
         """``original``: the client's request behind the id of an attempt. ``lives``: looks whether the server still
         answers. ``exact_only``: an answer that would go on inexactly ends. ``pairs``: where the prompts are computed,
         if this server does not do that. ``ranks``: chooses the rank of each request, if the server does not."""
-        super().__init__(life, place)
+        super().__init__(lifecycle, place)
         self.server, self.http, self.model = server, http, model
         self._original, self._lives, self._exact_only, self._pairs = original, lives, exact_only, pairs
         self._ranks = ranks
@@ -100,7 +108,7 @@ class PlainServerChannel(QueuedChannel):
         self._prompts: dict[str, int] = {}
         #: the requests that the server has read and not begun to answer, and of which `_note_begun` has told
         self._accepted: dict[str, bool] = {}
-        self._turns = PromptTurns()
+        self._turns = PrefillThrottle()
         #: the moved prompts that the server computes: how many tokens they have, and since when (monotonic time)
         self._computing: dict[str, tuple[int, float]] = {}
         #: the moved requests that wait because the server is full
@@ -199,7 +207,7 @@ class PlainServerChannel(QueuedChannel):
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
-        rid, answer = message.rid, Answer(message, self.model)
+        rid, answer = message.rid, WorkerResponse(message, self.model)
         not_again, approximate, breaks, deaths = "", "", 0, 0
         full_since: float | None = None
         try:
@@ -208,10 +216,10 @@ class PlainServerChannel(QueuedChannel):
                 await self._turns.begin(tokens)
                 self._computing[rid] = tokens, time.monotonic()
             for number in range(1, 1_000_000):
-                part = next_part(message, body, answer.tokens, self.model, self.server, not_again)
+                part = next_segment(message, body, answer.tokens, self.model, self.server, not_again)
                 if part.approximate and part.approximate != approximate:
                     if self._exact_only:
-                        raise CannotGoOn(f"{part.approximate} (--moved-answers exact)")
+                        raise CannotResumeError(f"{part.approximate} (--moved-answers exact)")
                     self.put(ApproximateOutput(rid, part.approximate))
                     approximate = part.approximate
                 answer.begin(part)
@@ -222,25 +230,25 @@ class PlainServerChannel(QueuedChannel):
                     full_since = None
                     if part.behind == 0:
                         not_again = "min_new_tokens beside a grammar takes two requests"
-                except OtherTokens:
+                except DivergedError:
                     not_again = "a run from the start came to other tokens"
                     self._spawn(self._abort(wire_rid))
-                except Busy as full:
+                except BusyError as full:
                     full_since = time.monotonic() if full_since is None else full_since
                     self.put(QueueFullOutput(rid))
                     await self._wait_for_room(rid, full_since + MOST_BUSY)
                     if time.monotonic() - full_since > MOST_BUSY:
                         self._end(rid, 503, f"{self.http.url} has had no room for {MOST_BUSY:g} s: {full}")
                         return
-                except Alone as alone:
+                except KVTransferUnreachableError as alone:
                     self._end(rid, 500, f"{self.http.url}: {alone}")  # upon which another server is asked
                     return
-                except PromptRefused as refused:
+                except PrefillRefusedError as refused:
                     self._end(rid, refused.status, str(refused))
                     return
                 except OSError as error:
-                    breaks, deaths = breaks + 1, deaths + isinstance(error, PromptLost)
-                    if isinstance(error, PromptFailed):
+                    breaks, deaths = breaks + 1, deaths + isinstance(error, PrefillLost)
+                    if isinstance(error, PrefillFailedError):
                         logger.info("request %r has its prompt computed anew: %s", rid, error)
                     if self._pairs is not None:
                         self._spawn(self._abort(wire_rid))  # it may wait for KV that nobody sends
@@ -253,9 +261,9 @@ class PlainServerChannel(QueuedChannel):
                     if breaks > MOST_BREAKS:
                         self._end(rid, 500, f"the connection to {self.http.url} broke {breaks} times: {why}")
                         return
-        except CannotGoOn as why:
+        except CannotResumeError as why:
             self._end(rid, 503, f"it cannot go on in another server: {why}")
-        except BadEvent as why:
+        except BadEventError as why:
             if await self._lives():
                 self._end(rid, 500, f"{self.http.url} does not answer as SGLang does: {why}")
 
@@ -270,12 +278,12 @@ class PlainServerChannel(QueuedChannel):
         finally:
             self._without_room.discard(rid)
 
-    async def _run(self, answer: Answer, part: Part, wire_rid: str, headers: bytes) -> bool:
+    async def _run(self, answer: WorkerResponse, part: Segment, wire_rid: str, headers: bytes) -> bool:
         """Returns whether the answer has ended, and not only this part."""
         # What another server could not continue comes as a whole, so that it can run again until then.
         streams, rid, reader = answer.message.stream, answer.message.rid, EventReader()
         self._prompts[rid] = len(answer.message.input_ids or ()) + part.behind
-        line: TokenLine | None = None
+        line: TokenSink | None = None
 
         def take(data: bytes) -> bool | None:
             nonlocal line
@@ -284,7 +292,7 @@ class PlainServerChannel(QueuedChannel):
                 self.tokens += len(plain.output_ids)
                 return None
             for event in reader.feed(data):
-                line = line or self.token_line(rid)
+                line = line or self.token_sink(rid)
                 if line is not None and isinstance(event, Event) and answer.give(event, line):
                     self.tokens += len(event.output_ids)
                     continue
@@ -303,7 +311,7 @@ class PlainServerChannel(QueuedChannel):
             if status != 200:
                 said = message_of(parsed(await connection.read()), status)
                 if status in _NO_ROOM:
-                    raise Busy(said)
+                    raise BusyError(said)
                 if status in BAD_GATEWAY:
                     raise ConnectionError(f"a proxy answers with status {status}")
                 self._end(rid, status, said)
@@ -317,18 +325,18 @@ class PlainServerChannel(QueuedChannel):
                 raise ConnectionError(f"{self.http.url} ended an answer in the middle")
             return ended
 
-    def _read(self, answer: Answer, part: Part, event: Event | Failed) -> bool | None:
+    def _read(self, answer: WorkerResponse, part: Segment, event: Event | Failed) -> bool | None:
         """Returns whether the answer has ended with this event, and None while its part goes on."""
         rid = answer.message.rid
         if isinstance(event, Failed):
             if event.code in _NO_ROOM:
-                raise Busy(event.message)
+                raise BusyError(event.message)
             self._end(rid, event.code, event.message)
             return True
         reason = event.meta_info.finish_reason
         if rid in self._prompts and reason is not None:
             if reason.get("status_code") in _NO_ROOM:
-                raise Busy(reason.get("message"))
+                raise BusyError(reason.get("message"))
             if self._pairs is not None and reason.get("status_code") == 500:
                 raise ConnectionError(reason.get("message"))  # no KV has come
         self.tokens += len(event.output_ids)
@@ -354,12 +362,12 @@ class PlainServerChannel(QueuedChannel):
     def _prompt(self, rid: str, body: Mapping[str, Any]) -> AbstractAsyncContextManager[Prompt]:
         if self._pairs is None:
             return nullcontext(Prompt())
-        return self._pairs.prompt(self.life, body, lambda: rid in self._prompts)
+        return self._pairs.prompt(self.lifecycle, body, lambda: rid in self._prompts)
 
     async def compute(self, path: str, body: Mapping[str, Any]) -> Any:
         """Compute the prompt of a request that another server answers. Returns what this one says in the end.
 
-        Raises Busy, PromptRefused, PromptFailed.
+        Raises BusyError, PrefillRefusedError, PrefillFailedError.
         """
         rid, task = body["rid"], asyncio.current_task()
         assert task is not None
@@ -370,7 +378,7 @@ class PlainServerChannel(QueuedChannel):
             self._spawn(self._abort(rid))
             raise
         except OSError as error:
-            kind = PromptFailed if await self._lives() else PromptLost
+            kind = PrefillFailedError if await self._lives() else PrefillLost
             raise kind(f"{self.http.url}, which computes its prompt: {error}") from error
         finally:
             self._runs.pop(rid, None)
@@ -380,8 +388,8 @@ class PlainServerChannel(QueuedChannel):
             return said
         message = message_of(said, status)
         if status in _NO_ROOM:
-            raise Busy(message)
-        raise PromptRefused(status, message) if status < 500 else PromptFailed(message)
+            raise BusyError(message)
+        raise PrefillRefusedError(status, message) if status < 500 else PrefillFailedError(message)
 
     def _note_begun(self) -> None:
         """Say which requests the server may be computing now, so that one of them may be what ends it.
@@ -399,7 +407,7 @@ class PlainServerChannel(QueuedChannel):
         if tokens:
             self._turns.end(tokens, PAUSE * (time.monotonic() - since) if pause else 0.0)
 
-    def _put_recomputed(self, answer: Answer, part: Part, cached: int) -> None:
+    def _put_recomputed(self, answer: WorkerResponse, part: Segment, cached: int) -> None:
         if resume_of(answer.message) is not None:
             again = max(0, len(answer.message.input_ids or ()) + part.behind - cached)
             self.put(StartedReqOutput(rid=answer.message.rid, recomputed_tokens=again))

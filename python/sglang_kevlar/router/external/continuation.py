@@ -13,7 +13,7 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
-from sglang_kevlar.core.resumability import ONLY_IN_PLAIN_SERVER
+from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
 from sglang_kevlar.router.external import grammar, penalties, reasoning
 from sglang_kevlar.router.external.body import sampling, without_media
 from sglang_kevlar.router.external.model import Model
@@ -25,12 +25,12 @@ GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 _LAST_RESORT = -1e4
 
 
-class CannotGoOn(Exception):
+class CannotResumeError(Exception):
     """No plain server can go on with an answer. The text says why, as half a sentence."""
 
 
 @dataclass(frozen=True)
-class Part:
+class Segment:
     """One request to a server, for a part of an answer."""
 
     body: Mapping[str, Any]
@@ -44,39 +44,39 @@ class Part:
     last: bool = True
 
 
-def goes_on_exactly(message: Any) -> bool:
+def resumes_exactly(message: Any) -> bool:
     """Whether this request would go on in a plain server as it would have."""
     if not isinstance(message, TokenizedGenerateReqInput):
         return True
-    lost = any(getattr(message, name) for name in ONLY_IN_PLAIN_SERVER)
+    lost = any(getattr(message, name) for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER)
     return not lost and (message.sampling_params.top_k == 1 or not _counted_once(message))
 
 
-def next_part(
+def next_segment(
     message: TokenizedGenerateReqInput,
     asked: Mapping[str, Any],
     tokens: Sequence[int],
     model: Model,
     server: ServerFacts,
     not_again: str = "",
-) -> Part:
+) -> Segment:
     """``asked``: the body without tokens and sampling parameters (`body.asked`). ``tokens``: what is there already.
 
-    ``not_again``: why it must not run from its start, if it must not. Raises CannotGoOn.
+    ``not_again``: why it must not run from its start, if it must not. Raises CannotResumeError.
     """
     if tokens and (message.sampling_params.beam_width or 1) > 1:
-        raise CannotGoOn("beam search keeps answers in the server that it has not sent")
-    if tokens and (lost := next((name for name in ONLY_IN_PLAIN_SERVER if getattr(message, name)), None)):
-        raise CannotGoOn(f"{lost}: what belongs to the delivered tokens was in the lost server")
+        raise CannotResumeError("beam search keeps answers in the server that it has not sent")
+    if tokens and (lost := next((name for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER if getattr(message, name)), None)):
+        raise CannotResumeError(f"{lost}: what belongs to the delivered tokens was in the lost server")
     params = message.sampling_params
     repeats = not not_again and (params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None))
     if not tokens or (repeats and _counted_once(message)):
         return _from_the_start(message, asked, model, server)
     try:
         return _behind(message, asked, tokens, model, server, not_again)
-    except grammar.NotExpressible as why:
+    except grammar.NotExpressibleError as why:
         if not repeats:
-            raise CannotGoOn(str(why)) from why
+            raise CannotResumeError(str(why)) from why
         return _from_the_start(message, asked, model, server)
 
 
@@ -95,12 +95,12 @@ def _counted_once(message: TokenizedGenerateReqInput) -> str:
 
 def _from_the_start(
     message: TokenizedGenerateReqInput, asked: Mapping[str, Any], model: Model, server: ServerFacts
-) -> Part:
+) -> Segment:
     given = sampling(message.sampling_params)
     last = _let_grammar_end(message, given, 0, model, server)
     # A prompt with images is in ``asked`` as its client gave it.
     prompt = {} if message.mm_inputs is not None else {"input_ids": list(message.input_ids or ())}
-    return Part({**asked, **prompt, "sampling_params": given}, last=last)
+    return Segment({**asked, **prompt, "sampling_params": given}, last=last)
 
 
 def _behind(
@@ -110,7 +110,7 @@ def _behind(
     model: Model,
     server: ServerFacts,
     not_again: str,
-) -> Part:
+) -> Segment:
     params, prompt = message.sampling_params, list(message.input_ids or ())
     given, body = sampling(params), dict(asked)
     body.pop("logprob_start_len", None)  # the client has them
@@ -142,18 +142,18 @@ def _behind(
     if renewed is not None and (given["max_new_tokens"] is None or renewed < given["max_new_tokens"]):
         given["max_new_tokens"], last = renewed, False
     body |= {"input_ids": [*prompt, *tokens], "sampling_params": given}
-    return Part(body, len(tokens), 0 if thought is None else thought.tokens, approximate, last)
+    return Segment(body, len(tokens), 0 if thought is None else thought.tokens, approximate, last)
 
 
 def _shorten_grammar(
     message: TokenizedGenerateReqInput,
     tokens: Sequence[int],
-    thought: reasoning.Thinking | None,
+    thought: reasoning.ReasoningState | None,
     given: dict[str, Any],
     model: Model,
     server: ServerFacts,
 ) -> None:
-    """Raises NotExpressible."""
+    """Raises NotExpressibleError."""
     params = message.sampling_params
     if not any(name in given for name in GRAMMARS):
         return
@@ -162,7 +162,7 @@ def _shorten_grammar(
             return  # the grammar has not begun
         tokens = tokens[thought.tokens :]
     if not server.reads_ebnf or params.ebnf_full_assistant:
-        raise grammar.NotExpressible("its server does not read what is left of its grammar")
+        raise grammar.NotExpressibleError("its server does not read what is left of its grammar")
     rest = grammar.rest_of(params, model.decode(tokens), dict(server.json_flags))
     for name in GRAMMARS:
         given.pop(name, None)

@@ -24,7 +24,7 @@ MOST_BYTES = 256 << 20
 _COMPARED = 64
 
 
-class BadEvent(Exception):
+class BadEventError(Exception):
     """A server has sent what SGLang does not send. The text says in which way, as half a sentence."""
 
 
@@ -98,7 +98,7 @@ class _PlainMeta(msgspec.Struct, gc=False):
     finish_reason: dict[str, Any] | None = None
 
 
-class PlainEvent(msgspec.Struct, gc=False):
+class TextEvent(msgspec.Struct, gc=False):
     """The same if only text and tokens matter. It is read in half the time."""
 
     text: str
@@ -122,7 +122,7 @@ class _Whole(msgspec.Struct):
 
 
 _whole = msgspec.json.Decoder(_Whole)
-_plain = msgspec.json.Decoder(PlainEvent)
+_plain = msgspec.json.Decoder(TextEvent)
 _meta = msgspec.json.Decoder(Meta)
 _meta_or_none = msgspec.json.Decoder(Meta | None)
 _raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -154,7 +154,7 @@ class EventReader:
         #: whether it had tokens that it did not count yet, so that its length in bytes says nothing
         self._was_ahead = False
 
-    def plain(self, data: bytes) -> PlainEvent | None:
+    def plain(self, data: bytes) -> TextEvent | None:
         """The event, if ``data`` is one that only goes on with the answer. `passed` must follow if it counts, and else
         `feed`."""
         if self._repeats is not False or self._buffer or not data.endswith(_END):
@@ -168,11 +168,11 @@ class EventReader:
             return None
         return event
 
-    def passed(self, event: PlainEvent) -> None:
+    def passed(self, event: TextEvent) -> None:
         self._tokens = event.meta_info.completion_tokens
 
     def feed(self, data: bytes) -> Sequence[Event | Failed]:
-        """The events that ``data`` completes. Raises BadEvent."""
+        """The events that ``data`` completes. Raises BadEventError."""
         buffer = self._buffer
         buffer += data.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
         events: list[Event | Failed] = []
@@ -184,7 +184,7 @@ class EventReader:
         del buffer[:begin]
         self._searched = max(0, len(buffer) - 1)
         if len(buffer) > MOST_BYTES:
-            raise BadEvent(f"it sent an event of more than {MOST_BYTES >> 20} MiB")
+            raise BadEventError(f"it sent an event of more than {MOST_BYTES >> 20} MiB")
         return events
 
     def _read(self, event: bytes) -> Sequence[Event | Failed]:
@@ -197,7 +197,7 @@ class EventReader:
             rest = self._read_rest(event) if self._repeats and not self._was_ahead else None
             read = rest or self._read_whole(event)
         except (msgspec.DecodeError, ValueError) as error:
-            raise BadEvent(f"it sent an event that cannot be read: {error}") from error
+            raise BadEventError(f"it sent an event that cannot be read: {error}") from error
         if isinstance(read, Event):
             self._count(read)
         return (read,)
@@ -206,7 +206,7 @@ class EventReader:
         self._tokens += len(event.output_ids)
         if self._tokens != event.meta_info.completion_tokens:
             made = event.meta_info.completion_tokens
-            raise BadEvent(f"it sent {self._tokens} tokens and says that it made {made}")
+            raise BadEventError(f"it sent {self._tokens} tokens and says that it made {made}")
 
     def _read_rest(self, event: bytes) -> Event | None:
         """Read only what is new. None if the event does not begin with the one before."""
@@ -235,7 +235,7 @@ class EventReader:
 
     def _read_whole(self, event: bytes) -> Event | Failed:
         if not event.startswith(_DATA):
-            raise BadEvent(f"it sent {event[:80]!r}")
+            raise BadEventError(f"it sent {event[:80]!r}")
         whole = _whole.decode(event[len(_DATA) :])
         meta: Meta | None = _meta_or_none.decode(whole.meta_info)
         if self._tokens and meta is not None and meta.is_aborted_at(self._tokens):
@@ -251,7 +251,7 @@ class EventReader:
             of_best = msgspec.convert({**best.meta_info, "completion_tokens": len(best.output_ids)}, Meta)
             return Event(best.text, best.output_ids, of_best, whole.beam_results)
         if meta is None:
-            raise BadEvent("it sent an event without meta_info")
+            raise BadEventError("it sent an event without meta_info")
         text, ids, count = whole.text, whole.output_ids, meta.completion_tokens
         # A busy server adds the next step to these lists before it has sent the event. The step comes again.
         self._was_ahead = len(ids) > count

@@ -34,7 +34,7 @@ _NAMED = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "a": "\a", "b": "\b", "f":
 _OLD_ROOT = "root_before_the_move"
 
 
-class NotExpressible(Exception):
+class NotExpressibleError(Exception):
     """What is left of the grammar cannot be written as EBNF. The text says why, as half a sentence."""
 
 
@@ -138,7 +138,7 @@ _END: None = None
 
 class Rules:
     def __init__(self, printed: str) -> None:
-        """``printed``: a grammar as xgrammar prints it. Raises NotExpressible."""
+        """``printed``: a grammar as xgrammar prints it. Raises NotExpressibleError."""
         self._lines = _RULE.findall(printed)
         self._rules: dict[str, list[list[_Symbol]]] = {}
         for line in self._lines:
@@ -148,14 +148,14 @@ class Rules:
         self._expanded: dict[_Stack, frozenset[_Stack | None]] = {}
 
     def behind(self, text: str) -> str:
-        """The EBNF for what may follow ``text``. Raises NotExpressible."""
+        """The EBNF for what may follow ``text``. Raises NotExpressibleError."""
         stacks: set[_Stack | None] = set(self._expand(self._on(_Rule("root"), _END)))
         for place, character in enumerate(text):
             after = {next_one for stack in stacks if stack for next_one in self._consume(stack, character)}
             if not after:
-                raise NotExpressible(f"its grammar does not allow character {place + 1} of what was delivered")
+                raise NotExpressibleError(f"its grammar does not allow character {place + 1} of what was delivered")
             if len(after) > MOST_STACKS:
-                raise NotExpressible("its grammar is too ambiguous")
+                raise NotExpressibleError("its grammar is too ambiguous")
             stacks = set().union(*(self._expand(stack) if stack else {_END} for stack in after))
         root = " | ".join(sorted(_sequence(stack) for stack in stacks))
         within = {stack.top for stack in stacks if stack and isinstance(stack.top, _Dispatch) and stack.top.begun}
@@ -183,14 +183,14 @@ class Rules:
                 continue
             seen.add(one)
             if len(seen) > MOST_EXPANSIONS:
-                raise NotExpressible("its grammar has a rule that begins with itself")
+                raise NotExpressibleError("its grammar has a rule that begins with itself")
             if one is None:
                 found.add(_END)
                 continue
             top, below = one.top, one.below
             if isinstance(top, _Rule):
                 if top.name not in self._rules:
-                    raise NotExpressible(f"its grammar has no rule {top.name}")
+                    raise NotExpressibleError(f"its grammar has no rule {top.name}")
                 for way in self._rules[top.name]:
                     deeper = below
                     for symbol in reversed(way):
@@ -240,7 +240,7 @@ def _ways(right: str) -> list[list[_Symbol]]:
     while at < end:
         found = _PART.match(right, at)
         if found is None:
-            raise NotExpressible(f"its grammar has a rule that cannot be read: {right[at : at + 40]}")
+            raise NotExpressibleError(f"its grammar has a rule that cannot be read: {right[at : at + 40]}")
         at = found.end()
         if found["ahead"]:
             break  # what follows must come after this rule. Other rules say so already; this one saves xgrammar time.
@@ -254,7 +254,7 @@ def _ways(right: str) -> list[list[_Symbol]]:
             way.append(_Class(found["class"], bool(found["star"]), _ranges(found["class"])))
         elif found["name"]:
             if right[at : at + 1] == "(":
-                raise NotExpressible(f"its grammar has a rule that EBNF has not: {found['name']}")
+                raise NotExpressibleError(f"its grammar has a rule that EBNF has not: {found['name']}")
             rule = _Rule(found["name"])
             way.append(_Times(rule, int(found["least"]), int(found["most"] or -1)) if found["least"] else rule)
     return ways
@@ -301,14 +301,14 @@ def _without_root(line: str) -> str:
 
 
 def rest_of(params: Any, text: str, json_flags: dict[str, Any]) -> str:
-    """The EBNF for what may follow ``text`` under the grammar of these sampling parameters. Raises NotExpressible.
+    """The EBNF for what may follow ``text`` under the grammar of these sampling parameters. Raises NotExpressibleError.
 
     ``json_flags``: how the server reads JSON schemas, as arguments of xgrammar.
     """
     import xgrammar
 
     if text.endswith("\N{REPLACEMENT CHARACTER}"):
-        raise NotExpressible("what was delivered ends within a character")
+        raise NotExpressibleError("what was delivered ends within a character")
     try:
         if params.structural_tag:
             grammar = xgrammar.Grammar.from_structural_tag(_current(params.structural_tag))
@@ -322,7 +322,7 @@ def rest_of(params: Any, text: str, json_flags: dict[str, Any]) -> str:
             grammar = xgrammar.Grammar.from_ebnf(params.ebnf)
         return Rules(str(grammar)).behind(text)
     except RuntimeError as error:  # of xgrammar
-        raise NotExpressible(f"its grammar cannot be read here: {error}") from error
+        raise NotExpressibleError(f"its grammar cannot be read here: {error}") from error
 
 
 def _current(tag: str) -> str:

@@ -32,7 +32,7 @@ BAD_GATEWAY = (502, 504)
 T = TypeVar("T")
 
 
-class NotHttp(ConnectionError):
+class NotHttpError(ConnectionError):
     """Whoever answers there speaks something else."""
 
 
@@ -118,7 +118,7 @@ class ServerConnection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
-            self._fail(NotHttp(f"it does not answer in HTTP: {error}"))
+            self._fail(NotHttpError(f"it does not answer in HTTP: {error}"))
             self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -169,7 +169,7 @@ def _ignore(_: bytes) -> None:
     pass
 
 
-class PlainServerHttp:
+class WorkerHttp:
     """All connections to one server. It cannot send us elsewhere, for redirects are not followed."""
 
     def __init__(self, url: str, key: str | None) -> None:

@@ -11,7 +11,7 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrompts
+from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrefixes
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def publishers_of(url: str, described: Mapping[str, Any]) -> list[str]:
     return [f"tcp://{written}:{first + rank}" for rank in range(described["dp_size"])]
 
 
-async def follow(endpoint: str, topic: str, prompts: PublishedPrompts) -> None:
+async def follow(endpoint: str, topic: str, prompts: PublishedPrefixes) -> None:
     """Give ``prompts`` what is published there, until this is cancelled."""
     socket = zmq.asyncio.Context.instance().socket(zmq.SUB)
     try:

@@ -18,13 +18,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.router.external.http import PlainServerHttp, message_of
+from sglang_kevlar.router.external.http import WorkerHttp, message_of
 
 if TYPE_CHECKING:
-    from sglang_kevlar.router.external.channel import PlainServerChannel
+    from sglang_kevlar.router.external.channel import ExternalWorkerChannel
 
 logger = logging.getLogger(__name__)
 
@@ -38,15 +38,15 @@ SAY_AFTER = 10.0
 _OF_ANSWER = ("routed_dp_rank", "data_parallel_rank", "stream_options")
 
 
-class Busy(Exception):
+class BusyError(Exception):
     """No server takes the request now. The text says why."""
 
 
-class Alone(Exception):
+class KVTransferUnreachableError(Exception):
     """No KV gets to this server, but to another one."""
 
 
-class PromptRefused(Exception):
+class PrefillRefusedError(Exception):
     """A server does not compute this prompt, and no other one would."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -54,11 +54,11 @@ class PromptRefused(Exception):
         self.status = status
 
 
-class PromptFailed(ConnectionError):
+class PrefillFailedError(ConnectionError):
     """A server has not computed a prompt. Another one may."""
 
 
-class PromptLost(PromptFailed):
+class PrefillLost(PrefillFailedError):
     """The server has died that computed a prompt."""
 
 
@@ -71,7 +71,7 @@ class Prompt(msgspec.Struct, frozen=True):
     computing: asyncio.Future[Any] | None = None
 
     async def computed(self) -> Any:
-        """What the other server answers; None if there is none. When that fails, `Pairs.prompt` interrupts this."""
+        """What the other server answers; None if there is none. When that fails, `PdPairs.prompt` interrupts this."""
         if self.computing is None:
             return None
         await asyncio.wait({self.computing})
@@ -80,15 +80,15 @@ class Prompt(msgspec.Struct, frozen=True):
         return self.computing.result()
 
 
-class Pairs:
-    def __init__(self, args: KevlarArgs, on_partner: Callable[[GroupLife], None]) -> None:
+class PdPairs:
+    def __init__(self, args: KevlarArgs, on_partner: Callable[[GroupLifecycle], None]) -> None:
         """``on_partner`` is told when a server has got KV of another one for the first time."""
         self._router = RequestRouter(args, for_prompts=True)
-        self._channels: dict[int, PlainServerChannel] = {}
+        self._channels: dict[int, ExternalWorkerChannel] = {}
         self._on_partner = on_partner
         self._meetings: set[asyncio.Task[None]] = set()
 
-    def add(self, channel: PlainServerChannel) -> None:
+    def add(self, channel: ExternalWorkerChannel) -> None:
         """A server is ready that does half of each request."""
         for group, gone in list(self._channels.items()):
             if gone.closed:
@@ -103,13 +103,13 @@ class Pairs:
                 task.add_done_callback(self._meetings.discard)
         self._channels[channel.group] = channel
         if channel.server.half == "prefill":
-            self._router.add(channel.life, channel.server.capacity)
+            self._router.add(channel.lifecycle, channel.server.capacity)
 
     def close(self) -> None:
         for task in self._meetings:
             task.cancel()
 
-    async def _meet(self, prompts: PlainServerChannel, answers: PlainServerChannel) -> None:
+    async def _meet(self, prompts: ExternalWorkerChannel, answers: ExternalWorkerChannel) -> None:
         """Find out whether KV gets from one server to the other, before requests depend on it.
 
         A server that makes answers remembers where the others were. It may take SGLang minutes to notice that one of
@@ -131,30 +131,32 @@ class Pairs:
                 for each in asked:
                     each.cancel()
             if not problem:
-                others = {life for life in answers.life.partners if not life.is_over}
-                answers.life.partners = {*others, prompts.life}
-                self._on_partner(answers.life)
+                others = {lifecycle for lifecycle in answers.lifecycle.partners if not lifecycle.is_over}
+                answers.lifecycle.partners = {*others, prompts.lifecycle}
+                self._on_partner(answers.lifecycle)
                 return
             logger.info("%s has got no KV of %s: %s", answers.http.url, prompts.http.url, problem)
             await asyncio.sleep(RETRY)
 
     @asynccontextmanager
     async def prompt(
-        self, answers: GroupLife, body: Mapping[str, Any], waits: Callable[[], bool], path: str = "/generate"
+        self, answers: GroupLifecycle, body: Mapping[str, Any], waits: Callable[[], bool], path: str = "/generate"
     ) -> AsyncIterator[Prompt]:
         """Let another server compute the prompt of this request to ``answers``.
 
         ``waits``: whether the answer has not begun. Until then whoever waits for it within this context is interrupted
-        when the prompt is lost. Raises Busy, Alone, PromptRefused, PromptFailed.
+        when the prompt is lost. Raises BusyError, Alone, PrefillRefusedError, PrefillFailedError.
         """
         tokens = list(body.get("input_ids") or ())
         blocks = block_hashes(tokens)
         group = self._router.choose(blocks, len(tokens), weights=answers.weights, among=answers.partners)
         if group is None:
-            others = [channel.life.partners for channel in self._channels.values() if channel.life is not answers]
+            others = [
+                channel.lifecycle.partners for channel in self._channels.values() if channel.lifecycle is not answers
+            ]
             if any(partner.serves for partners in others for partner in partners):
-                raise Alone("no server is ready whose KV gets there")
-            raise Busy("no server is ready that computes prompts")
+                raise KVTransferUnreachableError("no server is ready whose KV gets there")
+            raise BusyError("no server is ready that computes prompts")
         server, meeting = self._channels[group], _meeting(self._channels[group])
         # The rank that the client has named makes the answer.
         asked = {name: value for name, value in body.items() if name not in _OF_ANSWER}
@@ -183,7 +185,7 @@ class Pairs:
             if not limit.expired():
                 raise
             if computing.cancelled():
-                raise PromptLost(f"{server.http.url} is lost") from None
+                raise PrefillLost(f"{server.http.url} is lost") from None
             computing.result()
             raise
         finally:
@@ -191,7 +193,7 @@ class Pairs:
                 computing.cancel()
 
 
-def _meeting(prompts: PlainServerChannel) -> dict[str, Any]:
+def _meeting(prompts: ExternalWorkerChannel) -> dict[str, Any]:
     host = urlsplit(prompts.http.url).hostname or ""
     return {
         "bootstrap_host": f"[{host}]" if ":" in host else host,
@@ -201,7 +203,7 @@ def _meeting(prompts: PlainServerChannel) -> dict[str, Any]:
     }
 
 
-async def _problem(http: PlainServerHttp, body: Mapping[str, Any]) -> str:
+async def _problem(http: WorkerHttp, body: Mapping[str, Any]) -> str:
     """Why a server does not answer this request; empty if it does."""
     try:
         status, said = await http.ask("/generate", body=body)

@@ -17,7 +17,7 @@ AT_ONCE = 8192
 PAUSE = 1.0
 
 
-class PromptTurns:
+class PrefillThrottle:
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._numbers = itertools.count()

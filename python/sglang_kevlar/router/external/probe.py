@@ -1,7 +1,7 @@
 """Asks plain SGLang servers what they say of themselves. A frontend has to know that before it starts.
 
-Nobody knows in which order servers and frontend start, so `FirstAnswers` waits for the first server. It ends at once
-where no waiting would help.
+Nobody knows in which order servers and frontend start, so `FirstWorkerProbe` waits for the first server. It ends at
+once where no waiting would help.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeAlias
 
-from sglang_kevlar.router.external.http import NotHttp, PlainServerHttp
+from sglang_kevlar.router.external.http import NotHttpError, WorkerHttp
 
 logger = logging.getLogger(__name__)
 
@@ -45,44 +45,46 @@ def write_log() -> None:
     logger.setLevel(logging.INFO)
 
 
-class NotYet(Exception):
+class NotReadyError(Exception):
     """The server does not answer now. It may later. The text goes on behind its address, as in "is not reached"."""
 
 
-class NoServer(Exception):
+class UnusableWorkerError(Exception):
     """This is no SGLang server that we could use, and waiting would not change that. The text is like the other's."""
 
 
-async def server_info(http: PlainServerHttp) -> ServerInfo:
-    """What a server says of itself. Raises NotYet, NoServer."""
+async def server_info(http: WorkerHttp) -> ServerInfo:
+    """What a server says of itself. Raises NotReadyError, UnusableWorkerError."""
     try:
         status, info = await http.ask(*PATHS, seconds=PATIENCE)
     except OSError as error:
         raise await why_unreached(http, error) from None
     if status in (401, 403):
         wrong = "another API key" if http.key else "an API key"
-        raise NoServer(f"wants {wrong}: --worker-api-key, or --api-key if clients send it")
+        raise UnusableWorkerError(f"wants {wrong}: --worker-api-key, or --api-key if clients send it")
     if status not in (200, 404):
-        raise NotYet(f"answers with status {status}")
+        raise NotReadyError(f"answers with status {status}")
     if status == 404 or not isinstance(info, dict) or not isinstance(info.get("model_path"), str):
-        raise NoServer(f"answers, but not as a server of SGLang does (GET {PATHS[0]})")
+        raise UnusableWorkerError(f"answers, but not as a server of SGLang does (GET {PATHS[0]})")
     return info
 
 
-async def why_unreached(http: PlainServerHttp, error: OSError) -> NotYet | NoServer:
+async def why_unreached(http: WorkerHttp, error: OSError) -> NotReadyError | UnusableWorkerError:
     if isinstance(error, ssl.SSLCertVerificationError):
         untrusted = f"has a certificate that this host does not trust ({error.verify_message})"
-        return NoServer(f"{untrusted}; --ca-cert-paths FILE names those that it should")
+        return UnusableWorkerError(f"{untrusted}; --ca-cert-paths FILE names those that it should")
     if isinstance(error, ssl.SSLError):
-        return NoServer("does not speak HTTPS; write http://")
-    if isinstance(error, NotHttp | ConnectionResetError) and await http.speaks_tls():
-        return NoServer("speaks HTTPS; write https://")
-    if isinstance(error, NotHttp):
-        return NoServer("answers, but not in HTTP")
+        return UnusableWorkerError("does not speak HTTPS; write http://")
+    if isinstance(error, NotHttpError | ConnectionResetError) and await http.speaks_tls():
+        return UnusableWorkerError("speaks HTTPS; write https://")
+    if isinstance(error, NotHttpError):
+        return UnusableWorkerError("answers, but not in HTTP")
     if isinstance(error, socket.gaierror):
-        return NotYet("is not found: no host with this name is known")
+        return NotReadyError("is not found: no host with this name is known")
     numbers = re.findall(r"Errno (\d+)", str(error))  # one for each address of the host
-    return NotYet(f"is not reached: {os.strerror(int(numbers[-1])) if numbers else str(error) or type(error).__name__}")
+    return NotReadyError(
+        f"is not reached: {os.strerror(int(numbers[-1])) if numbers else str(error) or type(error).__name__}"
+    )
 
 
 def model_names(info: ServerInfo) -> set[str]:
@@ -100,23 +102,24 @@ def init_info(info: ServerInfo) -> dict[str, int | str]:
     return found
 
 
-class FirstAnswers:
+class FirstWorkerProbe:
     """Asks all servers at the same time, in a thread, so that SGLang can be imported meanwhile."""
 
     def __init__(
         self,
         urls: Sequence[str],
         key: str | None,
-        ask: Callable[[PlainServerHttp], Awaitable[ServerInfo]] = server_info,
+        ask: Callable[[WorkerHttp], Awaitable[ServerInfo]] = server_info,
     ) -> None:
-        self._https = [PlainServerHttp(url, key) for url in urls]
+        self._https = [WorkerHttp(url, key) for url in urls]
         self._ask = ask
         self._is_enough = False
         self._found: Future[Mapping[str, ServerInfo]] = Future()
         threading.Thread(target=self._run, daemon=True).start()
 
     def wait(self) -> Mapping[str, ServerInfo]:
-        """What the servers say that answer first, in their order. Waits without a limit for one. Raises NoServer."""
+        """What the servers say that answer first, in their order. Waits without a limit for one. Raises
+        UnusableWorkerError."""
         return self._found.result()
 
     def first(self) -> ServerInfo | None:
@@ -137,15 +140,15 @@ class FirstAnswers:
         answers: dict[str, ServerInfo] = {}
         problems: dict[str, Exception] = {}
 
-        async def keep_asking(http: PlainServerHttp) -> None:
+        async def keep_asking(http: WorkerHttp) -> None:
             while True:
                 try:
                     answers[http.url] = await self._ask(http)
                     return
-                except NoServer as problem:
+                except UnusableWorkerError as problem:
                     problems[http.url] = problem
                     return
-                except NotYet as problem:
+                except NotReadyError as problem:
                     problems[http.url] = problem
                 finally:
                     http.close()
@@ -161,7 +164,7 @@ class FirstAnswers:
         if asking:
             await asyncio.wait(asking, timeout=GRACE)
         if not answers:
-            raise NoServer(f"--worker-urls: {_list(problems)}")
+            raise UnusableWorkerError(f"--worker-urls: {_list(problems)}")
         for url in problems.keys() - answers.keys():
             logger.warning("Not there yet: %s %s.", url, problems[url])
         return {http.url: answers[http.url] for http in self._https if http.url in answers}

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from sglang_kevlar.core.prefix_index import BLOCK, MOST_BLOCKS, PromptMemory, first_hash
+from sglang_kevlar.core.prefix_index import BLOCK, MOST_BLOCKS, PrefixIndex, first_hash
 
-#: tokens of a server that are remembered, as many as `PromptMemory` does; the oldest are forgotten first
+#: tokens of a server that are remembered, as many as `PrefixIndex` does; the oldest are forgotten first
 MOST_HELD = MOST_BLOCKS * BLOCK
 
 
@@ -63,8 +63,8 @@ class _Held(msgspec.Struct, gc=False):
     media: int = 0
 
 
-class PublishedPrompts:
-    def __init__(self, memories: Sequence[PromptMemory]) -> None:
+class PublishedPrefixes:
+    def __init__(self, memories: Sequence[PrefixIndex]) -> None:
         """``memories``: all that remember the prompts of this server."""
         self._memories = memories
         self._held: OrderedDict[int, _Held] = OrderedDict()

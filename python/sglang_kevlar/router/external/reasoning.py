@@ -13,7 +13,7 @@ _BUDGET = "thinking_budget"
 
 
 @dataclass(frozen=True)
-class Thinking:
+class ReasoningState:
     """How far an answer has come that begins with thinking."""
 
     #: how many tokens of it were thinking
@@ -21,14 +21,14 @@ class Thinking:
     ended: bool
 
 
-def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> Thinking:
+def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
     """``end``: the tokens that end it. Without them thinking goes on to the end, as SGLang counts."""
     size = len(end)
     first = list(end)
     for at in range(len(tokens) - size + 1) if size else ():
         if tokens[at] == first[0] and list(tokens[at : at + size]) == first:
-            return Thinking(at + size, ended=True)
-    return Thinking(len(tokens), ended=False)
+            return ReasoningState(at + size, ended=True)
+    return ReasoningState(len(tokens), ended=False)
 
 
 def begun_end(tokens: Sequence[int], end: Sequence[int]) -> int:

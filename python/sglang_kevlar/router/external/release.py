@@ -8,8 +8,8 @@ from typing import Any
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.external import tls
-from sglang_kevlar.router.external.http import PlainServerHttp
-from sglang_kevlar.router.external.probe import NoServer, NotYet, server_info
+from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.external.probe import NotReadyError, UnusableWorkerError, server_info
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 #: on responses that the router's own SGLang has written for workers of another release; names the router's release
@@ -37,10 +37,10 @@ def check(own: str, args: KevlarArgs, api_key: str | None) -> list[str]:
     """A line for each worker of ``--worker-urls`` that runs now, and whose release is not the ``own`` one."""
 
     async def line(url: str) -> str:
-        http = PlainServerHttp(url, args.worker_api_key or api_key)
+        http = WorkerHttp(url, args.worker_api_key or api_key)
         try:
             why = mismatch(own, await asyncio.wait_for(server_info(http), CHECK_TIMEOUT_S))
-        except (NotYet, NoServer, OSError):
+        except (NotReadyError, UnusableWorkerError, OSError):
             return ""  # flags are also checked where no worker runs
         finally:
             http.close()

@@ -9,10 +9,10 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
-from sglang_kevlar.core.group_source import TokenLine
+from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.router.external import text
-from sglang_kevlar.router.external.continuation import GRAMMARS, Part
-from sglang_kevlar.router.external.events import Beam, Event, Meta, PlainEvent
+from sglang_kevlar.router.external.continuation import GRAMMARS, Segment
+from sglang_kevlar.router.external.events import Beam, Event, Meta, TextEvent
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.worker.messages import resume_of
 
@@ -22,7 +22,7 @@ LOGPROBS = ("token_logprobs", "top_logprobs", "token_ids_logprobs")
 _CONTEXT = 5
 
 
-class OtherTokens(Exception):
+class DivergedError(Exception):
     """An answer that ran again from its start came to other tokens than those that are there."""
 
 
@@ -45,7 +45,7 @@ class Row:
     beams: list[Beam] | None = None
 
 
-class Answer:
+class WorkerResponse:
     """An answer while one server makes it."""
 
     def __init__(self, message: TokenizedGenerateReqInput, model: Model) -> None:
@@ -60,7 +60,7 @@ class Answer:
         self._given = len(self.tokens)
         #: up to which token this part has come
         self._at = 0
-        self._part = Part({})
+        self._part = Segment({})
         #: text that the frontend has not got yet, and how many characters it has got of this attempt
         self._text = ""
         self._characters = 0
@@ -80,7 +80,7 @@ class Answer:
         self._is_given = False
         self._context = model.clamped((message.input_ids or ())[-_CONTEXT:])
 
-    def begin(self, part: Part) -> None:
+    def begin(self, part: Segment) -> None:
         """The events of another part follow."""
         self._part, self._at, self._decoded_here, self._is_given = part, part.behind, None, False
         there = ""
@@ -99,7 +99,7 @@ class Answer:
     def lacks_input_logprobs(self) -> bool:
         return self._logprobs_wanted and not self._input_logprobs_sent
 
-    def give(self, event: Event | PlainEvent, line: TokenLine) -> bool:
+    def give(self, event: Event | TextEvent, line: TokenSink) -> bool:
         """Give the client this event at once, if it brings what comes next and nothing else. Returns whether it did."""
         tokens, new = self.tokens, event.output_ids
         if (
@@ -115,7 +115,7 @@ class Answer:
         return True
 
     def read(self, event: Event) -> Row | None:
-        """What is new by this event; None if all of it is there already, or has to wait. Raises OtherTokens.
+        """What is new by this event; None if all of it is there already, or has to wait. Raises DivergedError.
 
         What another server could not continue comes as a whole. So until then it can run again.
         """
@@ -123,14 +123,14 @@ class Answer:
         meta, ids = event.meta_info, event.output_ids
         known = self.tokens[self._at : self._at + len(ids)]
         if known and known != array("q", ids[: len(known)]):
-            raise OtherTokens
+            raise DivergedError
         self.tokens.extend(ids[len(known) :])
         self._at += len(ids)
         reason = meta.finish_reason
         if reason is not None and reason.get("type") == "length":
             reason = self._of_whole_response(reason) if self._part.last else None
         if reason is not None and self._at < len(self.tokens):
-            raise OtherTokens  # it ended before it came to all that are there
+            raise DivergedError  # it ended before it came to all that are there
         new = len(ids) - len(known)
         if self._part.behind and new and (match := self._stop_regexes.match(self.tokens, new, self._part.behind)):
             return self._stopped(meta, *match)

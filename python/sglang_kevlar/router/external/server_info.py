@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from sglang_kevlar.core.group_lifecycle import Half
-from sglang_kevlar.router.external.probe import NoServer, ServerInfo
+from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError
 
 #: What servers must have in common to go on with each other's answers, as /server_info names it. Hosts may have a model
 #: in different folders. Then the operator says that it is the same one: by its name for clients.
@@ -66,12 +66,12 @@ class ServerFacts:
 
 
 def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
-    """``schema``: the answer of /openapi.json, if there is one. Raises NoServer."""
+    """``schema``: the answer of /openapi.json, if there is one. Raises UnusableWorkerError."""
     if info.get("skip_tokenizer_init"):
-        raise NoServer("was started with --skip-tokenizer-init, and answers without text")
+        raise UnusableWorkerError("was started with --skip-tokenizer-init, and answers without text")
     mode = info.get("disaggregation_mode") or "null"
     if mode not in ("null", "prefill", "decode"):
-        raise NoServer(f"was started with --disaggregation-mode {mode}, which is not known here")
+        raise UnusableWorkerError(f"was started with --disaggregation-mode {mode}, which is not known here")
     capacity = info.get("max_total_num_tokens")
     ranks = _ranks(info)
     # From 1.0 on, SGLang obeys seeds by default, and counts tokens for penalties when it samples them.

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from operator import attrgetter
 from typing import Any
 
-from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 
 _NAMESPACES = ("serving", "model", "mm", "lora", "exec.features")
@@ -95,7 +95,7 @@ def needs_restart(names: Iterable[str], namespaces: Mapping[str, str]) -> list[s
 
 
 def scope_of(name: str) -> str:
-    """The field of `Unread` for the requests that depend on this setting."""
+    """The field of `Unparsed` for the requests that depend on this setting."""
     return "tools" if name in OF_TOOLS else "chat" if name in OF_CHAT else "all"
 
 
@@ -111,18 +111,18 @@ def changed(used: Mapping[str, Any], info: Mapping[str, Any]) -> list[str]:
     return [name for name in names if name != "served_model_name" or info[name] != info.get("model_path")]
 
 
-def outdated(used: Mapping[str, Any], info: Mapping[str, Any]) -> Unread:
+def outdated(used: Mapping[str, Any], info: Mapping[str, Any]) -> Unparsed:
     """Which requests a router with the ``used`` settings would parse differently from this worker."""
     why: dict[str, str] = {}
     for name in changed(used, info):
         why.setdefault(scope_of(name), f"a worker's {option(name)} is {info[name]}, and the router's is {used[name]}")
-    return Unread(**why)
+    return Unparsed(**why)
 
 
-def outdated_for_any(workers: Sequence[Unread]) -> Unread:
+def outdated_for_any(workers: Sequence[Unparsed]) -> Unparsed:
     """The requests that at least one of the ``workers`` parses differently from the router."""
-    scopes = Unread.__struct_fields__
-    return Unread(**{scope: next(filter(None, map(attrgetter(scope), workers)), "") for scope in scopes})
+    scopes = Unparsed.__struct_fields__
+    return Unparsed(**{scope: next(filter(None, map(attrgetter(scope), workers)), "") for scope in scopes})
 
 
 def unknown(info: Mapping[str, Any], known: Iterable[str]) -> list[str]:

@@ -22,40 +22,40 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import GroupLife
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
 from sglang_kevlar.kv.replication.partners import Place
-from sglang_kevlar.router.external.channel import PlainServerChannel
+from sglang_kevlar.router.external.channel import ExternalWorkerChannel
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.http import PlainServerHttp, ServerConnection
+from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.external.kv_events import follow, publishers_of
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.pd_pairs import Pairs
+from sglang_kevlar.router.external.pd_pairs import PdPairs
 from sglang_kevlar.router.external.probe import (
     PATHS,
     PATIENCE,
     RETRY,
-    NoServer,
-    NotYet,
+    NotReadyError,
     ServerInfo,
+    UnusableWorkerError,
     model_names,
     server_info,
     why_unreached,
 )
-from sglang_kevlar.router.external.published_prefixes import PublishedPrompts
+from sglang_kevlar.router.external.published_prefixes import PublishedPrefixes
 from sglang_kevlar.router.external.server_info import ServerFacts, facts_of, first_difference
 from sglang_kevlar.router.external.table import (
     MOST_BETWEEN,
-    NamedServer,
-    PlainServer,
-    PlainServerTable,
-    ServerLook,
-    ServerSilence,
-    TooMany,
+    ExternalWorker,
+    ExternalWorkerTable,
+    TooManyWorkersError,
+    WorkerAddress,
+    WorkerPoll,
+    WorkerSilence,
 )
-from sglang_kevlar.worker.dp_rank_choice import PartChoice
+from sglang_kevlar.worker.dp_rank_choice import DpRankChoice
 
 logger = logging.getLogger(__name__)
 
@@ -76,47 +76,47 @@ class _Reached:
     """What belongs to one epoch of a server."""
 
     facts: ServerFacts
-    http: PlainServerHttp
-    silence: ServerSilence
+    http: WorkerHttp
+    silence: WorkerSilence
     #: chooses a rank for each request, if the server does not
-    ranks: PartChoice | None
-    channel: PlainServerChannel | None = None
+    ranks: DpRankChoice | None
+    channel: ExternalWorkerChannel | None = None
     #: why it should get no new requests; empty if it should
     unready: str = ""
     #: since when its generation is paused (monotonic time); None if it is not
     paused_since: float | None = None
 
 
-class PlainServers(GroupSource):
+class ExternalWorkers(GroupSource):
     def __init__(
         self,
         args: KevlarArgs,
         first: int,
-        named: Sequence[NamedServer],
+        named: Sequence[WorkerAddress],
         on_event: Callable[[Event], None],
         model: Callable[[], Model],
         original: Callable[[str], ClientRequest],
     ) -> None:
         """``first``: the id of the first server. ``named``: those that are there from the start. ``model`` is asked
-        once the first one answers. ``original``: see `PlainServerChannel`."""
-        self.table: PlainServerTable
-        super().__init__(PlainServerTable(args, first), on_event)
+        once the first one answers. ``original``: see `ExternalWorkerChannel`."""
+        self.table: ExternalWorkerTable
+        super().__init__(ExternalWorkerTable(args, first), on_event)
         for each in named:
             self.table.add(each)
         self._reached: dict[int, _Reached] = {}
         self._args, self._make_model, self._original = args, model, original
         self._model: Model | None = None
-        self.pairs = Pairs(args, lambda life: self.act([GroupChanged(life.group, life.epoch)]))
-        self._tasks: dict[PlainServer, asyncio.Task[None]] = {}
+        self.pairs = PdPairs(args, lambda lifecycle: self.act([GroupChanged(lifecycle.group, lifecycle.epoch)]))
+        self._tasks: dict[ExternalWorker, asyncio.Task[None]] = {}
         #: the model of the worker groups beside these servers, in a server's words; None if there are none
         self.own_model: ServerInfo | None = None
         #: what the server said that came last
         self._before: ServerFacts | None = None
         #: Is awaited before a server serves alone that differs from those before it. It is told why that one cannot go
         #: on with their answers; an empty text if it can.
-        self.on_other_model: Callable[[NamedServer, str], Awaitable[object]] = _ignore
+        self.on_other_model: Callable[[WorkerAddress, str], Awaitable[object]] = _ignore
         #: is awaited before a server begins to serve, with what it says of itself
-        self.on_join: Callable[[NamedServer, ServerInfo], Awaitable[object]] = _ignore
+        self.on_join: Callable[[WorkerAddress, ServerInfo], Awaitable[object]] = _ignore
         #: is called when a server has begun or ceased to serve
         self.on_change: Callable[[], None] = lambda: None
 
@@ -129,21 +129,21 @@ class PlainServers(GroupSource):
             task.cancel()
         self.pairs.close()
 
-    def _begin(self, g: PlainServer) -> None:
+    def _begin(self, g: ExternalWorker) -> None:
         self._tasks[g] = asyncio.get_running_loop().create_task(self._watch(g))
 
-    def add(self, named: NamedServer) -> None:
-        """Another server has come. Raises TooMany."""
+    def add(self, named: WorkerAddress) -> None:
+        """Another server has come. Raises TooManyWorkersError."""
         try:
             g = self.table.add(named)
-        except TooMany:
+        except TooManyWorkersError:
             if (gone := self.table.longest_away()) is None:
                 raise
             self.forget(gone)
             g = self.table.add(named)
         self._begin(g)
 
-    def forget(self, g: PlainServer) -> None:
+    def forget(self, g: ExternalWorker) -> None:
         """A server has left. What it still runs is moved."""
         events = self.table.forget(g, time.monotonic())
         self._tasks.pop(g).cancel()
@@ -157,23 +157,23 @@ class PlainServers(GroupSource):
             if reached.channel is not None:
                 reached.channel.model = self._model
 
-    def open(self, ready: GroupReady) -> PlainServerChannel:
-        g, reached = ready.life.known, self._reached[ready.group]
-        assert isinstance(g, PlainServer)
+    def open(self, ready: GroupReady) -> ExternalWorkerChannel:
+        g, reached = ready.lifecycle.known, self._reached[ready.group]
+        assert isinstance(g, ExternalWorker)
         if self._model is None:
             self._model = self._make_model()
         host = urlsplit(g.url).hostname or ""
         place = Place(g.url, host=host, local=False, version=f"sglang {reached.facts.version}")
 
         half, pairs = reached.facts.half, self.pairs
-        reached.channel = PlainServerChannel(
-            ready.life,
+        reached.channel = ExternalWorkerChannel(
+            ready.lifecycle,
             place,
             reached.facts,
             reached.http,
             self._model,
             self._original,
-            partial(_still_lives, ready.life, reached.http),
+            partial(_still_lives, ready.lifecycle, reached.http),
             self._args.moved_answers == "exact",
             pairs if half == "decode" else None,
             reached.ranks,
@@ -185,28 +185,28 @@ class PlainServers(GroupSource):
     def end(self, order: KillGroupMessage) -> None:
         """Nobody ends a server that is not ours. It gets no requests, and is asked again as after a loss."""
 
-    def describe(self, group: PlainServer) -> dict[str, Any]:
+    def describe(self, group: ExternalWorker) -> dict[str, Any]:
         reached = self._reached.get(group.id)
         return {
             "name": group.url,
             "host": urlsplit(group.url).hostname,
             "version": "" if reached is None else f"sglang {reached.facts.version}",
             "link": "http",
-            "cause": group.withheld or group.unfit or group.life.cause or "; ".join(group.life.suspicions),
+            "cause": group.withheld or group.unfit or group.lifecycle.cause or "; ".join(group.lifecycle.suspicions),
             "shadow": None,
             "kv": None,
             "obeys_seeds": reached is not None and reached.facts.obeys_seeds,
         }
 
-    def facts(self, server: PlainServer) -> ServerFacts:
+    def facts(self, server: ExternalWorker) -> ServerFacts:
         """Of one that has served."""
         return self._reached[server.id].facts
 
     # ---- one server ----------------------------------------------------------------------------------------------
 
-    async def _watch(self, g: PlainServer) -> None:
+    async def _watch(self, g: ExternalWorker) -> None:
         while True:
-            http = PlainServerHttp(g.url, g.named.key)
+            http = WorkerHttp(g.url, g.named.key)
             try:
                 line = await http.connect()
             except OSError as error:
@@ -225,22 +225,22 @@ class PlainServers(GroupSource):
                     http.close()
             await asyncio.sleep(RETRY)
 
-    async def _ask(self, g: PlainServer, http: PlainServerHttp) -> ServerFacts | None:
+    async def _ask(self, g: ExternalWorker, http: WorkerHttp) -> ServerFacts | None:
         """What the server says of itself; None if it cannot serve now, or not beside the others."""
         try:
             info = await server_info(http)
             _, schema = await http.ask("/openapi.json", seconds=PATIENCE)
             facts = facts_of(info, schema)
-        except NotYet as why:
+        except NotReadyError as why:
             g.unfit = f"it {why}"
             return None
         except OSError:
             return None  # it has just gone
-        except NoServer as why:
+        except UnusableWorkerError as why:
             self._leave_out(g, f"it {why}")
             return None
         if g.in_doubt and not await _makes_tokens(http):
-            self._leave_out(g, f"it answers, but makes no token: {g.life.cause}")
+            self._leave_out(g, f"it answers, but makes no token: {g.lifecycle.cause}")
             return None
         if (own := self.own_model) is not None and not model_names(info) & model_names(own):
             self._leave_out(g, f"it serves {facts.model_path}, and the groups here serve {own['model_path']}")
@@ -264,51 +264,51 @@ class PlainServers(GroupSource):
         if events:
             self.on_change()
 
-    def _beside(self, g: PlainServer) -> list[tuple[str, ServerFacts]]:
+    def _beside(self, g: ExternalWorker) -> list[tuple[str, ServerFacts]]:
         """What the others are that serve now."""
-        others = (other for other in self.table.groups.values() if other is not g and other.life.is_ready)
+        others = (other for other in self.table.groups.values() if other is not g and other.lifecycle.is_ready)
         return [(other.url, self.facts(other)) for other in others]
 
-    def _leave_out(self, g: PlainServer, why: str) -> None:
+    def _leave_out(self, g: ExternalWorker, why: str) -> None:
         if g.unfit != why:
             logger.error("%s does not serve: %s", g.url, why)
         g.unfit = why
         g.role = "standby"  # somebody has to change it first, so no request waits for it
 
-    async def _serve(self, g: PlainServer, facts: ServerFacts, http: PlainServerHttp, line: ServerConnection) -> None:
+    async def _serve(self, g: ExternalWorker, facts: ServerFacts, http: WorkerHttp, line: ServerConnection) -> None:
         """Begin an epoch, and return when it is over."""
-        ranks = PartChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
-        self._reached[g.id] = _Reached(facts, http, ServerSilence(self._args), ranks)
+        ranks = DpRankChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
+        self._reached[g.id] = _Reached(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         began = time.monotonic()
         self.act(self.table.answers(g, facts.capacity, began, facts.half))
-        life = g.life
+        lifecycle = g.lifecycle
         asking = (_end_of_process(http, line), self._questions(g), _ask_whether_ready(self._reached[g.id]))
         watches = [asyncio.ensure_future(one) for one in asking]
-        followed = self._follow(g, life)
+        followed = self._follow(g, lifecycle)
         try:
-            while life.is_ready:
+            while lifecycle.is_ready:
                 done, _ = await asyncio.wait(watches, timeout=INTERVAL, return_when=asyncio.FIRST_COMPLETED)
                 for one in done:
-                    self.act(self.table.ends(g, life.epoch, one.result(), time.monotonic()))
+                    self.act(self.table.ends(g, lifecycle.epoch, one.result(), time.monotonic()))
         finally:
             for one in watches:
                 one.cancel()
             for task in followed:
                 task.cancel()
-        if life.kill is not None:  # it lives, and was given up
+        if lifecycle.kill is not None:  # it lives, and was given up
             await asyncio.sleep(g.backoff.failed(time.monotonic() - began))
 
-    def _follow(self, g: PlainServer, life: GroupLife) -> list[asyncio.Task[None]]:
+    def _follow(self, g: ExternalWorker, lifecycle: GroupLifecycle) -> list[asyncio.Task[None]]:
         """Correct what is remembered of its prompts by what it publishes of its KV."""
         reached, tasks = self._reached[g.id], []
         for rank, endpoint in enumerate(publishers_of(g.url, reached.facts.publisher)):
-            memories = [life.prompts, *([reached.ranks.prompts[rank]] if reached.ranks is not None else [])]
-            following = follow(endpoint, reached.facts.publisher["topic"], PublishedPrompts(memories))
+            memories = [lifecycle.prompts, *([reached.ranks.prompts[rank]] if reached.ranks is not None else [])]
+            following = follow(endpoint, reached.facts.publisher["topic"], PublishedPrefixes(memories))
             tasks.append(asyncio.get_running_loop().create_task(following))
         return tasks
 
-    async def _questions(self, g: PlainServer) -> Loss:
+    async def _questions(self, g: ExternalWorker) -> Loss:
         """Returns when the HTTP process is silent for --lease, or the scheduler hangs."""
         reached = self._reached[g.id]
         looked_at, silent_for, tokens = time.monotonic(), 0.0, 0
@@ -328,7 +328,7 @@ class PlainServers(GroupSource):
             if look.tokens != tokens:
                 reached.paused_since = None
             elif reached.paused_since is not None and now - reached.paused_since < self._args.hold_timeout:
-                reached.silence = ServerSilence(self._args)  # a paused server makes no token, and does not hang
+                reached.silence = WorkerSilence(self._args)  # a paused server makes no token, and does not hang
             tokens = look.tokens
             if silent_for >= self._args.lease:
                 return Loss("hang", silent, now - silent_for)
@@ -336,13 +336,13 @@ class PlainServers(GroupSource):
                 # Of a pair, one server may only wait for the other one.
                 if not reached.facts.half or not await _makes_tokens(reached.http):
                     return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since)
-                reached.silence = ServerSilence(self._args)
+                reached.silence = WorkerSilence(self._args)
             self.act(self.table.suspect(g, silent or reached.silence.suspicion or reached.unready))
 
-    async def _look(self, g: PlainServer, answers: bool) -> ServerLook:
+    async def _look(self, g: ExternalWorker, answers: bool) -> WorkerPoll:
         channel = self._reached[g.id].channel
         if channel is None:
-            return ServerLook(requests=0, tokens=0, prompts=0)
+            return WorkerPoll(requests=0, tokens=0, prompts=0)
         mine = channel.running
         if answers:
             try:
@@ -351,30 +351,30 @@ class PlainServers(GroupSource):
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.loads = []  # older ones have no such route, or ask the scheduler
         requests = sum(load.num_running_reqs + load.num_waiting_reqs for load in channel.loads)
-        g.life.elsewhere = max(0, requests - max(mine, channel.running))
+        g.lifecycle.elsewhere = max(0, requests - max(mine, channel.running))
         waiting = sum(load.num_waiting_uncached_tokens for load in channel.loads)
         # A prompt gives a token when it is computed, however many wait behind it. Nobody knows how long others' are.
         longest = max(channel.prompts, default=0)
-        if g.life.elsewhere:
+        if g.lifecycle.elsewhere:
             longest = channel.server.info.get("max_req_input_len") or waiting
         prompts = min(max(waiting, sum(channel.prompts)), longest + TOGETHER)
-        return ServerLook(channel.running, channel.tokens, prompts, repr(channel.loads))
+        return WorkerPoll(channel.running, channel.tokens, prompts, repr(channel.loads))
 
 
 async def _ignore(*_: object) -> None: ...
 
 
-async def _still_lives(life: GroupLife, http: PlainServerHttp) -> bool:
+async def _still_lives(lifecycle: GroupLifecycle, http: WorkerHttp) -> bool:
     """Whether the server answers, after a connection to it broke. Whoever watches it says when its life is over."""
-    while life.is_ready:
+    while lifecycle.is_ready:
         with suppress(OSError):
             if (await http.ask(*_ALIVE, seconds=INTERVAL))[0] < 500:
                 break
         await asyncio.sleep(SOON)
-    return life.is_ready
+    return lifecycle.is_ready
 
 
-async def _makes_tokens(http: PlainServerHttp) -> bool:
+async def _makes_tokens(http: WorkerHttp) -> bool:
     """Whether a server makes a token that is asked for one."""
     try:
         return (await http.ask("/health_generate", seconds=PATIENCE))[0] == 200
@@ -382,7 +382,7 @@ async def _makes_tokens(http: PlainServerHttp) -> bool:
         return False
 
 
-async def _is_paused(http: PlainServerHttp) -> bool:
+async def _is_paused(http: WorkerHttp) -> bool:
     """Whether a server that is not ready holds new requests back while its scheduler responds.
 
     SGLang reports a pause nowhere. A server that ends refuses the health check at once, and ``/server_info`` needs the
@@ -413,7 +413,7 @@ async def _ask_whether_ready(server: _Reached) -> NoReturn:
                 server.unready = f"{server.http.url} ends, or fails its health check"
 
 
-async def _end_of_process(http: PlainServerHttp, line: ServerConnection) -> Loss:
+async def _end_of_process(http: WorkerHttp, line: ServerConnection) -> Loss:
     """Returns when nobody listens at the server's address any more. ``line``: a connection on which nothing is said."""
     try:
         while True:

@@ -25,11 +25,11 @@ SETTLED = 60.0
 LEAVES = "it was removed"
 
 
-class TooMany(Exception):
+class TooManyWorkersError(Exception):
     """There are as many servers as there may be, and all of them answer."""
 
 
-class NamedServer(msgspec.Struct, frozen=True):
+class WorkerAddress(msgspec.Struct, frozen=True):
     """How a server was named, for the next frontend when this one dies."""
 
     url: str
@@ -41,15 +41,15 @@ class NamedServer(msgspec.Struct, frozen=True):
     labels: str = ""
 
 
-def named_by_flags(args: KevlarArgs, key: str | None) -> list[NamedServer]:
+def named_by_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddress]:
     """The servers of --worker-urls. ``key``: the one of --api-key."""
-    return [NamedServer(url, args.worker_api_key or key) for url in args.worker_urls]
+    return [WorkerAddress(url, args.worker_api_key or key) for url in args.worker_urls]
 
 
-class PlainServer(KnownGroup):
+class ExternalWorker(KnownGroup):
     exact = False
 
-    def __init__(self, group: int, named: NamedServer, args: KevlarArgs) -> None:
+    def __init__(self, group: int, named: WorkerAddress, args: KevlarArgs) -> None:
         super().__init__(group, "active", args)
         self.named = named
         #: since when nobody answers there (monotonic time)
@@ -66,7 +66,7 @@ class PlainServer(KnownGroup):
         return self.named.url
 
 
-class PlainServerTable(GroupTable[PlainServer]):
+class ExternalWorkerTable(GroupTable[ExternalWorker]):
     def __init__(self, args: KevlarArgs, first: int) -> None:
         """``first``: the id of the first server."""
         super().__init__(args)
@@ -74,46 +74,46 @@ class PlainServerTable(GroupTable[PlainServer]):
         #: the last epoch of each id that no server has now, so that the next one uses no number again
         self._epochs: dict[int, int] = {}
 
-    def add(self, named: NamedServer) -> PlainServer:
-        """A server with a new URL has come. Raises TooMany."""
+    def add(self, named: WorkerAddress) -> ExternalWorker:
+        """A server with a new URL has come. Raises TooManyWorkersError."""
         if len(self.groups) >= MOST_SERVERS:
-            raise TooMany(f"there are {MOST_SERVERS} servers already, and all of them answer")
+            raise TooManyWorkersError(f"there are {MOST_SERVERS} servers already, and all of them answer")
         group = next(id for id in count(self._first) if id not in self.groups)
-        g = self.groups[group] = PlainServer(group, named, self._args)
-        g.life.epoch = self._epochs.pop(group, 0)
+        g = self.groups[group] = ExternalWorker(group, named, self._args)
+        g.lifecycle.epoch = self._epochs.pop(group, 0)
         return g
 
-    def longest_away(self) -> PlainServer | None:
+    def longest_away(self) -> ExternalWorker | None:
         away = [(g.away_since, g.id) for g in self.groups.values() if g.away_since is not None]
         return self.groups[min(away)[1]] if away else None
 
-    def forget(self, g: PlainServer, now: float) -> list[Event]:
+    def forget(self, g: ExternalWorker, now: float) -> list[Event]:
         """The server has left. Its id may be used again."""
         events = self.ends(g, g.epoch, Loss("left", LEAVES, now), now)
         del self.groups[g.id]
         self._epochs[g.id] = g.epoch
         return events
 
-    def answers(self, g: PlainServer, capacity: int, now: float, half: Half = "") -> list[Event]:
+    def answers(self, g: ExternalWorker, capacity: int, now: float, half: Half = "") -> list[Event]:
         """The server answers and may serve. ``capacity``: how many tokens of KV it can hold."""
         g.role, g.away_since, g.unfit, g.in_doubt, g.half = "active", None, "", False, half
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
-    def is_away(self, g: PlainServer, why: str, now: float) -> None:
+    def is_away(self, g: ExternalWorker, why: str, now: float) -> None:
         """Nobody answers there."""
         g.away_since = now if g.away_since is None else g.away_since
-        g.unfit = g.life.cause or why
+        g.unfit = g.lifecycle.cause or why
         if now - g.away_since >= SETTLED:
             g.role = "standby"
 
-    def ends(self, g: PlainServer, epoch: int, loss: Loss, now: float) -> list[Event]:
+    def ends(self, g: ExternalWorker, epoch: int, loss: Loss, now: float) -> list[Event]:
         if events := super().ends(g, epoch, loss, now):
             g.in_doubt = loss.kind == "hang"  # the process that hangs may still answer
         return events
 
-    def suspect(self, g: PlainServer, why: str) -> list[Event]:
+    def suspect(self, g: ExternalWorker, why: str) -> list[Event]:
         """``why``: what may be wrong with it; empty if nothing is."""
-        g.life.watch.suspicions = (why,) if why else ()
+        g.lifecycle.watch.suspicions = (why,) if why else ()
         return self._tell_suspicion(g)
 
 
@@ -123,7 +123,7 @@ SUSPECT_AFTER = 0.25
 MOST_BETWEEN = 3.0
 
 
-class ServerLook(msgspec.Struct, frozen=True):
+class WorkerPoll(msgspec.Struct, frozen=True):
     """One look at a server that answers."""
 
     #: how many requests it has of ours
@@ -136,7 +136,7 @@ class ServerLook(msgspec.Struct, frozen=True):
     load: Hashable = None
 
 
-class ServerSilence:
+class WorkerSilence:
     """Whether a plain SGLang server hangs that still answers over HTTP.
 
     From outside, a scheduler that hangs looks like one that computes a long prompt: no request of the server gets a
@@ -145,12 +145,12 @@ class ServerSilence:
 
     def __init__(self, args: KevlarArgs) -> None:
         self._args = args
-        self._last: ServerLook | None = None
+        self._last: WorkerPoll | None = None
         self._looked_at = 0.0
         self._silent = 0.0
         self.suspicion = ""
 
-    def look(self, look: ServerLook, now: float) -> Loss | None:
+    def look(self, look: WorkerPoll, now: float) -> Loss | None:
         last, self._last = self._last, look
         passed, self._looked_at = min(now - self._looked_at, MOST_BETWEEN), now
         quiet = last is not None and (last.tokens, last.load) == (look.tokens, look.load)

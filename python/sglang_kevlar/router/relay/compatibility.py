@@ -13,14 +13,14 @@ import msgspec
 from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
 
-from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.router.external import release, settings
 from sglang_kevlar.router.external.probe import ServerInfo
-from sglang_kevlar.router.external.table import NamedServer
+from sglang_kevlar.router.external.table import WorkerAddress
 from sglang_kevlar.router.relay import tokenizer_probe
 from sglang_kevlar.router.relay.proxy import Relay
-from sglang_kevlar.router.relay.route_table import Ways
+from sglang_kevlar.router.relay.route_table import RouteTable
 from sglang_kevlar.router.relay.targets import RelayTarget
 
 logger = logging.getLogger(__name__)
@@ -29,17 +29,17 @@ logger = logging.getLogger(__name__)
 class _Worker(msgspec.Struct, frozen=True):
     """How one worker differs from the router."""
 
-    server: NamedServer
+    server: WorkerAddress
     info: ServerInfo
-    outdated: Unread
+    outdated: Unparsed
     #: see `release.mismatch`
     mismatch: str
 
 
-class PlainSide:
+class WorkerCompatibility:
     """What the rest of the frontend has to do with requests that pass through."""
 
-    def __init__(self, ways: Ways, relay: Relay, used_settings: Mapping[str, Any]) -> None:
+    def __init__(self, ways: RouteTable, relay: Relay, used_settings: Mapping[str, Any]) -> None:
         """``used_settings``: those that the frontend has taken from its first worker."""
         self._ways = ways
         self._at_start = ways.unread
@@ -62,7 +62,7 @@ class PlainSide:
         self._may_reload = False
 
     @property
-    def unread(self) -> Unread:
+    def unread(self) -> Unparsed:
         """What the frontend cannot read."""
         return self._ways.unread
 
@@ -73,18 +73,18 @@ class PlainSide:
                 break
         self._app = app
 
-    async def joins(self, server: NamedServer, info: ServerInfo) -> None:
+    async def joins(self, server: WorkerAddress, info: ServerInfo) -> None:
         """Compare the router with a worker that is about to serve, after its first start or a restart."""
         await self._compare_worker(server, info)
         self._may_reload = True
 
-    async def _compare_worker(self, server: NamedServer, info: ServerInfo) -> None:
+    async def _compare_worker(self, server: WorkerAddress, info: ServerInfo) -> None:
         outdated = settings.outdated(self._used_settings, info)
         if self._app is not None and not self._reasons(outdated):
             # The same flags may name a tokenizer or a template whose file has changed.
             with suppress(OSError):
                 found, _ = await tokenizer_probe.with_server(self.unread, self._app, server)
-                outdated = Unread(**dict(self._reasons(found).items() - self._reasons(self.unread).items()))
+                outdated = Unparsed(**dict(self._reasons(found).items() - self._reasons(self.unread).items()))
         mismatch = "" if self.unread.all else release.mismatch(self._release, info)
         if mismatch and (unknown := settings.unknown(info, ServerArgs.__struct_fields__)):
             mismatch += f". The router does not know these settings of the workers: {', '.join(unknown)}"
@@ -94,7 +94,7 @@ class PlainSide:
 
     def follow_workers(self) -> None:
         """To be called when a worker has begun or ceased to serve."""
-        serving = (each.url for each in self.relay.servers.all if each.server.life.is_ready)
+        serving = (each.url for each in self.relay.servers.all if each.server.lifecycle.is_ready)
         if not (workers := [self._workers[url] for url in serving if url in self._workers]):
             return
         if self._reloading is not None:
@@ -145,7 +145,7 @@ class PlainSide:
         known = self._workers.get(worker.url)
         return self._reloading is None and known is not None and not self._reasons(known.outdated)
 
-    async def compare_with(self, app: Any, server: NamedServer) -> bool:
+    async def compare_with(self, app: Any, server: WorkerAddress) -> bool:
         """The same for one server. Returns whether it has answered."""
         try:
             unread, newer = await tokenizer_probe.with_server(self._at_start, app, server)
@@ -160,7 +160,7 @@ class PlainSide:
         return True
 
     @staticmethod
-    def _reasons(unread: Unread) -> dict[str, str]:
+    def _reasons(unread: Unparsed) -> dict[str, str]:
         return {what: why for what, why in msgspec.structs.asdict(unread).items() if why}
 
     def status(self) -> dict[str, Any]:

@@ -13,18 +13,18 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.core.failover import chosen_group, routing_key
-from sglang_kevlar.core.outcome import Failure, Refused
+from sglang_kevlar.core.outcome import Failure, RefusedError
 from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
 from sglang_kevlar.router.external.http import parsed
-from sglang_kevlar.router.external.pd_pairs import Pairs
-from sglang_kevlar.router.external.table import PlainServer
+from sglang_kevlar.router.external.pd_pairs import PdPairs
+from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.router.relay import crash_guards
-from sglang_kevlar.router.relay.compatibility import PlainSide
+from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.router.relay.first_try import FirstTry
 from sglang_kevlar.router.relay.proxy import Relay
-from sglang_kevlar.router.relay.route_table import Endpoint, Way, Ways, unread_field
+from sglang_kevlar.router.relay.route_table import Endpoint, Handling, RouteTable, unread_field
 from sglang_kevlar.router.relay.targets import RelayTarget, RelayTargets
-from sglang_kevlar.server.body_limit import BodyRoom
+from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.middleware import in_openai_form
 from sglang_kevlar.streams.peers.forward import again
@@ -33,7 +33,9 @@ _KEY = b"x-smg-routing-key"
 
 
 class PassThrough:
-    def __init__(self, app: ASGIApp, ways: Ways, relay: Relay, bodies: BodyRoom, side: PlainSide) -> None:
+    def __init__(
+        self, app: ASGIApp, ways: RouteTable, relay: Relay, bodies: BodyBudget, side: WorkerCompatibility
+    ) -> None:
         self.app = app
         self._side = side
         self._bodies = bodies
@@ -52,27 +54,27 @@ class PassThrough:
             await self._loads()(scope, receive, send)
             return
         decision = self._ways.of(endpoint, path)
-        telling = self._ways.telling_fields(endpoint, path) if decision.way is Way.HERE else {}
+        telling = self._ways.telling_fields(endpoint, path) if decision.way is Handling.HERE else {}
         known = _with_endpoint(scope, endpoint)
         try:
-            if decision.way is Way.HERE and not telling:
+            if decision.way is Handling.HERE and not telling:
                 await self._here(scope, path, endpoint, receive, send)
                 return
-            if decision.way is Way.REFUSED:
+            if decision.way is Handling.REFUSED:
                 await self._refuse(known, receive, send)
                 return
             async with self._bodies.read(receive) as body:
-                if decision.way is Way.ALL and endpoint is not None and endpoint.name == "abort_request":
+                if decision.way is Handling.ALL and endpoint is not None and endpoint.name == "abort_request":
                     await self._abort(known, body, receive, send, endpoint)
-                elif decision.way is Way.ALL:
+                elif decision.way is Handling.ALL:
                     await self._at_all(scope, body, receive, send, endpoint)
                 elif (why := decision.unprotected or unread_field(body, telling)) == "settings":
                     await self._as_its_worker(scope, path, endpoint, body, receive, send)
-                elif why is not None or decision.way is Way.ONE:
+                elif why is not None or decision.way is Handling.ONE:
                     await self._to_one(known, path, body, receive, send, why)
                 else:
                     await self._here(scope, path, endpoint, again(body, receive), send)
-        except Refused as full:
+        except RefusedError as full:
             await refusal(known, full.failure)(known, receive, send)
 
     async def _as_its_worker(
@@ -98,7 +100,7 @@ class PassThrough:
             return
         body = None
         if first.body is not None and not self._ways.has_own_limits and self._relay.servers.in_order():
-            with suppress(Refused):
+            with suppress(RefusedError):
                 body = self._made_safe(path, first.body)
         if body is None:
             await first.release()
@@ -119,12 +121,13 @@ class PassThrough:
         await self._relay.to_one(scope, self._made_safe(path, body), receive, send, why, chosen)
 
     def _made_safe(self, path: str, body: bytes) -> bytes:
-        """The body for a worker. Raises Refused if the request is known to crash a worker and cannot be repaired."""
+        """The body for a worker. Raises RefusedError if the request is known to crash a worker and cannot be
+        repaired."""
         if path not in crash_guards.PATHS:
             return body
         request = parsed(body)
         if (problem := crash_guards.problem(request, self._side.vocab_size)) is not None:
-            raise Refused(400, problem)
+            raise RefusedError(400, problem)
         return json.dumps(request).encode() if crash_guards.repair(request) else body
 
     def _loads(self) -> JSONResponse:
@@ -193,11 +196,11 @@ def install(
     app: Any,
     plan: LaunchPlan,
     metrics: NoMetrics,
-    known: Mapping[int, PlainServer],
+    known: Mapping[int, ExternalWorker],
     load: Callable[[int], int],
     choose: Callable[[str | None], int | None] = lambda key: None,
-    pairs: Pairs | None = None,
-) -> PlainSide:
+    pairs: PdPairs | None = None,
+) -> WorkerCompatibility:
     """Add the middleware to upstream's application, when that has all its routes.
 
     ``known``, ``load``, ``choose``, ``pairs``: see `RelayTargets`.
@@ -207,8 +210,8 @@ def install(
     kevlar = plan.kevlar
     deaths = min(kevlar.poison_deaths, kevlar.max_redirects + 1)
     relay = Relay(RelayTargets(known, load, choose, pairs), kevlar.hold_timeout, kevlar.hold_queue, deaths, metrics)
-    ways = Ways(app.router.routes, plan.unread, kevlar.only_routes, plan.has_own_limits)
-    bodies = BodyRoom(kevlar.max_payload_size)
-    side = PlainSide(ways, relay, plan.worker_settings)
+    ways = RouteTable(app.router.routes, plan.unread, kevlar.only_routes, plan.has_own_limits)
+    bodies = BodyBudget(kevlar.max_payload_size)
+    side = WorkerCompatibility(ways, relay, plan.worker_settings)
     app.user_middleware.insert(0, Middleware(PassThrough, ways=ways, relay=relay, bodies=bodies, side=side))
     return side

@@ -14,12 +14,18 @@ import aiohttp
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.core.failover import routing_key
-from sglang_kevlar.core.outcome import Failure, Refused
+from sglang_kevlar.core.outcome import Failure, RefusedError
 from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
 from sglang_kevlar.router.external.http import BAD_GATEWAY
-from sglang_kevlar.router.relay.targets import Died, NotReached, RelayTarget, RelayTargets, headers_of
+from sglang_kevlar.router.relay.targets import (
+    ConnectionLostError,
+    NotReachedError,
+    RelayTarget,
+    RelayTargets,
+    headers_of,
+)
 from sglang_kevlar.server.middleware import BUSY_RETRY_AFTER
-from sglang_kevlar.server.midstream_errors import BegunAnswer, PassedAnswers
+from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
 from sglang_kevlar.streams.peers.forward import until_left
 
 #: the header of an answer that would not have gone on elsewhere; its value says why
@@ -40,7 +46,7 @@ class Relay:
         ``deaths``: after so many servers that died under it, a request is not tried again.
         """
         self.servers = servers
-        self.under_way = PassedAnswers()
+        self.under_way = RelayedResponses()
         self._hold_timeout = hold_timeout
         self._hold_queue = hold_queue
         self._deaths = deaths
@@ -65,7 +71,7 @@ class Relay:
         if why is not None and why != "refused":
             self._count(why)
 
-        def pass_on(answer: BegunAnswer) -> Awaitable[None]:
+        def pass_on(answer: StartedResponse) -> Awaitable[None]:
             return until_left(self._answer(scope, body, answer, why, chosen), receive)
 
         await self.under_way.run(scope, receive, send, pass_on)
@@ -75,7 +81,7 @@ class Relay:
         self._metrics.unprotected(why)
 
     async def _answer(
-        self, scope: Scope, body: bytes, answer: BegunAnswer, why: Unprotected | None, chosen: Sequence[RelayTarget]
+        self, scope: Scope, body: bytes, answer: StartedResponse, why: Unprotected | None, chosen: Sequence[RelayTarget]
     ) -> None:
         deaths, loop = 0, asyncio.get_running_loop()
         until = loop.time() + (0.0 if why is None else self._hold_timeout)
@@ -85,11 +91,11 @@ class Relay:
                 passed_over = () if server is servers[-1] else _ask_next_after(scope, why)
                 try:
                     return await self._from(server, scope, body, answer, why, passed_over)
-                except NotReached:
+                except NotReachedError:
                     continue
-                except Refused as refused:
+                except RefusedError as refused:
                     return await answer.fail(refused.failure)
-                except Died as died:
+                except ConnectionLostError as died:
                     deaths += 1
                     if deaths >= self._deaths or (why == "route" and scope["method"] not in ("GET", "HEAD")):
                         # Nobody knows what an unknown request does, so it is not sent twice.
@@ -108,11 +114,11 @@ class Relay:
         server: RelayTarget,
         scope: Scope,
         body: bytes,
-        answer: BegunAnswer,
+        answer: StartedResponse,
         why: Unprotected | None,
         passed_over: Collection[int],
     ) -> None:
-        """Pass on what this server answers. Raises NotReached, Died; the client has got nothing then.
+        """Pass on what this server answers. Raises NotReachedError, Died; the client has got nothing then.
 
         ``passed_over``: statuses after which the next server is asked.
         """
@@ -123,9 +129,9 @@ class Relay:
                 await self.servers.ask(server, scope, asked) as response,
             ):
                 if response.status in BAD_GATEWAY:
-                    raise Died(f"a proxy answers with status {response.status}")
+                    raise ConnectionLostError(f"a proxy answers with status {response.status}")
                 if response.status in passed_over:
-                    raise NotReached(f"status {response.status}")
+                    raise NotReachedError(f"status {response.status}")
                 piece = await response.content.readany()
                 headers = list(headers_of(response, server.url))
                 if why == "refused" and (response.status >= 400 or piece.startswith(_ERROR_EVENT)):
@@ -141,7 +147,7 @@ class Relay:
         except (aiohttp.ClientError, TimeoutError) as error:  # another OSError would be the client's
             problem = str(error) or "it is silent"
             if answer.start is None:
-                raise Died(problem) from error
+                raise ConnectionLostError(problem) from error
             # No client may take that for the end.
             text = "the answer is cut off, because it was passed through unprotected and its server is lost"
             text += f" ({server.url}: {problem})"
@@ -159,7 +165,7 @@ class Relay:
                     async with response:
                         text = (await response.read()).decode(errors="replace")
                 return "" if response.status < 400 else f"status {response.status}: {text[:200].strip()}"
-            except (NotReached, Died, aiohttp.ClientError, OSError) as error:
+            except (NotReachedError, ConnectionLostError, aiohttp.ClientError, OSError) as error:
                 return str(error) or type(error).__name__
 
         servers = self.servers.all

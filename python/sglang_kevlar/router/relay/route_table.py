@@ -12,7 +12,7 @@ from sglang.srt.utils.auth import AuthLevel
 from starlette.routing import BaseRoute, Match
 from starlette.types import Scope
 
-from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.observability.metrics import Unprotected
 from sglang_kevlar.router.external.server_info import Fields
 from sglang_kevlar.upstream.adapter import http_api
@@ -40,7 +40,7 @@ _NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overri
 _OURS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
 
 
-class Way(Enum):
+class Handling(Enum):
     HERE = auto()
     #: as it is, to one server
     ONE = auto()
@@ -50,13 +50,13 @@ class Way(Enum):
     REFUSED = auto()
 
 
-class Decision(msgspec.Struct, frozen=True):
-    way: Way
+class RouteDecision(msgspec.Struct, frozen=True):
+    way: Handling
     #: None: it needs no protection
     unprotected: Unprotected | None = None
 
 
-HERE = Decision(Way.HERE)
+HERE = RouteDecision(Handling.HERE)
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -69,15 +69,15 @@ class Endpoint(msgspec.Struct, frozen=True):
         return getattr(self.function, "__name__", "")
 
 
-class Ways:
+class RouteTable:
     def __init__(
-        self, routes: Sequence[BaseRoute], unread: Unread, only_routes: bool, has_own_limits: bool = False
+        self, routes: Sequence[BaseRoute], unread: Unparsed, only_routes: bool, has_own_limits: bool = False
     ) -> None:
         """``routes``: of the frontend's application. ``only_routes``: there are no worker groups but plain servers."""
         self._routes = routes
         self.unread = unread
         #: the requests that the frontend parses with other settings than some server does
-        self.outdated = Unread()
+        self.outdated = Unparsed()
         #: what only the servers know, by path
         self.new_fields: Fields = {}
         self.only_routes = only_routes
@@ -102,27 +102,27 @@ class Ways:
         bare = scope["path"].rstrip("/")
         return self.endpoint({**scope, "path": bare}) if bare not in ("", scope["path"]) else None
 
-    def of(self, endpoint: Endpoint | None, path: str) -> Decision:
+    def of(self, endpoint: Endpoint | None, path: str) -> RouteDecision:
         """What becomes of a request, as far as its body does not matter."""
         if path.startswith(_OURS):
             return HERE
         if path.startswith(_OF_ONE_SERVER):
-            return Decision(Way.REFUSED)
+            return RouteDecision(Handling.REFUSED)
         if endpoint is None:
-            return Decision(Way.ONE, "route")
+            return RouteDecision(Handling.ONE, "route")
         name = endpoint.name
         if name in _AT_ALL:
-            return Decision(Way.ALL)
+            return RouteDecision(Handling.ALL)
         if endpoint.level is not AuthLevel.NORMAL:
-            return HERE if name in _OF_FRONTEND else Decision(Way.REFUSED)
+            return HERE if name in _OF_FRONTEND else RouteDecision(Handling.REFUSED)
         if name in _OF_SERVERS and self.only_routes:
-            return Decision(Way.ONE)
+            return RouteDecision(Handling.ONE)
         if self.unread.all:
-            return Decision(Way.ONE, "files")
+            return RouteDecision(Handling.ONE, "files")
         if self.unread.chat and name in _CHAT_ENDPOINTS:
-            return Decision(Way.ONE, "chat")
+            return RouteDecision(Handling.ONE, "chat")
         if name not in _PROBES and (self.outdated.all or (self.outdated.chat and name in _CHAT_ENDPOINTS)):
-            return Decision(Way.ONE, "settings")
+            return RouteDecision(Handling.ONE, "settings")
         return HERE
 
     def asks_worker_after_refusal(self, path: str) -> bool:

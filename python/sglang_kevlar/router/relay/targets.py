@@ -13,13 +13,19 @@ import msgspec
 from starlette.types import Scope
 from yarl import URL
 
-from sglang_kevlar.core.group_lifecycle import GroupLife
-from sglang_kevlar.core.outcome import Refused
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.outcome import RefusedError
 from sglang_kevlar.router.external import tls
 from sglang_kevlar.router.external.client_request import OF_CONNECTION
 from sglang_kevlar.router.external.http import CONNECT_TIMEOUT, parsed
-from sglang_kevlar.router.external.pd_pairs import Alone, Busy, Pairs, PromptFailed, PromptRefused
-from sglang_kevlar.router.external.table import PlainServer
+from sglang_kevlar.router.external.pd_pairs import (
+    BusyError,
+    KVTransferUnreachableError,
+    PdPairs,
+    PrefillFailedError,
+    PrefillRefusedError,
+)
+from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.streams.peers.forward import path_of
 
 #: seconds between two looks for servers that are lost
@@ -33,16 +39,16 @@ _OF_SERVER = frozenset(
 _NOT_ADDED = ("Accept", "Accept-Encoding", "User-Agent", "Content-Type")
 
 
-class NotReached(Exception):
+class NotReachedError(Exception):
     """The server took no connection, so it has not seen the request."""
 
 
-class Died(Exception):
+class ConnectionLostError(Exception):
     """The connection to the server broke off. It may have begun with the request."""
 
 
 class RelayTarget:
-    def __init__(self, server: PlainServer, load: Callable[[int], int]) -> None:
+    def __init__(self, server: ExternalWorker, load: Callable[[int], int]) -> None:
         """``load``: how many requests a group has."""
         self.server = server
         self.url = server.url
@@ -52,13 +58,13 @@ class RelayTarget:
 
     @property
     def is_there(self) -> bool:
-        return self.server.away_since is None and not self.server.life.is_over
+        return self.server.away_since is None and not self.server.lifecycle.is_over
 
     @property
     def order(self) -> tuple[bool, int]:
         """The lowest is the first choice."""
-        life = self.server.life
-        serves = life.is_ready and not life.is_emptied and not life.suspicions
+        lifecycle = self.server.lifecycle
+        serves = lifecycle.is_ready and not lifecycle.is_emptied and not lifecycle.suspicions
         return not serves, self.load
 
     @property
@@ -69,10 +75,10 @@ class RelayTarget:
 class RelayTargets:
     def __init__(
         self,
-        known: Mapping[int, PlainServer],
+        known: Mapping[int, ExternalWorker],
         load: Callable[[int], int],
         choose: Callable[[str | None], int | None] = lambda key: None,
-        pairs: Pairs | None = None,
+        pairs: PdPairs | None = None,
     ) -> None:
         """``known``: the servers that there are now. ``load``: see `RelayTarget`. ``choose``: by a routing key, see
         `RequestRouter.for_unread`. ``pairs``: where prompts are computed for servers that do not do that."""
@@ -80,11 +86,11 @@ class RelayTargets:
         self._load = load
         self._choose = choose
         self._pairs = pairs
-        self._targets: dict[PlainServer, RelayTarget] = {}
+        self._targets: dict[ExternalWorker, RelayTarget] = {}
         self._session: aiohttp.ClientSession | None = None
         self._turn = 0
         #: the limits of what is under way, each with the life of the server that it needs
-        self._under_way: dict[asyncio.Timeout, GroupLife] = {}
+        self._under_way: dict[asyncio.Timeout, GroupLifecycle] = {}
         self._watching: asyncio.Task[None] | None = None
 
     @property
@@ -95,7 +101,7 @@ class RelayTargets:
         }
         return [*self._targets.values()]
 
-    def running(self, server: PlainServer) -> int:
+    def running(self, server: ExternalWorker) -> int:
         """How many requests passed through to this server and have not ended."""
         target = self._targets.get(server)
         return 0 if target is None else target.running
@@ -119,7 +125,7 @@ class RelayTargets:
         server.running += 1
         try:
             async with asyncio.timeout(None) as limit:
-                self._under_way[limit] = server.server.life
+                self._under_way[limit] = server.server.lifecycle
                 if self._watching is None:
                     self._watching = asyncio.ensure_future(self._watch())
                 try:
@@ -132,8 +138,8 @@ class RelayTargets:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(LOOK)
-            for limit, life in list(self._under_way.items()):
-                if life.is_over:
+            for limit, lifecycle in list(self._under_way.items()):
+                if lifecycle.is_over:
                     del self._under_way[limit]
                     limit.reschedule(0.0)
 
@@ -143,26 +149,28 @@ class RelayTargets:
     ) -> AsyncIterator[bytes]:
         """What this server is to be asked. If it computes no prompts, another one does meanwhile.
 
-        ``waits``: whether nothing of the answer has come. Raises NotReached, Died, Refused.
+        ``waits``: whether nothing of the answer has come. Raises NotReachedError, Died, Refused.
         """
         request = parsed(body) if server.server.half and scope["method"] == "POST" else None
         if not isinstance(request, dict) or self._pairs is None:
             yield body
             return
         if _wants_several(request):
-            raise Refused(400, "n: the halves of a pair wait for each other then, unless the router reads the request")
+            raise RefusedError(
+                400, "n: the halves of a pair wait for each other then, unless the router reads the request"
+            )
         try:
-            async with self._pairs.prompt(server.server.life, request, waits, path_of(scope)) as prompt:
+            async with self._pairs.prompt(server.server.lifecycle, request, waits, path_of(scope)) as prompt:
                 yield msgspec.json.encode({**request, **prompt.meeting})
-        except (Busy, Alone) as full:
-            raise NotReached(str(full)) from full
-        except PromptFailed as error:
-            raise Died(str(error)) from error
-        except PromptRefused as error:
-            raise Refused(error.status, str(error)) from error
+        except (BusyError, KVTransferUnreachableError) as full:
+            raise NotReachedError(str(full)) from full
+        except PrefillFailedError as error:
+            raise ConnectionLostError(str(error)) from error
+        except PrefillRefusedError as error:
+            raise RefusedError(error.status, str(error)) from error
 
     async def ask(self, server: RelayTarget, scope: Scope, body: bytes) -> aiohttp.ClientResponse:
-        """Send the client's request to this server. Raises NotReached, Died."""
+        """Send the client's request to this server. Raises NotReachedError, Died."""
         path = path_of(scope)
         if not path.startswith("/"):  # or a part of it could be read as another host
             path = f"/{path}"
@@ -182,9 +190,9 @@ class RelayTargets:
                 allow_redirects=False,
             )
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise NotReached(str(error)) from error
+            raise NotReachedError(str(error)) from error
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            raise Died(str(error) or type(error).__name__) from error
+            raise ConnectionLostError(str(error) or type(error).__name__) from error
 
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:

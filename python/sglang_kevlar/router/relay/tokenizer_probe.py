@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 from starlette.responses import Response
 
-from sglang_kevlar.config.plan import Unread
-from sglang_kevlar.router.external.http import PlainServerHttp, parsed
+from sglang_kevlar.config.plan import Unparsed
+from sglang_kevlar.router.external.http import WorkerHttp, parsed
 from sglang_kevlar.router.external.server_info import Fields, fields_of
-from sglang_kevlar.router.external.table import NamedServer
+from sglang_kevlar.router.external.table import WorkerAddress
 
 PATH = "/v1/tokenize"
 #: seconds for all questions to a server
@@ -30,7 +30,7 @@ CHAT = {"messages": [{"role": "system", "content": "Be brief."}, {"role": "user"
 Tokenize = Callable[[Mapping[str, Any]], Awaitable[Sequence[int] | None]]
 
 
-async def compare(unread: Unread, ours: Tokenize, theirs: Tokenize) -> Unread:
+async def compare(unread: Unparsed, ours: Tokenize, theirs: Tokenize) -> Unparsed:
     """``unread``, with what turned out to be read in another way."""
 
     async def differs(body: Mapping[str, Any]) -> bool:
@@ -78,7 +78,7 @@ def only_theirs(ours: Fields, theirs: Fields) -> Fields:
     return {path: fields for path, fields in new.items() if fields}
 
 
-async def with_server(unread: Unread, app: Any, server: NamedServer) -> tuple[Unread, Fields]:
+async def with_server(unread: Unparsed, app: Any, server: WorkerAddress) -> tuple[Unparsed, Fields]:
     """Compare upstream's application in this process with the ``server``. Returns what it cannot read, and the
     fields that only the server knows. Raises OSError if the server does not answer."""
 
@@ -87,7 +87,7 @@ async def with_server(unread: Unread, app: Any, server: NamedServer) -> tuple[Un
         tokens = answer.get("tokens") if status == 200 and isinstance(answer, dict) else None
         return tokens if isinstance(tokens, list) else None
 
-    http = PlainServerHttp(server.url, server.key)
+    http = WorkerHttp(server.url, server.key)
     try:
         async with asyncio.timeout(PATIENCE):
             unread = await compare(unread, of_application(app), theirs)

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.given_flags import value
-from sglang_kevlar.config.plan import Unread
-from sglang_kevlar.router.external.probe import NoServer, ServerInfo, init_info
+from sglang_kevlar.config.plan import Unparsed
+from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError, init_info
 from sglang_kevlar.router.startup import worker_flags
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Frontend(msgspec.Struct, frozen=True):
     """How a frontend starts in front of plain servers."""
 
     argv: list[str]
-    unread: Unread
+    unread: Unparsed
     init_info: dict[str, int | str]
     #: see `flags.Chosen`
     settings: dict[str, Any]
@@ -47,14 +47,14 @@ def as_router(argv: Sequence[str], parse: Parse) -> ServerArgs:
 
 
 def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], parse: Parse) -> Frontend:
-    """``first`` waits for the first server. ``argv``: the operator's flags for SGLang. Raises LaunchRefused."""
+    """``first`` waits for the first server. ``argv``: the operator's flags for SGLang. Raises LaunchRefusedError."""
     from sglang.srt.server_args import ServerArgs
 
     try:
         servers = first()
         warnings = worker_flags.differences(servers)
-    except NoServer as problem:
-        raise LaunchRefused(str(problem)) from problem
+    except UnusableWorkerError as problem:
+        raise LaunchRefusedError(str(problem)) from problem
     for warning in warnings:
         logger.warning("%s.", warning)
     info = next(iter(servers.values()))
@@ -73,8 +73,8 @@ def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], p
 
 
 def _read(
-    argv: list[str], unread: Unread, parse: Parse, info: ServerInfo, own_template: bool
-) -> tuple[list[str], Unread]:
+    argv: list[str], unread: Unparsed, parse: Parse, info: ServerInfo, own_template: bool
+) -> tuple[list[str], Unparsed]:
     """Read the model's configuration, tokenizer and template, as the frontend will."""
     from sglang.srt.managers.tokenizer_manager import TokenizerManager
     from sglang.srt.parser.template_manager import TemplateManager
@@ -99,7 +99,7 @@ def _read(
         )
     except Exception as error:
         if own_template:
-            raise LaunchRefused(f"--chat-template {serving.chat_template}: {error}") from error
+            raise LaunchRefusedError(f"--chat-template {serving.chat_template}: {error}") from error
         argv = [flag for flag in argv if not flag.startswith("--chat-template=")]
         unread = msgspec.structs.replace(
             unread, chat=f"the servers' chat template cannot be used here ({_short(error)})"

@@ -19,12 +19,12 @@ from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.core.outcome import Failure
 from sglang_kevlar.router.discovery import routes
 from sglang_kevlar.router.discovery.pod_watch import watches_of
-from sglang_kevlar.router.discovery.registry import ComingServers
+from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.probe import ServerInfo
-from sglang_kevlar.router.external.source import PlainServers
-from sglang_kevlar.router.external.table import PlainServer
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.server import probe_paths
-from sglang_kevlar.server.admin_port import PortBeside, tls_of
+from sglang_kevlar.server.admin_port import ExtraPort, tls_of
 from sglang_kevlar.server.endpoints import FRONTEND_READY
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.http_protocol import HttpProtocol
@@ -37,16 +37,16 @@ RETRY_AFTER = 5
 LAST_WORDS = 0.2
 
 
-class Waiting(ComingServers):
+class Waiting(WorkerRegistry):
     def __init__(self, args: KevlarArgs, paths: Paths, key: str | None) -> None:
-        super().__init__(PlainServers(args, 0, [], self._on_event, _never, _never), paths.servers, key)
+        super().__init__(ExternalWorkers(args, 0, [], self._on_event, _never, _never), paths.servers, key)
         #: what the first one that answers says of itself, by its URL
         self.first: asyncio.Future[Mapping[str, ServerInfo]] = asyncio.get_running_loop().create_future()
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, GroupReady) and not self.first.done():
-            known = event.life.known
-            assert isinstance(known, PlainServer)
+            known = event.lifecycle.known
+            assert isinstance(known, ExternalWorker)
             self.first.set_result({known.url: self.plain.facts(known).info})
 
 
@@ -54,7 +54,7 @@ def _never(*_: Any) -> Any:
     raise AssertionError("no request is sent before the model is known")
 
 
-def application(servers: ComingServers, key: str | None, admin_key: str | None) -> FastAPI:
+def application(servers: WorkerRegistry, key: str | None, admin_key: str | None) -> FastAPI:
     app = FastAPI()
     routes.install(app, servers)
 
@@ -73,7 +73,7 @@ def application(servers: ComingServers, key: str | None, admin_key: str | None) 
     return app
 
 
-class _Port(PortBeside):
+class _Port(ExtraPort):
     async def close(self) -> None:
         for server in self._server.servers:
             server.close()

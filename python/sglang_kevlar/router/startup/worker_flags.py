@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_kevlar.config.given_flags import given, value
-from sglang_kevlar.config.plan import Unread
+from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.router.external import settings
-from sglang_kevlar.router.external.probe import NoServer, ServerInfo, model_names
+from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError, model_names
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.server_args_flags import flags_for
 
@@ -29,12 +29,13 @@ def _taken() -> list[str]:
 
 
 def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
-    """A warning for each setting in which the servers differ. Raises NoServer if they serve different models."""
+    """A warning for each setting in which the servers differ. Raises UnusableWorkerError if they serve different
+    models."""
     (first, known), *others = servers.items()
     warnings, taken = [], _taken()
     for url, info in others:
         if not model_names(known) & model_names(info):
-            raise NoServer(
+            raise UnusableWorkerError(
                 f"--worker-urls: {first} serves {known['model_path']}, and {url} serves {info['model_path']}; one "
                 "router serves one model, so start one for each"
             )
@@ -49,7 +50,7 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
 
 class Chosen(msgspec.Struct, frozen=True):
     argv: list[str]
-    unread: Unread
+    unread: Unparsed
     #: the worker's values of the settings that were taken, to notice when workers get other ones
     settings: dict[str, Any]
     #: whether the operator has given one of `settings.LIMITS`
@@ -87,7 +88,7 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
     for name, unheard in unknown.items():
         why.setdefault(settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unheard}")
     has_own_limits = any(option(name) in own for name in settings.LIMITS)
-    return Chosen([*flags, *argv], Unread(**why), settings.to_compare(info, names), has_own_limits)
+    return Chosen([*flags, *argv], Unparsed(**why), settings.to_compare(info, names), has_own_limits)
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:

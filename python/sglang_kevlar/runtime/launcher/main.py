@@ -28,11 +28,11 @@ from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
 from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, passing
-from sglang_kevlar.runtime.launcher.standby_frontend import NextFrontend, Started
-from sglang_kevlar.runtime.launcher.startup_progress import StartNotes
+from sglang_kevlar.runtime.launcher.standby_frontend import StandbyFrontend, Started
+from sglang_kevlar.runtime.launcher.startup_progress import StartupProgress
 from sglang_kevlar.runtime.processes import full_disks, persistent_memory
 from sglang_kevlar.runtime.processes import run_dir as rundir
-from sglang_kevlar.runtime.processes.held_ports import HeldPorts, PortTaken
+from sglang_kevlar.runtime.processes.held_ports import HeldPorts, PortTakenError
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
 from sglang_kevlar.runtime.processes.process import (
     PARENT_ENV,
@@ -101,8 +101,8 @@ class Launcher:
         self._roles: list[_Role] = []
         self._hangs = LoopWatch(self._paths, kevlar, supervisors=internal.follows)
         self._full_disks = full_disks.FullDiskNotes(run_dir.path)
-        self._notes = StartNotes(self._say)
-        self._next = NextFrontend(
+        self._notes = StartupProgress(self._say)
+        self._next = StandbyFrontend(
             lambda turn: self._spawn(self._roles[0], turn), self._watch, self._selector.unregister
         )
         self._exit_status = 0
@@ -124,7 +124,7 @@ class Launcher:
         try:
             if self._internal.front == FRONTEND and not (self._internal.groups_only or self._ports.listening):
                 self._ports.keep(listeners(plan.host, plan.port, plan.kevlar))
-        except PortTaken as taken:
+        except PortTakenError as taken:
             log(str(taken))
             self._tell_owner(status="failed", cause=str(taken))
             return EXIT_CONFIG
@@ -205,7 +205,7 @@ class Launcher:
         self._watch(role.status.fileno(), lambda: self._on_status(role))
 
     def _spawn(self, role: _Role, turn: int | None = None) -> Started:
-        """Raises OSError. ``turn``: see `NextFrontend`."""
+        """Raises OSError. ``turn``: see `StandbyFrontend`."""
         status, output = StatusReader(), None
         command = self._commands(role.name, 0) if role.group is None else self._commands("supervisor", role.group)
         command = [*command, "--status-fd", str(status.writer)]
@@ -512,7 +512,7 @@ def run(argv: Sequence[str], internal: Internal | None = None) -> int:
         if kevlar.waits_for_servers:
             ports.listen(found[0])
         ports.keep(found)
-    except PortTaken as taken:
+    except PortTakenError as taken:
         if kevlar.waits_for_servers:
             log(str(taken))
             return EXIT_CONFIG

@@ -36,7 +36,7 @@ from sglang_kevlar.config import (
     support_matrix,
 )
 from sglang_kevlar.config.address_flags import usable_key
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
@@ -50,7 +50,7 @@ from sglang_kevlar.config.plan import (
 )
 from sglang_kevlar.config.start_summary import fates, never_ran, summary
 from sglang_kevlar.config.support_served import AGAIN, KINDS, Kind, Served
-from sglang_kevlar.config.warm_standby_support import why_no_next_epoch
+from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.kv.disaggregation import launch
 from sglang_kevlar.router.discovery.kubernetes_api import why_no_cluster
 from sglang_kevlar.router.external import probe, tls
@@ -70,7 +70,7 @@ ADMIN_API_KEY = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Paths that are asked for every few seconds, so that the log would have little else.
 PROBES = ("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history")
 
-#: the requests that each field of `config.plan.Unread` is about
+#: the requests that each field of `config.plan.Unparsed` is about
 _PASSED = {
     "all": "All requests go to a server as they are",
     "chat": "Requests for a chat go to a server as they are",
@@ -98,7 +98,7 @@ def main(argv: Sequence[str]) -> int:
         prepare(
             Paths(own.run_dir), own.launch_id, kevlar, list(argv[split + 1 :]), http, join, own.left_open, own.sockets
         )
-    except LaunchRefused as refusal:
+    except LaunchRefusedError as refusal:
         print(f"sglang-kevlar: error: {refusal}", file=sys.stderr, flush=True)
         return EXIT_CONFIG
     return 0
@@ -114,7 +114,7 @@ def prepare(
     left_open: Collection[str] = (),
     sockets: Sequence[int] = (),
 ) -> LaunchPlan:
-    """Write the launch plan and the resolved arguments. Raises LaunchRefused.
+    """Write the launch plan and the resolved arguments. Raises LaunchRefusedError.
 
     ``left_open``: fields of ``kevlar`` that the operator did not set (`config.left_open`). ``sockets``: those at which
     clients wait already (`HeldPorts.listen`).
@@ -125,21 +125,21 @@ def prepare(
     environment, search_path = dict(os.environ), list(sys.path)
     key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
     if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
-        raise LaunchRefused(f"--api-key, which is sent to the workers, {problem}")
+        raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
     tls.use(kevlar)
     if kevlar.client_cert_path or kevlar.ca_cert_paths:
         try:
             tls.context()
         except OSError as error:
-            raise LaunchRefused(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
+            raise LaunchRefusedError(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
     if kevlar.service_discovery and (problem := why_no_cluster()):
-        raise LaunchRefused(problem)
+        raise LaunchRefusedError(problem)
     first: Callable[[], Mapping[str, probe.ServerInfo]] | None = None
     if kevlar.only_routes:
         probe.write_log()
         first = partial(_first_server, kevlar, paths, sockets, argv)
         if kevlar.worker_urls:
-            first = probe.FirstAnswers(kevlar.worker_urls, key).wait
+            first = probe.FirstWorkerProbe(kevlar.worker_urls, key).wait
     upstream_check.load()
     from sglang_kevlar.upstream import contract, saved_args
 
@@ -166,21 +166,21 @@ def prepare(
     if http:
         if kevlar.admin_port:
             if kevlar.admin_port == server_args.port:
-                raise LaunchRefused(
+                raise LaunchRefusedError(
                     f"--admin-port {kevlar.admin_port}: --port is the same; choose another port for one of them"
                 )
             if server_args.enable_ssl_refresh:
-                raise LaunchRefused(
+                raise LaunchRefusedError(
                     "--enable-ssl-refresh: does not renew the certificate of --admin-port; leave one of them out"
                 )
         if kevlar.prometheus_port:
             server_args.enable_metrics = True
             if kevlar.prometheus_port in (server_args.port, kevlar.admin_port):
-                raise LaunchRefused(
+                raise LaunchRefusedError(
                     f"--prometheus-port {kevlar.prometheus_port}: another port of this server is the same"
                 )
     if absent := flag_errors.missing(server_args.model_path):  # on a host that joins
-        raise LaunchRefused(f"--model-path {absent}")
+        raise LaunchRefusedError(f"--model-path {absent}")
     if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
         # The hub's client says nothing while it waits, and it may try for minutes.
         logger.info("%s is no folder here. The model hub is asked for it.", server_args.model_path)
@@ -194,7 +194,7 @@ def prepare(
         again = again or not contract.holds_or_warn("kv-reuse")
     if again:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
-    room = group_count.HostRoom(_decided(server_args).device)
+    room = group_count.HostCapacity(_decided(server_args).device)
     kevlar, reason = _with_groups(kevlar, left_open, server_args, room)
     if kevlar.worker_groups and join is None and server_args.weight_cache_mode == "off":
         checks.weights(server_args.model_path, _decided(server_args).load_format)
@@ -206,7 +206,7 @@ def prepare(
     copies = not again and node is None
     plan = launch.decided(plan, server_args, _decided(server_args), argv, copies=copies, few=reason, others=others)
     # The plan gets its node later.
-    why_no_next = "a group is on several hosts" if node else why_no_next_epoch(plan, _decided(server_args))
+    why_no_next = "a group is on several hosts" if node else why_no_warm_standby(plan, _decided(server_args))
     plan = msgspec.structs.replace(plan, makes_next=why_no_next is None)
     if others:
         plan = _for_cluster(plan, server_args, argv, join)
@@ -255,7 +255,9 @@ def _memory_saver_environment() -> dict[str, str]:
         with TorchMemorySaverAdapter.create(enable=True).configure_subprocess():
             return {name: value for name, value in os.environ.items() if before.get(name) != value}
     except Exception as error:
-        raise LaunchRefused(f"--enable-memory-saver: torch_memory_saver cannot be used: {_describe(error)}") from error
+        raise LaunchRefusedError(
+            f"--enable-memory-saver: torch_memory_saver cannot be used: {_describe(error)}"
+        ) from error
 
 
 def _first_server(
@@ -266,7 +268,7 @@ def _first_server(
 
     server_args = router.as_router(argv, _parsed)
     if server_args.enable_http2:
-        raise LaunchRefused("--enable-http2: needs a server that is there at the start (--worker-urls)")
+        raise LaunchRefusedError("--enable-http2: needs a server that is there at the start (--worker-urls)")
     return waiting.first_server(kevlar, paths, sockets, server_args)
 
 
@@ -274,19 +276,21 @@ def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join
     """Turn upstream's --dp-size into worker groups: both say how many copies of the model serve."""
     flag = f"--dp-size {replicas}"
     if join is not None:
-        raise LaunchRefused(f"{flag}: a launch that joins is one worker group; start this command once for each")
+        raise LaunchRefusedError(f"{flag}: a launch that joins is one worker group; start this command once for each")
     if not free_to_choose and kevlar.worker_groups != replicas:
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"{flag}: says that there are {replicas} worker groups, and --worker-groups {kevlar.worker_groups} that "
             f"there are {kevlar.worker_groups}; leave one of them out"
         )
     if kevlar.standby_groups >= replicas:
-        raise LaunchRefused(f"--standby-groups {kevlar.standby_groups}: must be less than {flag}, for one has to serve")
+        raise LaunchRefusedError(
+            f"--standby-groups {kevlar.standby_groups}: must be less than {flag}, for one has to serve"
+        )
     return msgspec.structs.replace(kevlar, worker_groups=replicas)
 
 
 def _with_groups(
-    kevlar: KevlarArgs, left_open: Collection[str], server_args: ServerArgs, host: group_count.HostRoom
+    kevlar: KevlarArgs, left_open: Collection[str], server_args: ServerArgs, host: group_count.HostCapacity
 ) -> tuple[KevlarArgs, str]:
     """Decide what the operator left open.
     Returns the new ``kevlar``, and why there are not more groups if that was a choice."""
@@ -316,7 +320,7 @@ def _parse(argv: list[str]) -> ServerArgs:
         with flag_errors.short_errors(), flag_errors.more_accepted() as notes:
             server_args = prepare_server_args(argv)
     except Exception as error:  # this is mostly due to the YAML file of --config; argparse itself exits
-        raise LaunchRefused(f"the flags could not be read: {_describe(error)}") from error
+        raise LaunchRefusedError(f"the flags could not be read: {_describe(error)}") from error
     for note in notes:
         logger.warning("%s.", note)
     server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_API_KEY) or None
@@ -344,7 +348,7 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
     if values.speculative_algorithm and not flags_api.SPECULATES:
         problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 and later")
     if problems:
-        raise LaunchRefused("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
+        raise LaunchRefusedError("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
 
 
 def _known_fields(server_args: ServerArgs) -> frozenset[str]:
@@ -397,8 +401,8 @@ def _resolve(server_args: ServerArgs) -> None:
         if _came_from_model(error):
             model = repr(server_args.model_path)
             model += "" if os.path.exists(server_args.model_path) else ", which is no folder here"
-            raise LaunchRefused(f"cannot load the model {model}: {_describe(error)}") from error
-        raise LaunchRefused(f"SGLang refuses these flags: {_describe(error)}") from error
+            raise LaunchRefusedError(f"cannot load the model {model}: {_describe(error)}") from error
+        raise LaunchRefusedError(f"SGLang refuses these flags: {_describe(error)}") from error
 
 
 _ENCODERS = ("Bert", "Contriever", "XLMRoberta")
@@ -452,7 +456,7 @@ def _plan(
     )
     one_socket = view.weight_cache_mode != "off" and view.weight_cache_socket is not None
     if one_socket and (ranks > 1 or len({*itertools.chain(*devices)}) > 1):
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--weight-cache-socket {view.weight_cache_socket}: is one daemon's, which has the weights of one rank on "
             "one device; leave it out, and each rank finds the daemon of its device"
         )
@@ -479,7 +483,7 @@ def _for_cluster(plan: LaunchPlan, server_args: ServerArgs, argv: list[str], joi
     try:
         common = configuration.of(server_args)
     except OSError as error:
-        raise LaunchRefused(f"cannot read the model {server_args.model_path!r}: {_describe(error)}") from error
+        raise LaunchRefusedError(f"cannot read the model {server_args.model_path!r}: {_describe(error)}") from error
     node = None
     if join is not None and join.node is not None:
         node = configuration.of_node(server_args, common, plan.kevlar)
@@ -517,9 +521,9 @@ def for_groups(argv: Sequence[str]) -> list[str]:
 
 def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:
     """How many ranks a node has.
-    Upstream gives a node whole pipeline stages, or a stage whole nodes. Raises LaunchRefused."""
+    Upstream gives a node whole pipeline stages, or a stage whole nodes. Raises LaunchRefusedError."""
     if pp % nodes and (nodes % pp or tp % (nodes // pp)):
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"--nnodes {nodes}: must divide --pp-size ({pp}), or be a multiple of it that splits --tp-size ({tp})"
         )
     return tp * pp // nodes
@@ -531,7 +535,7 @@ def assign_devices(
     """The GPU of every rank of every group. Within a group upstream counts ``base + rank * step``.
 
     Each group begins behind the one before. If ``available`` is None there are no GPUs, and all numbers are 0. Raises
-    LaunchRefused.
+    LaunchRefusedError.
     """
     if available is None:
         return [[0] * ranks for _ in range(groups)]
@@ -548,7 +552,7 @@ def assign_devices(
                 f"; one group needs {ranks}, and can replace a rank that dies on its device: --worker-groups 1 "
                 f"--reform on --spare-ranks 1"
             )
-        raise LaunchRefused(
+        raise LaunchRefusedError(
             f"{said} with {ranks} rank(s) each (tp-size x pp-size) needs {groups * ranks} "
             f"GPU(s){where}, but torch sees {available}{alone}"
         )

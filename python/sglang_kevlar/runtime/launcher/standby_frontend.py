@@ -35,7 +35,7 @@ class Started(NamedTuple):
     output: FrontendOutput | None
 
 
-class NextFrontend:
+class StandbyFrontend:
     def __init__(
         self,
         start: Callable[[int], Started],

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 EVERY = 10.0
 
 
-class StartNotes:
+class StartupProgress:
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
         self._began = 0.0

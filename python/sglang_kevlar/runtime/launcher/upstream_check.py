@@ -7,7 +7,7 @@ import os
 
 import sglang_cpu
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.config.checks import LaunchRefused
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches, releases, state
 
 logger = logging.getLogger(__name__)
@@ -17,7 +17,7 @@ _GUARDS = ("sampling-guard", "logit-processor-guard", "slow-grammar-guard", "pro
 
 
 def load() -> None:
-    """Import SGLang with its plug-ins, and check the essential seams. Raises LaunchRefused."""
+    """Import SGLang with its plug-ins, and check the essential seams. Raises LaunchRefusedError."""
     try:
         patches.install()
         missing_files.believe_mirrors()
@@ -36,11 +36,11 @@ def load() -> None:
         if releases.is_untested():
             _check_untested_release()
         plugin.verify_applied()
-    except releases.UpstreamMismatch as mismatch:
-        raise LaunchRefused(str(mismatch)) from mismatch
+    except releases.UpstreamMismatchError as mismatch:
+        raise LaunchRefusedError(str(mismatch)) from mismatch
     except (ImportError, RuntimeError) as error:
         cause = f"{type(error).__name__}: {error}"
-        raise LaunchRefused(f"SGLang could not be loaded: {cause}\n{releases.how_to_install()}") from error
+        raise LaunchRefusedError(f"SGLang could not be loaded: {cause}\n{releases.how_to_install()}") from error
 
 
 def _check_untested_release() -> None:

@@ -13,8 +13,8 @@ from sglang.srt.managers import io_struct
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.group_lifecycle import GroupLife
-from sglang_kevlar.core.group_source import Channel, ChannelFull
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.runtime.monitor.loads import LoadFile
 
@@ -58,9 +58,9 @@ class GroupChannel(Channel):
     """A channel to a group of this host."""
 
     def __init__(
-        self, sockets: EpochSockets, life: GroupLife, place: Place, load: LoadFile, tells_plans: bool = True
+        self, sockets: EpochSockets, lifecycle: GroupLifecycle, place: Place, load: LoadFile, tells_plans: bool = True
     ) -> None:
-        super().__init__(life, place)
+        super().__init__(lifecycle, place)
         self._load = load
         self._tells_plans = tells_plans
         self._sockets = sockets
@@ -87,7 +87,7 @@ class GroupChannel(Channel):
         try:
             io_struct.sock_send(self._requests, message, zmq.NOBLOCK)
         except zmq.Again:
-            raise ChannelFull(f"worker group {self.group} (epoch {self.epoch}) does not read its input") from None
+            raise ChannelFullError(f"worker group {self.group} (epoch {self.epoch}) does not read its input") from None
 
     def _has_message(self) -> bool:
         return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)

@@ -206,14 +206,14 @@ class GroupMonitor(GroupSource):
             serving = []
             for g in self.table.groups.values():
                 try:
-                    if g.life.is_ready:
+                    if g.lifecycle.is_ready:
                         serving.append(g)
                         self._observe_group(g.id)
                     else:
                         self._observe_supervisor(g.id)
                 except Exception:
                     self._log(f"observe {g.id}", "observing group %d epoch %d failed", g.id, g.epoch, exc_info=True)
-            calm = not any(g.life.suspicions for g in serving)
+            calm = not any(g.lifecycle.suspicions for g in serving)
             await asyncio.sleep(until_next(time.monotonic(), CALM_INTERVAL if calm else OBSERVE_INTERVAL))
 
     def _observe_group(self, group: int) -> None:

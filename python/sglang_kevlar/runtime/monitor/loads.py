@@ -11,7 +11,7 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot, ShmLoadSnapshotReade
 
 from sglang_kevlar.config.plan import LaunchPlan, instance_id
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.worker.dp_rank_choice import PartLoad
+from sglang_kevlar.worker.dp_rank_choice import DpRankLoad
 
 
 class GroupLoadReader:
@@ -87,7 +87,7 @@ def together(loads: list[LoadSnapshot]) -> LoadSnapshot:
     return msgspec.structs.replace(first, timestamp=max(load.timestamp for load in loads), **changes)
 
 
-def of_parts(loads: Iterable[LoadSnapshot]) -> Iterator[PartLoad]:
+def of_parts(loads: Iterable[LoadSnapshot]) -> Iterator[DpRankLoad]:
     for load in loads:
         requests = load.num_running_reqs + load.num_waiting_reqs
-        yield PartLoad(load.dp_rank, load.timestamp, requests, load.num_total_tokens)
+        yield DpRankLoad(load.dp_rank, load.timestamp, requests, load.num_total_tokens)

@@ -20,7 +20,7 @@ from sglang_kevlar.runtime.monitor.loads import LoadFile
 from sglang_kevlar.version import __version__
 
 
-class GroupsOfThisHost(GroupMonitor):
+class LocalGroups(GroupMonitor):
     def __init__(self, plan: LaunchPlan, paths: Paths, on_event: Callable[[Event], None]) -> None:
         super().__init__(paths, plan.kevlar, on_event)
         self._plan = plan
@@ -51,22 +51,22 @@ class GroupsOfThisHost(GroupMonitor):
         super().close()
 
     def open(self, ready: GroupReady) -> GroupChannel:
-        life = ready.life
+        lifecycle = ready.lifecycle
         place = Place(
-            str(life.group),
+            str(lifecycle.group),
             host=self._host,
-            standby=life.known.role == "standby",
+            standby=lifecycle.known.role == "standby",
             for_prompts=bool(ready.init_info.get(FOR_PROMPTS)),
             version=__version__,
             endpoints=tuple(ready.shadow_endpoints),
         )
-        sockets = self._ahead.pop(life.group, None)
-        if sockets is not None and sockets.epoch != life.epoch:
+        sockets = self._ahead.pop(lifecycle.group, None)
+        if sockets is not None and sockets.epoch != lifecycle.epoch:
             sockets.close()
             sockets = None
-        sockets = sockets or self._bind(life.group, life.epoch)
-        load = LoadFile(self._plan, life.group, life.epoch)
-        return GroupChannel(sockets, life, place, load, tells_plans=self._paths.frontend == 0)
+        sockets = sockets or self._bind(lifecycle.group, lifecycle.epoch)
+        load = LoadFile(self._plan, lifecycle.group, lifecycle.epoch)
+        return GroupChannel(sockets, lifecycle, place, load, tells_plans=self._paths.frontend == 0)
 
     def describe(self, group: Group) -> dict[str, Any]:
         # What the ranks had not to compute is the same for all of them. None: their KV does not outlive them.

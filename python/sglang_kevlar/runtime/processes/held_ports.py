@@ -25,7 +25,7 @@ _NAMES = Path("/proc/net/unix")
 _ANY = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
 
-class PortTaken(Exception):
+class PortTakenError(Exception):
     """Another program has the port, or nobody can listen there. The message is for the operator."""
 
 
@@ -40,7 +40,7 @@ class HeldPorts:
         self.listening: list[int] = []
 
     def keep(self, listeners: Iterable[Listener]) -> None:
-        """Hold these ports, and no others. Raises PortTaken."""
+        """Hold these ports, and no others. Raises PortTakenError."""
         wanted = dict.fromkeys(listeners)
         for listener in self._held.keys() - wanted.keys():
             self._held.pop(listener).close()
@@ -49,7 +49,7 @@ class HeldPorts:
 
     def listen(self, listener: Listener) -> None:
         """Hold this port, and let clients connect from now on. Whoever inherits the sockets answers them, and while
-        nobody does they wait. Raises PortTaken."""
+        nobody does they wait. Raises PortTakenError."""
         sockets: list[socket.socket] = []
         self._held[listener] = _hold(*listener, sockets)
         for each in sockets:
@@ -65,7 +65,7 @@ def _hold(flag: str, host: str, port: int, sockets: list[socket.socket] | None =
         if flag == "--listen" and isinstance(error, socket.gaierror):
             return contextlib.ExitStack()  # ZMQ can also listen at a network device, by its name
         where = host or "all addresses"
-        raise PortTaken(f"{flag} {port}: cannot listen on {where}: {error.strerror}") from error
+        raise PortTakenError(f"{flag} {port}: cannot listen on {where}: {error.strerror}") from error
 
 
 def _bind(host: str, port: int, sockets: list[socket.socket]) -> contextlib.ExitStack:

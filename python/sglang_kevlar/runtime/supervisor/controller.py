@@ -20,7 +20,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import CALM_INTERVAL, EpochWatch, Observation
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
-from sglang_kevlar.runtime.supervisor.warm_standby import NextEpoch
+from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 #: seconds that pass between the end of a process's first thread, which a frontend may see, and the end of the process
 _END_SHOWS_WITHIN = 0.1
@@ -46,7 +46,7 @@ class Running(Protocol):
     def times_run(self) -> int: ...
 
 
-class Occupant(Protocol):
+class MemberState(Protocol):
     """A process that has a seat in the group, such as rank 1, or that waits for one."""
 
     name: str
@@ -57,10 +57,10 @@ class Occupant(Protocol):
     def process(self) -> Running: ...
 
 
-M = TypeVar("M", bound=Occupant)
+M = TypeVar("M", bound=MemberState)
 
 
-class Warmth(Protocol):
+class ForkServerState(Protocol):
     """What is known of warm starts: of forking processes from one that has the imports
     (`runtime.supervisor.forkserver_client`)."""
 
@@ -91,7 +91,7 @@ class EpochEnd:
     passing: bool = False
 
 
-class GroupLifeCycle(ABC, Generic[M]):
+class EpochController(ABC, Generic[M]):
     """Decides when epochs begin and end. A subclass carries the decisions out, and must not wait for a process."""
 
     def __init__(
@@ -100,7 +100,7 @@ class GroupLifeCycle(ABC, Generic[M]):
         seats: Sequence[str],
         *,
         makes_next: bool,
-        warmth: Warmth,
+        warmth: ForkServerState,
         clock: Callable[[], float],
         exit_on_failed_start: bool,
         on_device: bool = False,
@@ -118,13 +118,13 @@ class GroupLifeCycle(ABC, Generic[M]):
         self._epoch = 0
         #: members of the current epoch, by seat
         self._members: dict[str, M] = {}
-        self._next = NextEpoch[M](makes_next, kevlar.start_timeout)
+        self._next = WarmStandby[M](makes_next, kevlar.start_timeout)
         #: processes that were killed but have not ended yet
-        self._doomed: list[M] = []
+        self._terminating: list[M] = []
         self._phase: GroupPhase = "starting"
         self._formed: GroupFormed = "cold"
         #: Signs that the epoch has to end: when it does, unless the death of a member explains them before, and why.
-        self._signs: dict[str, tuple[float, Callable[[], EpochEnd]]] = {}
+        self._pending_failures: dict[str, tuple[float, Callable[[], EpochEnd]]] = {}
         self._started_at = self._ended_at = 0.0
         #: whether somebody had asked for the end of the last epoch
         self._was_planned = False
@@ -153,14 +153,14 @@ class GroupLifeCycle(ABC, Generic[M]):
         return self._phase in ("down", "stopped")
 
     def _all(self) -> list[M]:
-        return [*self._members.values(), *self._next.members.values(), *self._doomed]
+        return [*self._members.values(), *self._next.members.values(), *self._terminating]
 
     def _is_next(self, member: M) -> bool:
         return self._next.members.get(member.name) is member
 
     def _give_up_next(self) -> None:
         for member in self._next.give_up():
-            self._doomed.append(member)
+            self._terminating.append(member)
             member.process.kill()
 
     # -- what a subclass does
@@ -227,17 +227,22 @@ class GroupLifeCycle(ABC, Generic[M]):
         if self._members or self._stop_deadline is not None:
             return float("inf")
         if self._next.members and self._on_device:
-            return float("inf") if self._doomed else self._next_start  # we are called again when one has ended
+            return float("inf") if self._terminating else self._next_start  # we are called again when one has ended
         if self._next.members:
             # It takes a process with much memory long to end. But it writes nothing once none of its threads can run.
-            quiet = not any(member.process.can_run() for member in self._doomed)
+            quiet = not any(member.process.can_run() for member in self._terminating)
             now = self._clock()
             return self._next_start if quiet else now + max(_LOOK, _LOOK_SHARE * (now - self._ended_at))
-        return float("inf") if self._doomed or self._warmth.importing else self._next_start
+        return float("inf") if self._terminating or self._warmth.importing else self._next_start
 
     def _next_deadline(self) -> float:
         """When `_check_deadlines` has to be called at the latest."""
-        deadlines = [self._start_at(), self._tell_at, self._next.late, *(at for at, _ in self._signs.values())]
+        deadlines = [
+            self._start_at(),
+            self._tell_at,
+            self._next.late,
+            *(at for at, _ in self._pending_failures.values()),
+        ]
         if self._phase == "ready" and not self._warmth.importing:
             deadlines.append(self._next.due)
         if self._phase == "starting":
@@ -261,7 +266,7 @@ class GroupLifeCycle(ABC, Generic[M]):
             seen = Observation({}, frozenset(stopped), runs=stopped)
             if (loss := self._start_watch.observe(seen, now)) is not None:
                 self._end_epoch(EpochEnd(loss.cause, by_itself=False))
-        for at, end in sorted(self._signs.values(), key=itemgetter(0))[:1]:
+        for at, end in sorted(self._pending_failures.values(), key=itemgetter(0))[:1]:
             if now >= at:
                 self._end_epoch(end())
         if now >= self._tell_at:
@@ -403,12 +408,12 @@ class GroupLifeCycle(ABC, Generic[M]):
             self._next.fail(self._next.failed_at)
             self._report()
         else:
-            self._doomed.remove(member)
+            self._terminating.remove(member)
 
     def _next_failed(self) -> None:
         """A process of the next epoch cannot go on. SGLang's scheduler then asks for the end of all processes."""
         self._next.failed_at = self._clock()
-        self._signs.pop("quit", None)
+        self._pending_failures.pop("quit", None)
 
     def _on_ending(self, member: M, how: str, *, by_itself: bool) -> None:
         """A process ends. The next epoch need not wait until all of it is gone."""
@@ -417,9 +422,9 @@ class GroupLifeCycle(ABC, Generic[M]):
             self._end_epoch(EpochEnd(how, by_itself=by_itself))
 
     def _gone_if_empty(self) -> None:
-        if self._next.took_over and self._phase == "ready" and not self._doomed:
+        if self._next.took_over and self._phase == "ready" and not self._terminating:
             self._on_epoch_gone()  # that is: the one before this one
-        if not self._members and self._next.members and self._on_device and not self._doomed:
+        if not self._members and self._next.members and self._on_device and not self._terminating:
             self._on_epoch_gone()  # so that nothing is left either that dead members have started
         if not self._members and not self._next.members:
             self._on_epoch_gone()
@@ -430,7 +435,7 @@ class GroupLifeCycle(ABC, Generic[M]):
         served = self._phase == "ready"
         self._was_planned = end.planned
         self._phase, self._cause, self._kind = "down", end.cause, end.kind
-        self._signs.clear()
+        self._pending_failures.clear()
         news = self._learn(end, now)
         goes_on = served and not end.planned and bool(self._next.members)
         if goes_on and (why := self._why_next_is_unfit()):
@@ -449,7 +454,7 @@ class GroupLifeCycle(ABC, Generic[M]):
         if self._exit_on_failed_start and self._ready_at is None and not self._has_another_way(end):
             self._exit_status = self._exit_status or EXIT_FAILED_START
         if goes_on:
-            self._doomed += self._members.values()
+            self._terminating += self._members.values()
             self._members = {}
         self._report()
 
@@ -461,7 +466,7 @@ class GroupLifeCycle(ABC, Generic[M]):
     def _tell_who_stays(self) -> None:
         """A process that waits in the kernel for a disk or a GPU does not end when it is killed."""
         self._tell_at = float("inf")
-        stay = [f"{member.name} (pid {member.process.pid})" for member in (*self._members.values(), *self._doomed)]
+        stay = [f"{member.name} (pid {member.process.pid})" for member in (*self._members.values(), *self._terminating)]
         if stay and self._phase == "down":
             self._who_stays = f"{', '.join(stay)} was killed and does not end, and the next start has to wait for that"
             self._log(self._who_stays)
@@ -528,12 +533,12 @@ class GroupLifeCycle(ABC, Generic[M]):
         """A member asks for the end of the whole group."""
         # SGLang's scheduler does that, too, when it cannot start, and when it loses another rank. So if one of the next
         # epoch has just failed, or one of the last epoch has not ended yet, it was that.
-        of_another = bool(self._doomed) or self._clock() - self._next.failed_at < _QUIT_GRACE
+        of_another = bool(self._terminating) or self._clock() - self._next.failed_at < _QUIT_GRACE
         if self._members and not self._ending and not of_another:
             self._end_soon("quit", _QUIT_GRACE, lambda: EpochEnd(self._quit_cause()))
 
     def _end_soon(self, sign: str, seconds: float, end: Callable[[], EpochEnd]) -> None:
-        self._signs.setdefault(sign, (self._clock() + seconds, end))
+        self._pending_failures.setdefault(sign, (self._clock() + seconds, end))
 
     def _given_up(self, cause: str) -> EpochEnd:
         return EpochEnd(cause, by_itself=False)
@@ -548,6 +553,6 @@ class GroupLifeCycle(ABC, Generic[M]):
 
     def _stop(self) -> None:
         self._phase, self._cause, self._kind = "stopped", "shutdown", None
-        self._signs.clear()
+        self._pending_failures.clear()
         for member in self._next.members.values():
             member.process.kill()  # it has nothing to finish

@@ -169,13 +169,13 @@ def _import_the_rest() -> None:
     from sglang.srt.models import registry  # noqa: F401  (every model class)
 
     from sglang_kevlar.runtime.bootstrap import check_upstream
-    from sglang_kevlar.upstream.releases import UpstreamMismatch
+    from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
     for module in (*MEMBERS, "sglang_kevlar.worker.rank_scheduler"):
         importlib.import_module(module)
     for role in ROLES:
         # A member whose check fails makes it again, and reports what has changed.
-        with contextlib.suppress(UpstreamMismatch):
+        with contextlib.suppress(UpstreamMismatchError):
             check_upstream(role)
     # `torch.compile` imports this at its first call, and every model worker calls it.
     importlib.import_module("torch._inductor.compile_fx")

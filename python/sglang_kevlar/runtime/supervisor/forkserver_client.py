@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.runtime.processes.process import Child, adopted, spawn
 from sglang_kevlar.runtime.supervisor.forkserver import ARROW, MESSAGE_LIMIT, OMP_ENV, TORCH
 
@@ -23,7 +23,7 @@ _ANSWER = 5.0
 _REPLACE = (1.0, 60.0)
 
 
-class WarmStart:
+class ForkServerClient:
     """The supervisor's side of the template.
 
     A *warm* start forks the template, and a *cold* one starts Python anew. If something does not survive the fork, the
@@ -60,7 +60,7 @@ class WarmStart:
         self.warm = False
         #: whether the last start was warm and failed
         self.suspect = False
-        self._trust = Breaker()
+        self._trust = CircuitBreaker()
 
     # -- for the supervisor's loop
 

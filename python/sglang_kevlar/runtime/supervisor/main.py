@@ -46,8 +46,8 @@ from sglang_kevlar.runtime.processes.run_dir import end_recorded
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
-from sglang_kevlar.runtime.supervisor.controller import GroupLifeCycle
-from sglang_kevlar.runtime.supervisor.forkserver_client import WarmStart
+from sglang_kevlar.runtime.supervisor.controller import EpochController
+from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
 from sglang_kevlar.runtime.supervisor.orders import Order
 from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_room, why_nothing_to_share
@@ -61,7 +61,7 @@ _HEARD = 0.05
 _STACKS_WITHIN_S = 0.3
 
 
-class Supervisor(GroupLifeCycle[Member]):
+class Supervisor(EpochController[Member]):
     """Runs the loop that watches the processes of one worker group, and carries out the decisions of its base class."""
 
     def __init__(
@@ -98,7 +98,7 @@ class Supervisor(GroupLifeCycle[Member]):
         self._handlers: dict[object, Callable[[], None]] = {}
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
-        self._warm = WarmStart(template, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
+        self._warm = ForkServerClient(template, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
         self._copiers = Copiers(paths, group, self._log, self._watch, self._unwatch)
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
         super().__init__(
@@ -336,7 +336,7 @@ class Supervisor(GroupLifeCycle[Member]):
 
     def _dump_stacks(self, cause: str) -> None:
         """Let the members of an epoch that hangs log their Python stacks, and end the epoch when they have had time."""
-        if self._phase != "ready" or "order" in self._signs:
+        if self._phase != "ready" or "order" in self._pending_failures:
             return
         pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self._members.values())
         self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE, member_record
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS, describe_exit, open_threads, spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
-from sglang_kevlar.runtime.supervisor.forkserver_client import WarmStart
+from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderWriter
 from sglang_kevlar.runtime.supervisor.stderr import MemberStderr
 
@@ -18,7 +18,7 @@ from sglang_kevlar.runtime.supervisor.stderr import MemberStderr
 class Member:
     """A rank or a detokenizer."""
 
-    def __init__(self, name: str, command: Sequence[str], warm: WarmStart) -> None:
+    def __init__(self, name: str, command: Sequence[str], warm: ForkServerClient) -> None:
         """Raises OSError if there cannot be another process."""
         self.name = name
         #: the epoch that the process belongs to, or 0 if it has joined none yet

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.circuit_breaker import Breaker
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.group_messages import NextState
 
 #: Seconds that a group has served before its warm standby is started: none after a start, because the group may crash
@@ -30,7 +30,7 @@ _HEALTHY_AFTER = 5.0
 M = TypeVar("M")
 
 
-class NextEpoch(Generic[M]):
+class WarmStandby(Generic[M]):
     """What is there of the next epoch. One object for the life of a supervisor."""
 
     def __init__(self, wanted: bool, start_timeout: float) -> None:
@@ -52,7 +52,7 @@ class NextEpoch(Generic[M]):
         self._took = 0.0
         self._due = float("inf")
         self._pause = Backoff(*_REPLACE)
-        self._trust = Breaker()
+        self._trust = CircuitBreaker()
 
     @property
     def due(self) -> float:

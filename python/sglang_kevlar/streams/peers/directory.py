@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from sglang_kevlar.streams.peers.protocol import CompleteMessage, Name, OpenedMessage, Record, name_of
-from sglang_kevlar.streams.peers.record_store import KeptRecord, Source, heir, make_room
+from sglang_kevlar.streams.peers.record_store import Source, StreamRecord, make_room, preferred_group
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 #: (principal, key)
@@ -37,32 +37,32 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Here:
+class Local:
     rid: str
 
 
 @dataclass(frozen=True)
-class There:
+class Remote:
     """The peer with this ``name`` has the request, and answers for it."""
 
     name: str
 
 
 @dataclass(frozen=True)
-class TakeUp:
+class Adopt:
     """The request was at a frontend that was lost. This frontend has to continue it."""
 
-    record: KeptRecord
+    record: StreamRecord
     lineage: Lineage
 
 
 @dataclass(frozen=True)
-class Nowhere:
+class NotFound:
     """No frontend has the request."""
 
 
 @dataclass(frozen=True)
-class Unsure:
+class Unknown:
     """No frontend that we have heard from has the request, but those in ``missing`` may.
     The client should try again."""
 
@@ -76,7 +76,7 @@ class NotContinuable:
     why: str
 
 
-Where: TypeAlias = Here | There | TakeUp | Nowhere | Unsure | NotContinuable
+Where: TypeAlias = Local | Remote | Adopt | NotFound | Unknown | NotContinuable
 
 
 class Directory:
@@ -122,11 +122,11 @@ class Directory:
 
     # -- peers
 
-    def joined(self, name: str, tag: str, now: float) -> list[TakeUp]:
+    def joined(self, name: str, tag: str, now: float) -> list[Adopt]:
         """A peer has connected, and replaces its earlier session.
         Returns the requests that this frontend has to continue, because an earlier run of that peer was lost."""
         assert name != self.name and tag != self.tag
-        taken: list[TakeUp] = []
+        taken: list[Adopt] = []
         known = self._peers.get(name)
         if known is not None and known.incarnation != tag:
             taken = self.lost(name, now)
@@ -138,7 +138,7 @@ class Directory:
         self._missing.setdefault(name, now)
         return taken
 
-    def lost(self, name: str, now: float) -> list[TakeUp]:
+    def lost(self, name: str, now: float) -> list[Adopt]:
         """The session of a peer has ended. Returns the requests that this frontend has to continue at once."""
         source = self._peers.pop(name)
         source.lost_at = self._missing[name] = now
@@ -147,14 +147,14 @@ class Directory:
         if self._heir(source) != self.name:
             return []
         return [
-            TakeUp(record, self._lineage(record, source))
+            Adopt(record, self._lineage(record, source))
             for record in source.records.values()
             if record.ended is None and record.lost is None and self._elsewhere(record) is None
         ]
 
     def apply(self, name: str, record: Record | CompleteMessage) -> Run | None:
         """A peer tells something of its requests. Returns a run of ours that has to be dropped, because the peer runs
-        the same request and keeps it. Raises `streams.peers.record_store.Contradiction`."""
+        the same request and keeps it. Raises `streams.peers.record_store.ContradictionError`."""
         self._peers[name].apply(record)
         if isinstance(record, CompleteMessage):
             self._missing.pop(name, None)
@@ -195,19 +195,19 @@ class Directory:
         found: Where | None = None
         if run is not None:
             if behind is None or run.lineage.shares(behind):
-                return Here(run.rid)
+                return Local(run.rid)
             if (peer := self._with_tag(behind.tag)) is not None and peer not in refused:
-                return There(peer)
+                return Remote(peer)
             found = NotContinuable(
                 f"request {run.rid}: what you have of it came from a frontend that is gone, and this one went on with "
                 f"it before that was sent"
             )
         elif (peer := self._peer_with(identity, rid, principal, behind, refused)) is not None:
-            return There(peer)
+            return Remote(peer)
         else:
             found, source = self._with_a_lost_one(identity, rid, principal, behind)
             if source is not None and not passed_on and (name := self._heir(source, refused)) != self.name:
-                return There(name)
+                return Remote(name)
         if found is None or (isinstance(found, NotContinuable) and behind is not None):
             # A frontend that we cannot reach may have more of the request.
             missing = [
@@ -215,23 +215,23 @@ class Directory:
                 for peer, since in self._missing.items()
                 if (begun or peer not in self._heard) and (peer in self._peers or now - since < self._patience)
             ]
-            return Unsure(tuple(sorted(missing))) if missing else found or Nowhere()
+            return Unknown(tuple(sorted(missing))) if missing else found or NotFound()
         return found
 
     def _with_a_lost_one(
         self, identity: Identity | None, rid: str | None, principal: str, behind: EventId | None
-    ) -> tuple[TakeUp | NotContinuable | None, Source | None]:
+    ) -> tuple[Adopt | NotContinuable | None, Source | None]:
         """Find the request among those of lost frontends. Several may have had it, one after the other.
         Of those whose events fit to the client's, take the one that got furthest.
 
         Returns that frontend, too, if its request can be continued."""
-        best: TakeUp | NotContinuable | None = None
+        best: Adopt | NotContinuable | None = None
         of: Source | None = None
         for source in self._lost.values():
             record = _of(source, identity, rid, principal)
             if record is None:
                 continue
-            if isinstance(best, TakeUp) and best.record.offset >= record.offset:
+            if isinstance(best, Adopt) and best.record.offset >= record.offset:
                 continue
             name, lineage = record.opened.rid, self._lineage(record, source)
             if record.lost is not None:
@@ -246,10 +246,10 @@ class Directory:
                     f"request {name}: its frontend was lost, and this one has its key, or its id, in use"
                 )
             else:
-                best, of = TakeUp(record, lineage), source
-        return best, of if isinstance(best, TakeUp) else None
+                best, of = Adopt(record, lineage), source
+        return best, of if isinstance(best, Adopt) else None
 
-    def may_be_taken_up(self, found: TakeUp) -> bool:
+    def may_be_taken_up(self, found: Adopt) -> bool:
         """Whether ``found`` is still true. The frontend that was lost may have come back since."""
         name = name_of(found.record.opened)
         return any(source.records.get(name) is found.record for source in self._lost.values()) and not (
@@ -278,7 +278,7 @@ class Directory:
     def peers(self) -> list[str]:
         return sorted(self._peers)
 
-    def _lineage(self, record: KeptRecord, source: Source) -> Lineage:
+    def _lineage(self, record: StreamRecord, source: Source) -> Lineage:
         before = tuple((tag, base) for tag, base in record.opened.before)
         return Lineage(source.incarnation, before).taken_up(self.tag, record.offset)
 
@@ -287,11 +287,11 @@ class Directory:
         It is among those that had its records then."""
         here = {self.name: self.tag, **{peer: other.incarnation for peer, other in self._peers.items()}}
         able = [name for name, tag in source.witnesses.items() if here.get(name) == tag and name not in refused]
-        found = heir(source.name, able)
+        found = preferred_group(source.name, able)
         assert found is not None
         return found
 
-    def _elsewhere(self, record: KeptRecord) -> str | None:
+    def _elsewhere(self, record: StreamRecord) -> str | None:
         opened = record.opened
         if self.in_the_way(opened.rid, (opened.principal, opened.key)):
             return self.name
@@ -318,6 +318,6 @@ class Directory:
         return next((name for name, source in self._peers.items() if source.incarnation == tag), None)
 
 
-def _of(source: Source, identity: Identity | None, rid: str | None, principal: str) -> KeptRecord | None:
+def _of(source: Source, identity: Identity | None, rid: str | None, principal: str) -> StreamRecord | None:
     name = (principal, rid or "") if identity is None else source.by_key.get(identity)
     return None if name is None else source.records.get(name)

@@ -29,11 +29,11 @@ _NOT_PASSED = frozenset(
 )
 
 
-class Unreachable(Exception):
+class UnreachableError(Exception):
     """The other frontend could not be connected to, or did not answer."""
 
 
-class CutOff(Exception):
+class CutOffError(Exception):
     """The other frontend's answer broke off.
 
     The connection to the client is then closed, and the client tries again.
@@ -57,7 +57,7 @@ class Forwarder:
         Behind a ``#`` it may have the SHA-256 of that frontend's certificate. That is made for clients, who may know
         the frontend by another name.
 
-        ``gone`` is done when that frontend is lost. Raises Unreachable.
+        ``gone`` is done when that frontend is lost. Raises UnreachableError.
         """
         asking = asyncio.ensure_future(self._ask(url, scope, body))
         try:
@@ -67,7 +67,7 @@ class Forwarder:
         finally:
             # If the answer comes just now, its connection is closed when the object is garbage-collected.
             asking.cancel()
-        raise Unreachable("it has just gone")
+        raise UnreachableError("it has just gone")
 
     def _session(self, socket: str) -> aiohttp.ClientSession:
         """``socket``: path of a Unix socket; empty: the network."""
@@ -102,7 +102,7 @@ class Forwarder:
                 ssl=aiohttp.Fingerprint(bytes.fromhex(digest)) if digest else True,
             )
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            raise Unreachable(str(error)) from error
+            raise UnreachableError(str(error)) from error
 
     async def close(self) -> None:
         for session in self._sessions.values():
@@ -110,7 +110,7 @@ class Forwarder:
 
 
 async def message_of(response: aiohttp.ClientResponse) -> str:
-    """The error message in a refusal. Raises Unreachable."""
+    """The error message in a refusal. Raises UnreachableError."""
     body = b""
     try:
         async with asyncio.timeout(MESSAGE_TIMEOUT):
@@ -118,7 +118,7 @@ async def message_of(response: aiohttp.ClientResponse) -> str:
                 body += piece
         answer = json.loads(body)
     except (aiohttp.ClientError, OSError, TimeoutError) as error:
-        raise Unreachable(str(error)) from error
+        raise UnreachableError(str(error)) from error
     except ValueError:
         answer = None
     finally:
@@ -131,7 +131,7 @@ async def message_of(response: aiohttp.ClientResponse) -> str:
 async def relay(
     response: aiohttp.ClientResponse, receive: Receive, send: Send, gone: asyncio.Future[None] | None = None
 ) -> None:
-    """Pass ``response`` on until it ends or the client leaves. Raises CutOff.
+    """Pass ``response`` on until it ends or the client leaves. Raises CutOffError.
 
     This ends, too, when ``gone`` is done: a frontend that hangs, or whose host is off, does not close its connections.
     """
@@ -144,14 +144,14 @@ async def relay(
 async def until_left(
     answer: Coroutine[Any, Any, None], receive: Receive, gone: asyncio.Future[None] | None = None
 ) -> None:
-    """Let ``answer`` go on while its client is there. Raises CutOff when ``gone`` is done before."""
+    """Let ``answer`` go on while its client is there. Raises CutOffError when ``gone`` is done before."""
     tasks = answering, leaving = asyncio.ensure_future(answer), asyncio.ensure_future(left(receive))
     try:
         await asyncio.wait(tasks if gone is None else (*tasks, gone), return_when=asyncio.FIRST_COMPLETED)
         if answering.done() and not leaving.done():
             answering.result()
         elif not leaving.done():
-            raise CutOff("the frontend that it came from has gone")
+            raise CutOffError("the frontend that it came from has gone")
     finally:
         for task in tasks:
             task.cancel()
@@ -164,7 +164,7 @@ async def _copy(response: aiohttp.ClientResponse, send: Send) -> None:
         async for chunk in response.content.iter_any():
             await send({"type": "http.response.body", "body": chunk, "more_body": True})
     except (aiohttp.ClientError, OSError, TimeoutError) as error:
-        raise CutOff(str(error)) from error
+        raise CutOffError(str(error)) from error
     await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 

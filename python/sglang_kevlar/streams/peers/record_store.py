@@ -20,12 +20,12 @@ from sglang_kevlar.streams.peers.protocol import (
 )
 
 
-class Contradiction(Exception):
+class ContradictionError(Exception):
     """The records of a peer contradict each other, so its session must end."""
 
 
 @dataclass
-class KeptRecord:
+class StreamRecord:
     """One request of another frontend."""
 
     opened: OpenedMessage
@@ -56,9 +56,9 @@ class Source:
     def __init__(self, name: str, incarnation: str) -> None:
         self.name = name
         self.incarnation = incarnation
-        self.records: dict[Name, KeptRecord] = {}
+        self.records: dict[Name, StreamRecord] = {}
         #: those that can be continued here
-        self.whole: dict[Name, KeptRecord] = {}
+        self.whole: dict[Name, StreamRecord] = {}
         #: names of the requests by principal and key
         self.by_key: dict[tuple[str, str], Name] = {}
         self.bytes = 0
@@ -75,21 +75,21 @@ class Source:
         self.bytes = 0
 
     def apply(self, record: Record | CompleteMessage) -> None:
-        """Take a record in. Raises Contradiction."""
+        """Take a record in. Raises ContradictionError."""
         if isinstance(record, CompleteMessage):
             return
         rid, name = record.rid, name_of(record)
         if isinstance(record, OpenedMessage):
             identity = (record.principal, record.key)
             if name in self.records or identity in self.by_key:
-                raise Contradiction(f"request {rid} is opened twice")
-            self.records[name] = self.whole[name] = KeptRecord(record, bytes=size_of(record))
+                raise ContradictionError(f"request {rid} is opened twice")
+            self.records[name] = self.whole[name] = StreamRecord(record, bytes=size_of(record))
             self.by_key[identity] = name
             self.bytes += size_of(record)
             return
         kept = self.records.get(name)
         if kept is None:
-            raise Contradiction(f"request {rid} was not opened")
+            raise ContradictionError(f"request {rid} was not opened")
         if isinstance(record, DroppedMessage):
             self.drop(name)
             return
@@ -97,14 +97,14 @@ class Source:
             self.give_up(kept, record.why)
             return
         if kept.ended is not None:
-            raise Contradiction(f"request {rid} has ended")
+            raise ContradictionError(f"request {rid} has ended")
         if isinstance(record, EndedMessage):
             kept.ended = record
             return
         if kept.lost is None and record.number != len(kept.yields):
-            raise Contradiction(f"output {record.number} of request {rid} came where {len(kept.yields)} was due")
+            raise ContradictionError(f"output {record.number} of request {rid} came where {len(kept.yields)} was due")
         if record.offset < kept.offset:
-            raise Contradiction(f"request {rid} goes back from {kept.offset} tokens to {record.offset}")
+            raise ContradictionError(f"request {rid} goes back from {kept.offset} tokens to {record.offset}")
         if kept.lost is None:
             size = size_of(record)
             kept.yields.append(record)
@@ -117,12 +117,12 @@ class Source:
         self.bytes -= kept.bytes
         del self.by_key[kept.opened.principal, kept.opened.key]
 
-    def give_up(self, kept: KeptRecord, why: str) -> None:
+    def give_up(self, kept: StreamRecord, why: str) -> None:
         self.whole.pop(name_of(kept.opened), None)
         self.bytes -= kept.give_up(why)
 
 
-def heir(lost: str, alive: Iterable[str]) -> str | None:
+def preferred_group(lost: str, alive: Iterable[str]) -> str | None:
     """Which of the frontends ``alive`` continues the requests of ``lost``: the next one by name, or else the first."""
     others = sorted(name for name in alive if name != lost)
     return next((name for name in others if name > lost), others[0] if others else None)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from sglang_kevlar.cluster import protocol
-from sglang_kevlar.streams.peers.directory import Directory, Identity, Run, TakeUp
+from sglang_kevlar.streams.peers.directory import Adopt, Directory, Identity, Run
 from sglang_kevlar.streams.peers.links import PeerLinks
 from sglang_kevlar.streams.peers.protocol import (
     MAX_RECORD,
@@ -33,7 +33,7 @@ from sglang_kevlar.streams.peers.protocol import (
     why_not_recorded,
     without_content,
 )
-from sglang_kevlar.streams.peers.record_store import Contradiction
+from sglang_kevlar.streams.peers.record_store import ContradictionError
 from sglang_kevlar.streams.peers.replication import MAX_RECORDS, Replication
 from sglang_kevlar.streams.resumable.lineage import Lineage
 
@@ -58,7 +58,7 @@ class PeerRecords:
     """
 
     links: PeerLinks
-    take_up: Callable[[list[TakeUp]], None]
+    take_up: Callable[[list[Adopt]], None]
     abandon: Callable[[str, str, str], None]
     #: whether the others end, too, when this frontend is told to
     end_together = False
@@ -197,7 +197,7 @@ class PeerRecords:
                     self._replication.acknowledged(name, message.count)
                     continue
                 abandoned = self.directory.apply(name, message)
-            except (Contradiction, ValueError) as problem:
+            except (ContradictionError, ValueError) as problem:
                 self.links.reject(name, str(problem))
                 return
             self._taken[name] += 1

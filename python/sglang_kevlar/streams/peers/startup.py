@@ -18,8 +18,8 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import UNIX
 from sglang_kevlar.streams.peers.links import PeerLinks
 from sglang_kevlar.streams.peers.records import PeerRecords
-from sglang_kevlar.streams.peers.takeover import KeptPeers
-from sglang_kevlar.streams.resumable.registry import KeptRuns
+from sglang_kevlar.streams.peers.takeover import PeerTakeover
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.version import __version__
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def _digest_of(certificate: str) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
 
 
-def start_beside(plan: LaunchPlan, paths: Paths, runs: KeptRuns, app: Any) -> KeptPeers:
+def start_beside(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
     """The same for the frontends of one launch, which all have the same configuration."""
     identity = Identity(
         kind="frontend",
@@ -99,7 +99,9 @@ def _beside(number: int) -> str:
     return f"frontend{number:02}"
 
 
-def start(plan: LaunchPlan, identity: Identity, sessions: GroupSessions, runs: KeptRuns, app: Any) -> KeptPeers:
+def start(
+    plan: LaunchPlan, identity: Identity, sessions: GroupSessions, runs: ResumableStreams, app: Any
+) -> PeerTakeover:
     """To be called on the event loop, after ``sessions`` has started and before the HTTP server answers."""
     args = plan.kevlar
     assert args.peers is not None and plan.configuration is not None
@@ -120,16 +122,16 @@ def _connect(
     configuration: Configuration,
     key: keys.ClusterKey | None,
     listener: Listener,
-    runs: KeptRuns,
+    runs: ResumableStreams,
     app: Any,
     tick: float = TICK,
     service: str | None = None,
-) -> KeptPeers:
+) -> PeerTakeover:
     args = plan.kevlar
     expected = others if service is None else [service]  # until some have told what they have
     records = PeerRecords(identity.name, identity.instance, expected, args.stream_memory << 20, args.stream_retention)
     links = PeerLinks(identity, others, configuration, key, listener, records, tick, service)
-    peers = KeptPeers(runs, records, links, app)
+    peers = PeerTakeover(runs, records, links, app)
     records.links = links
     records.take_up, records.abandon = peers.take_up_all, runs.abandon
     runs.recorder, runs.elsewhere = records, peers

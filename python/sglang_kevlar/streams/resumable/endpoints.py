@@ -9,15 +9,15 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import Refused, outcome_of
+from sglang_kevlar.core.outcome import RefusedError, outcome_of
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.streams.resumable.middleware import TRIES, attachable, index_behind, principal_of, rest_of
-from sglang_kevlar.streams.resumable.registry import KeptRuns
-from sglang_kevlar.streams.resumable.run import Answered, MovedAway, Run
-from sglang_kevlar.streams.resumable.sse import BadId, parse_position
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Run
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position
 
 
-def install(app: FastAPI, runs: KeptRuns) -> None:
+def install(app: FastAPI, runs: ResumableStreams) -> None:
     async def state(request: Request, rid: str) -> Response:
         def describe(run: Run) -> Response:
             expires, last = runs.expires_in(run), run.kept.log.last
@@ -47,7 +47,7 @@ def install(app: FastAPI, runs: KeptRuns) -> None:
 class _Answer(Response):
     """Finds the run with this id, here or at another frontend, and answers with what ``respond`` makes of it."""
 
-    def __init__(self, runs: KeptRuns, request: Request, rid: str, respond: Callable[[Run], Response]) -> None:
+    def __init__(self, runs: ResumableStreams, request: Request, rid: str, respond: Callable[[Run], Response]) -> None:
         """``respond`` may raise Refused."""
         super().__init__()
         self._runs = runs
@@ -60,31 +60,31 @@ class _Answer(Response):
         for _ in range(TRIES):
             try:
                 response = self._respond(await self._run(scope, receive, send))
-            except Answered:
+            except AlreadyAnsweredError:
                 return
-            except Refused as refused:
+            except RefusedError as refused:
                 response = own_refusal(refused.failure)
-            with contextlib.suppress(MovedAway):
+            with contextlib.suppress(MovedAwayError):
                 await response(scope, receive, send)
                 return
-        moving = Refused(503, "several frontends have begun this request: try again", 1)
+        moving = RefusedError(503, "several frontends have begun this request: try again", 1)
         await own_refusal(moving.failure)(scope, receive, send)
 
     async def _run(self, scope: Scope, receive: Receive, send: Send) -> Run:
-        """Raises Refused, and Answered."""
+        """Raises RefusedError, and Answered."""
         found = self._runs.find_rid(self._principal, self._rid)
         if (others := self._runs.elsewhere) is not None:
             search = (found, None, self._rid, self._principal, self._last_id, True)
             found = await others.find(*search, scope, b"", receive, send)
         if found is None:
-            raise Refused(404, f"no request {self._rid[:128]} is kept here")
+            raise RefusedError(404, f"no request {self._rid[:128]} is kept here")
         run = attachable(found)
         await run.come_to(self._last_id)
         return run
 
 
 def _index(run: Run, request: Request) -> int:
-    """Where in the run's events to begin. Raises Refused.
+    """Where in the run's events to begin. Raises RefusedError.
 
     ``Last-Event-ID`` counts more than the parameter ``from``: a browser sends it when it connects again to the same
     URL.
@@ -96,11 +96,13 @@ def _index(run: Run, request: Request) -> int:
         return 0
     try:
         position = parse_position(start)
-    except BadId as error:
-        raise Refused(400, f"from: {error}") from None
+    except BadEventIdError as error:
+        raise RefusedError(400, f"from: {error}") from None
     last = run.kept.log.last
     if position > (0, 0) and not (run.numbered or run.start is None):
-        raise Refused(400, f"the response of request {run.kept.rid} has no events: it can only be read from the start")
+        raise RefusedError(
+            400, f"the response of request {run.kept.rid} has no events: it can only be read from the start"
+        )
     if position > (0, 0) and (last is None or position > last):
-        raise Refused(409, f"from: request {run.kept.rid} has not come to {start}")
+        raise RefusedError(409, f"from: request {run.kept.rid} has not come to {start}")
     return run.kept.log.from_position(position)

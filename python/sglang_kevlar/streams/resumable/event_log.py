@@ -89,7 +89,7 @@ class Position(NamedTuple):
     number: int
 
 
-class Discarded(Exception):
+class DiscardedError(Exception):
     """The events at this index are no longer stored."""
 
 
@@ -149,10 +149,10 @@ class EventLog:
         """Join events from ``index`` on, about ``most`` bytes of them but at least one. Returns them with the next
         index.
 
-        The bytes are empty when no such event exists yet. Raises Discarded.
+        The bytes are empty when no such event exists yet. Raises DiscardedError.
         """
         if index < self.start:
-            raise Discarded
+            raise DiscardedError
         events: list[bytes] = []
         size = 0
         for event in self._whole(index):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.cluster.batches import UnknownShape, cut
+from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.core.response_sink import BatchOutput
 from sglang_kevlar.streams.resumable.progress import Progress
 
@@ -17,20 +17,20 @@ def write(batch: BatchOutput, kept: Mapping[int, Progress]) -> None:
     owners = [row if row in kept else None for row in range(len(batch.rids))]
     try:
         parts = cut(batch, owners)
-    except UnknownShape as problem:
+    except UnknownShapeError as problem:
         for progress in kept.values():
             progress.unrecordable = f"its output cannot be recorded: {problem}"
         return
     for row, message in parts.items():
         try:
             kept[row].messages.append(wire.encode(message))
-        except wire.NotForNetwork as problem:
+        except wire.NotEncodableError as problem:
             kept[row].unrecordable = f"its output cannot be recorded: {problem}"
 
 
 def read(message: bytes) -> BatchStrOutput | BatchTokenIDOutput:
-    """Decode a recorded output. Raises `wire.NotForNetwork` if it is not the output of one request."""
+    """Decode a recorded output. Raises `wire.NotEncodableError` if it is not the output of one request."""
     batch = wire.decode_answer(message)
     if not isinstance(batch, BatchStrOutput | BatchTokenIDOutput) or len(batch.rids) != 1:
-        raise wire.NotForNetwork(f"{type(batch).__name__} is not the output of one request")
+        raise wire.NotEncodableError(f"{type(batch).__name__} is not the output of one request")
     return batch

@@ -20,12 +20,12 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import Refused
+from sglang_kevlar.core.outcome import RefusedError
 from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.streams.resumable.registry import KeptRuns
-from sglang_kevlar.streams.resumable.retention import NO_ROOM, REQUEST_OVERHEAD, Gone, NoRoom, RidTaken
-from sglang_kevlar.streams.resumable.run import RID_HEADER, Answered, MovedAway, Reader, Run
-from sglang_kevlar.streams.resumable.sse import RID, BadId, digest_of, parse_id
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.streams.resumable.retention import NO_ROOM, REQUEST_OVERHEAD, Gone, NoCapacityError, RidTakenError
+from sglang_kevlar.streams.resumable.run import RID_HEADER, AlreadyAnsweredError, MovedAwayError, Reader, Run
+from sglang_kevlar.streams.resumable.sse import RID, BadEventIdError, digest_of, parse_id
 
 KEY_HEADER = b"idempotency-key"
 _KEY = re.compile(r"[\x20-\x7e]{1,255}")
@@ -43,10 +43,10 @@ class _Named(msgspec.Struct):
     rid: Any = None
 
 
-class KeptMiddleware:
+class ResumableStreamMiddleware:
     """The ASGI middleware that answers requests with an ``Idempotency-Key``."""
 
-    def __init__(self, app: ASGIApp, runs: KeptRuns, routes: Sequence[BaseRoute]) -> None:
+    def __init__(self, app: ASGIApp, runs: ResumableStreams, routes: Sequence[BaseRoute]) -> None:
         """``routes`` are those of the endpoints that generate. The header has no effect on other endpoints."""
         self.app = runs.endpoints = app
         self._runs = runs
@@ -65,11 +65,11 @@ class KeptMiddleware:
         scope["endpoint"] = endpoint["endpoint"]
         try:
             await self._answer(scope, receive, send)
-        except Refused as refused:
+        except RefusedError as refused:
             await refusal(endpoint, refused.failure)(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Raises Refused."""
+        """Raises RefusedError."""
         headers = Headers(scope=scope)
         key, principal = key_of(headers["idempotency-key"]), principal_of(headers)
         # If the request is here already, its body is only compared by its digest, and need not be kept again.
@@ -82,11 +82,11 @@ class KeptMiddleware:
                 response = await self._response(scope, receive, send, principal, key, body, is_new)
                 await response(scope, receive, send)
                 return
-            except Answered:
+            except AlreadyAnsweredError:
                 return
-            except MovedAway:
+            except MovedAwayError:
                 is_new = True
-        raise Refused(503, "several frontends have begun this request: try again", 1)
+        raise RefusedError(503, "several frontends have begun this request: try again", 1)
 
     def _endpoint(self, scope: Scope) -> Scope | None:
         for route in self._routes:
@@ -98,7 +98,7 @@ class KeptMiddleware:
     async def _response(
         self, scope: Scope, receive: Receive, send: Send, principal: str, key: str, body: _Body, is_new: bool
     ) -> Response:
-        """Raises Refused, and Answered."""
+        """Raises RefusedError, and Answered."""
         headers, others = Headers(scope=scope), self._runs.elsewhere
         wanted, last_id = headers.get(RID_HEADER.decode()), headers.get("last-event-id")
         # There is no await between the last `find` and `_begin`. So if a client sends the same request twice at once,
@@ -109,31 +109,33 @@ class KeptMiddleware:
             found = await others.find(*search, scope, body.whole(), receive, send)
         if found is None:
             if wanted is not None or last_id is not None:
-                raise Refused(404, "no request with this Idempotency-Key is kept here: it cannot be taken up again")
+                raise RefusedError(
+                    404, "no request with this Idempotency-Key is kept here: it cannot be taken up again"
+                )
             if not is_new:
-                raise Refused(503, "the request with this Idempotency-Key has just failed: try again", 1)
+                raise RefusedError(503, "the request with this Idempotency-Key has just failed: try again", 1)
             run = self._begin(principal, key, body)
             self._runs.serve(run, self.app, dict(scope), body.whole())
             return Reader(run, 0)
         run = attachable(found)
         await run.come_to(last_id)
         if run.kept.digest != body.digest():
-            raise Refused(422, "this Idempotency-Key was used with another request: path, query or body differ")
+            raise RefusedError(422, "this Idempotency-Key was used with another request: path, query or body differ")
         if wanted is not None and wanted != run.kept.rid:
-            raise Refused(409, f"this Idempotency-Key belongs to request {run.kept.rid}, not {wanted[:128]}")
+            raise RefusedError(409, f"this Idempotency-Key belongs to request {run.kept.rid}, not {wanted[:128]}")
         return rest_of(run, 0 if last_id is None else index_behind(run, last_id), headers)
 
     def _begin(self, principal: str, key: str, body: _Body) -> Run:
         rid = _rid(body.whole())
         try:
             return self._runs.begin(principal, key, rid, body.digest(), body.size)
-        except NoRoom as error:
-            raise Refused(503, f"cannot keep this request: {error}", RETRY_AFTER) from None
-        except RidTaken:
-            raise Refused(409, f"request {rid} is kept under another Idempotency-Key") from None
+        except NoCapacityError as error:
+            raise RefusedError(503, f"cannot keep this request: {error}", RETRY_AFTER) from None
+        except RidTakenError:
+            raise RefusedError(409, f"request {rid} is kept under another Idempotency-Key") from None
 
     async def _read(self, receive: Receive, body: _Body, keep: bool) -> bool:
-        """Read the request's body. Returns False if the client left. Raises Refused if the body is too large."""
+        """Read the request's body. Returns False if the client left. Raises RefusedError if the body is too large."""
         requests, reserved = self._runs.requests, 0
         try:
             while True:
@@ -142,15 +144,17 @@ class KeptMiddleware:
                     return False
                 piece = message.get("body", b"")
                 if body.size + len(piece) > requests.memory - REQUEST_OVERHEAD:
-                    raise Refused(413, "the request is larger than --stream-memory: send it without Idempotency-Key")
+                    raise RefusedError(
+                        413, "the request is larger than --stream-memory: send it without Idempotency-Key"
+                    )
                 if keep and not requests.reserve(len(piece)):
-                    raise Refused(503, f"cannot keep this request: {NO_ROOM}", RETRY_AFTER)
+                    raise RefusedError(503, f"cannot keep this request: {NO_ROOM}", RETRY_AFTER)
                 reserved += len(piece) if keep else 0
                 body.add(piece, keep)
                 if not message.get("more_body", False):
                     return True
         finally:
-            # `KeptRuns.begin` reserves the memory again, and no other task runs in between.
+            # `ResumableStreams.begin` reserves the memory again, and no other task runs in between.
             requests.release(reserved)
 
 
@@ -178,28 +182,30 @@ class _Body:
 
 
 def attachable(found: Run | Gone) -> Run:
-    """The run, if a client can still read it. Raises Refused if not."""
+    """The run, if a client can still read it. Raises RefusedError if not."""
     if isinstance(found, Gone):
-        raise Refused(410, f"request {found.rid} is not kept any more: {found.reason}")
+        raise RefusedError(410, f"request {found.rid} is not kept any more: {found.reason}")
     if found.kept.closed is not None:
-        raise Refused(410, f"request {found.kept.rid} cannot be taken up again: {found.kept.closed}")
+        raise RefusedError(410, f"request {found.kept.rid} cannot be taken up again: {found.kept.closed}")
     return found
 
 
 def index_behind(run: Run, last_id: str) -> int:
-    """The index of the first event that a client lacks, when ``last_id`` is its last one. Raises Refused."""
+    """The index of the first event that a client lacks, when ``last_id`` is its last one. Raises RefusedError."""
     log, rid = run.kept.log, run.kept.rid
     if run.start is not None and not run.numbered:
-        raise Refused(400, f"the response of request {rid} has no events with ids: it can only be read from the start")
+        raise RefusedError(
+            400, f"the response of request {rid} has no events with ids: it can only be read from the start"
+        )
     try:
         position = parse_id(last_id, rid)
-    except BadId as error:
-        raise Refused(400, f"Last-Event-ID: {error}") from None
+    except BadEventIdError as error:
+        raise RefusedError(400, f"Last-Event-ID: {error}") from None
     if log.last is None or position > log.last:
-        raise Refused(409, f"Last-Event-ID: request {rid} has not come to event {last_id[:200]}")
+        raise RefusedError(409, f"Last-Event-ID: request {rid} has not come to event {last_id[:200]}")
     index = log.behind(position)
     if index is None:
-        raise Refused(409, f"Last-Event-ID: request {rid} has no event {last_id[:200]}")
+        raise RefusedError(409, f"Last-Event-ID: request {rid} has no event {last_id[:200]}")
     return index
 
 
@@ -217,7 +223,7 @@ def rest_of(run: Run, index: int, headers: Headers) -> Response:
 
 
 def key_of(header: str) -> str:
-    """The key in an ``Idempotency-Key`` header. Raises Refused.
+    """The key in an ``Idempotency-Key`` header. Raises RefusedError.
 
     The IETF's draft puts the key in quotes, and most clients send it without. Both forms name the same key: a request
     must not run twice because a proxy or a newer library writes the header in the other form.
@@ -225,7 +231,7 @@ def key_of(header: str) -> str:
     quoted = _QUOTED.fullmatch(header)
     key = header.strip() if quoted is None else re.sub(r'\\(["\\])', r"\1", quoted[1])
     if not _KEY.fullmatch(key):
-        raise Refused(400, "Idempotency-Key: 1 to 255 printable ASCII characters")
+        raise RefusedError(400, "Idempotency-Key: 1 to 255 printable ASCII characters")
     return key
 
 
@@ -236,7 +242,7 @@ def principal_of(headers: Headers) -> str:
 
 
 def _rid(body: bytes) -> str:
-    """The request id that the client chose, or a new one. Raises Refused.
+    """The request id that the client chose, or a new one. Raises RefusedError.
 
     A body that is not JSON gets a new id, too, and the endpoint then refuses it.
     """
@@ -252,5 +258,5 @@ def _rid(body: bytes) -> str:
     if not isinstance(rid, str):
         return uuid.uuid4().hex
     if not RID.fullmatch(rid):
-        raise Refused(400, "rid: to be kept, 1 to 128 of the characters A-Z a-z 0-9 . _ : ~ @ + = -")
+        raise RefusedError(400, "rid: to be kept, 1 to 128 of the characters A-Z a-z 0-9 . _ : ~ @ + = -")
     return rid

@@ -9,26 +9,26 @@ from starlette.types import ASGIApp, Scope
 
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Recorded
-from sglang_kevlar.streams.resumable.retention import Gone, Kept, KeptRequests
+from sglang_kevlar.streams.resumable.retention import Gone, Kept, Retention
 from sglang_kevlar.streams.resumable.run import ABORT_GRACE, Run
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords
-    from sglang_kevlar.streams.peers.takeover import KeptPeers
+    from sglang_kevlar.streams.peers.takeover import PeerTakeover
 
 #: seconds between two looks for what has expired
 SWEEP = 0.5
 
 
-class KeptRuns:
+class ResumableStreams:
     """All kept requests of this frontend. Call its methods on the event loop's thread only."""
 
     def __init__(self, retention: float, memory: int, recorder: PeerRecords | None = None) -> None:
-        self.requests = KeptRequests(retention, memory)
-        #: the application that answers kept requests: all middleware and endpoints inside `KeptMiddleware`
+        self.requests = Retention(retention, memory)
+        #: the application that answers kept requests: all middleware and endpoints inside `ResumableStreamMiddleware`
         self.endpoints: ASGIApp | None = None
         #: the other frontends, or None without --peers
-        self.elsewhere: KeptPeers | None = None
+        self.elsewhere: PeerTakeover | None = None
         #: records the runs for the other frontends, or None without --peers
         self.recorder = recorder
         self._runs: dict[Kept, Run] = {}
@@ -46,7 +46,8 @@ class KeptRuns:
     def begin(
         self, principal: str, key: str, rid: str, digest: bytes, body: int, lineage: Lineage | None = None
     ) -> Run:
-        """Create a run, which `serve` then starts. ``body`` is the length of its body. Raises NoRoom, RidTaken."""
+        """Create a run, which `serve` then starts. ``body`` is the length of its body. Raises NoCapacityError,
+        RidTakenError."""
         now = asyncio.get_running_loop().time()
         kept = self.requests.add(principal, key, rid, digest, body, now)
         run = self._runs[kept] = Run(kept, self.requests, lineage)
@@ -76,13 +77,13 @@ class KeptRuns:
     @property
     def for_others(self) -> list[Run]:
         """The runs with which other frontends can go on when this one ends."""
-        return [run for run in self._runs.values() if run.may_go_on_elsewhere]
+        return [run for run in self._runs.values() if run.is_migratable]
 
     @property
     def needed_here(self) -> int:
         """How many runs have a client here, or can go on nowhere else."""
         running = [run for run in self._runs.values() if not run.through]
-        return sum(run.kept.clients > 0 or not run.may_go_on_elsewhere for run in running)
+        return sum(run.kept.clients > 0 or not run.is_migratable for run in running)
 
     def status(self) -> dict[str, Any]:
         requests = self.requests

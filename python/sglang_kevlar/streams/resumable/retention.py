@@ -49,15 +49,15 @@ class Gone:
     reason: str
 
 
-class NoRoom(Exception):
+class NoCapacityError(Exception):
     """There is no room for another request. The message names the limit."""
 
 
-class RidTaken(Exception):
+class RidTakenError(Exception):
     """This principal has another kept request with this id."""
 
 
-class KeptRequests:
+class Retention:
     def __init__(self, retention: float, memory: int, most: int = MOST_REQUESTS) -> None:
         """``retention``: seconds. ``memory``: bytes."""
         self.retention = retention
@@ -89,13 +89,13 @@ class KeptRequests:
         return self._by_rid.get(name) or self._gone_rids.get(name)
 
     def add(self, principal: str, key: str, rid: str, digest: bytes, body: int, now: float) -> Kept:
-        """Keep a new request, which `find` does not know. Raises NoRoom or RidTaken."""
+        """Keep a new request, which `find` does not know. Raises NoCapacityError or RidTakenError."""
         if (principal, rid) in self._by_rid:
-            raise RidTaken
+            raise RidTakenError
         if len(self) >= self._most and not self._drop_ended(f"{self._most} newer requests are kept"):
-            raise NoRoom(f"{self._most} requests with an Idempotency-Key are running")
+            raise NoCapacityError(f"{self._most} requests with an Idempotency-Key are running")
         if not self._make_room(REQUEST_OVERHEAD + body):
-            raise NoRoom(NO_ROOM)
+            raise NoCapacityError(NO_ROOM)
         kept = Kept(principal, key, rid, digest, touched=now, body=body)
         self.used += REQUEST_OVERHEAD + body
         self._by_key[principal, key] = self._by_rid[principal, rid] = kept

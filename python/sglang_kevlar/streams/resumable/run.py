@@ -11,13 +11,13 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.outcome import OFFSET_KEY, SCOPE_KEY, Failure, RequestOutcome
-from sglang_kevlar.server.midstream_errors import BegunAnswer
+from sglang_kevlar.server.midstream_errors import StartedResponse
 from sglang_kevlar.streams.peers.protocol import HttpRequest
-from sglang_kevlar.streams.resumable.event_log import Discarded, Position
+from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
-from sglang_kevlar.streams.resumable.retention import Kept, KeptRequests
-from sglang_kevlar.streams.resumable.sse import BadId, Splitter, event_id, parse_id, with_id
+from sglang_kevlar.streams.resumable.retention import Kept, Retention
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, with_id
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords, RunRecord
@@ -36,22 +36,22 @@ CONNECT_AGAIN = b"retry: 1000\n"
 RESPONSES_PATH = "/v1/responses"
 
 
-class BrokenOff(Exception):
+class BrokenOffError(Exception):
     """The response cannot be completed: the server closes the connection, and the client sees that it was cut."""
 
 
-class MovedAway(Exception):
+class MovedAwayError(Exception):
     """Another frontend has the same request, and no client has read this run yet. So the client is sent there."""
 
 
-class Answered(Exception):
+class AlreadyAnsweredError(Exception):
     """Another frontend has answered the client, or the client has left."""
 
 
 class Run:
     """One kept request. To its endpoint, this object is the server and the client; to clients, it is the endpoint."""
 
-    def __init__(self, kept: Kept, requests: KeptRequests, lineage: Lineage | None = None) -> None:
+    def __init__(self, kept: Kept, requests: Retention, lineage: Lineage | None = None) -> None:
         self.kept = kept
         #: The frontends that had this request, one after the other, or None without --peers. Event ids contain them.
         self.lineage = lineage
@@ -111,11 +111,11 @@ class Run:
             scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.3"}
             await app(scope, self._receive, self._send)
             if not self.kept.ended:
-                raise BrokenOff("the endpoint did not complete its response")
+                raise BrokenOffError("the endpoint did not complete its response")
         except Exception as error:
             self._failed(error)
         except asyncio.CancelledError:
-            self._failed(BrokenOff("the endpoint was cancelled"))
+            self._failed(BrokenOffError("the endpoint was cancelled"))
         finally:
             if self.record is not None and not self._abandoned.is_set():
                 failure = outcome.failure
@@ -134,7 +134,7 @@ class Run:
         self.wake()
 
     @property
-    def may_go_on_elsewhere(self) -> bool:
+    def is_migratable(self) -> bool:
         """Whether other frontends know all that it takes, if this one ends."""
         running = not (self.kept.ended or self._abandoned.is_set())
         repeatable = self.start is None or not self._has_random_ids
@@ -238,7 +238,7 @@ class Run:
 
     async def come_to(self, last_id: str | None) -> None:
         """Wait until this run has come to the event ``last_id``, which the client has read from another frontend."""
-        with contextlib.suppress(BadId):
+        with contextlib.suppress(BadEventIdError):
             position = None if last_id is None else parse_id(last_id, self.kept.rid)
             while position is not None and position.tokens <= self._base and not self._is_at(position):
                 await self.changed()
@@ -293,16 +293,16 @@ class Reader(Response):
         listener = asyncio.create_task(_disconnected(receive))
         listener.add_done_callback(lambda _: run.wake())
         try:
-            await self._copy(listener, BegunAnswer(scope, receive, send))
+            await self._copy(listener, StartedResponse(scope, receive, send))
         finally:
             listener.cancel()
             run.detach(self)
 
-    async def _copy(self, listener: asyncio.Task[None], answer: BegunAnswer) -> None:
+    async def _copy(self, listener: asyncio.Task[None], answer: StartedResponse) -> None:
         run, log = self._run, self._run.kept.log
         while not listener.done():
             if run.moved_away and answer.start is None:
-                raise MovedAway
+                raise MovedAwayError
             if run.start is None:
                 if run.failure is not None:
                     raise run.failure
@@ -317,8 +317,8 @@ class Reader(Response):
                 await answer.send(run.start)
             try:
                 piece, behind = log.read(self.index, PIECE)
-            except Discarded:
-                raise BrokenOff(f"request {run.kept.rid}: {run.kept.gone}") from None
+            except DiscardedError:
+                raise BrokenOffError(f"request {run.kept.rid}: {run.kept.gone}") from None
             if piece:
                 await answer.send({"type": "http.response.body", "body": piece, "more_body": True})
                 self.index = behind
@@ -330,7 +330,7 @@ class Reader(Response):
                 await answer.fail(run.goes_on_elsewhere, CONNECT_AGAIN if run.numbered else b"")
                 return
             elif run.kept.gone is not None:
-                raise BrokenOff(f"request {run.kept.rid}: {run.kept.gone}")
+                raise BrokenOffError(f"request {run.kept.rid}: {run.kept.gone}")
             else:
                 await run.changed()
 

@@ -23,7 +23,7 @@ _TAG = re.compile(r"[0-9a-z]{1,16}")
 _POSITION = re.compile(r"([0-9]{1,15})(?:\.([0-9]{1,15}))?")
 
 
-class BadId(Exception):
+class BadEventIdError(Exception):
     """A client sent an event's id or position that cannot be read. The message goes to the client."""
 
 
@@ -72,16 +72,16 @@ def tag_of(text: str) -> tuple[str, str | None]:
 
 
 def parse_position(text: str) -> Position:
-    """``TOKENS`` or ``TOKENS.NUMBER``. Raises BadId."""
+    """``TOKENS`` or ``TOKENS.NUMBER``. Raises BadEventIdError."""
     match = _POSITION.fullmatch(text)
     if match is None:
-        raise BadId(f"{text[:64]!r} is no position in a stream: TOKENS or TOKENS.NUMBER")
+        raise BadEventIdError(f"{text[:64]!r} is no position in a stream: TOKENS or TOKENS.NUMBER")
     return Position(int(match[1]), int(match[2] or 0))
 
 
 def parse_id(text: str, rid: str) -> Position:
-    """The position in the id of an event of ``rid``. Raises BadId."""
+    """The position in the id of an event of ``rid``. Raises BadEventIdError."""
     named, _, position = tag_of(text)[0].rpartition(":")
     if named != rid:
-        raise BadId(f"{text[:200]!r} is no event of request {rid}")
+        raise BadEventIdError(f"{text[:200]!r} is no event of request {rid}")
     return parse_position(position)

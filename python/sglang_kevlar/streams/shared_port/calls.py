@@ -24,7 +24,7 @@ _DONE = b"."
 RETRY = 0.05
 
 
-class Gone(Exception):
+class FrontendGoneError(Exception):
     """The other frontend is not there, or ended during the call."""
 
 
@@ -69,19 +69,20 @@ class CallServer:
 
 
 async def call(path: str, name: str, /, *arguments: Any) -> Any:
-    """Call a method of the frontend at ``path``. Raises Gone, or the error of that method."""
+    """Call a method of the frontend at ``path``. Raises FrontendGoneError, or the error of that method."""
     async with _asked(path, name, arguments) as (result, _, _):
         return result
 
 
 @asynccontextmanager
 async def during(path: str, name: str, /, *arguments: Any) -> AsyncIterator[None]:
-    """Be in a context manager of the frontend at ``path``. Raises Gone only if that frontend is not there at first."""
+    """Be in a context manager of the frontend at ``path``. Raises FrontendGoneError only if that frontend is not there
+    at first."""
     async with _asked(path, name, arguments) as (_, reader, writer):
         try:
             yield
         finally:
-            with contextlib.suppress(Gone, OSError):
+            with contextlib.suppress(FrontendGoneError, OSError):
                 writer.write(_DONE)
                 await _result(reader)
 
@@ -89,7 +90,7 @@ async def during(path: str, name: str, /, *arguments: Any) -> AsyncIterator[None
 def connect(path: str) -> socket.socket | None:
     """A connection to the frontend at ``path``. None: it is there, and has not taken the last ones.
 
-    Raises Gone. Event loops cannot tell a frontend that stands still from one that has ended.
+    Raises FrontendGoneError. Event loops cannot tell a frontend that stands still from one that has ended.
     """
     connection = socket.socket(socket.AF_UNIX)
     connection.setblocking(False)
@@ -100,14 +101,14 @@ def connect(path: str) -> socket.socket | None:
         return None
     except OSError as error:
         connection.close()
-        raise Gone(str(error)) from error
+        raise FrontendGoneError(str(error)) from error
     return connection
 
 
 def is_there(path: str) -> bool:
     try:
         connection = connect(path)
-    except Gone:
+    except FrontendGoneError:
         return False
     if connection is not None:
         connection.close()
@@ -132,7 +133,7 @@ async def _result(reader: asyncio.StreamReader) -> Any:
     try:
         result = await _read(reader)
     except (OSError, EOFError) as gone:
-        raise Gone("it ended meanwhile") from gone
+        raise FrontendGoneError("it ended meanwhile") from gone
     if isinstance(result, Exception):
         raise result
     return result

@@ -14,7 +14,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.streams.shared_port.calls import is_there
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
-from sglang_kevlar.weights.rolling_state import WeightsUnderWay
+from sglang_kevlar.weights.rolling_state import RollingState
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 LOOK = 0.02
 
 
-class Follower(WeightsUnderWay):
+class Follower(RollingState):
     """Takes over what the first frontend has changed, which is in the run directory (`weights.update_log`)."""
 
     def __init__(self, manager: KevlarTokenizerManager, first: str) -> None:
@@ -68,8 +68,8 @@ class Follower(WeightsUnderWay):
             if known is None:
                 # The first frontend ends a group that did not follow a change, or brings it up to date.
                 self._failover.check_again(channel)
-            elif known != (channel.life.weights, channel.life.taken):
-                channel.life.taken, changed = known[1], True
+            elif known != (channel.lifecycle.weights, channel.lifecycle.taken):
+                channel.lifecycle.taken, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
         return changed
 
@@ -83,8 +83,8 @@ class Follower(WeightsUnderWay):
         if changes.has_all(channel.group, channel.epoch):
             return changes.content, False
         # Without changes groups are as the command line says, and need no frontend that brings them up to date.
-        as_started = channel.life.weights in (CHANGING, AT_START) and changes.are_none
-        as_started = as_started and (channel.life.is_up_to_date or not is_there(self._first))
+        as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.are_none
+        as_started = as_started and (channel.lifecycle.is_up_to_date or not is_there(self._first))
         return (changes.content, False) if as_started else None
 
     async def prepare(self, channel: Channel) -> None:
@@ -93,7 +93,7 @@ class Follower(WeightsUnderWay):
             with contextlib.suppress(OSError):  # clients may have taken all descriptors of this process
                 self._changes.read_again()
                 if (known := self._as_first_has(channel)) is not None:
-                    channel.life.weights, channel.life.taken = known
+                    channel.lifecycle.weights, channel.lifecycle.taken = known
                     return
             await asyncio.sleep(LOOK)
 

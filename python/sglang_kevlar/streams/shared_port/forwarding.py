@@ -17,13 +17,13 @@ from sglang.srt.utils.auth import AuthLevel
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import Failure, Refused
-from sglang_kevlar.server.body_limit import BodyRoom
+from sglang_kevlar.core.outcome import Failure, RefusedError
+from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.endpoints import FRONTEND_READY, HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.streams.peers.forward import Unreachable, again, pieces, relay
+from sglang_kevlar.streams.peers.forward import UnreachableError, again, pieces, relay
 from sglang_kevlar.streams.shared_port.ports import PASSED_ON, address_of
-from sglang_kevlar.streams.shared_port.siblings import OtherFrontends
+from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import http_api
 
 #: "here": whoever gets it. "first": the first frontend. "all": every one. "any": another one if this one cannot. The
@@ -108,7 +108,7 @@ def _longest(one: float | None, other: float | None) -> float | None:
     return max((each for each in (one, other) if each is not None), default=None)
 
 
-class Ways:
+class RouteTable:
     """Knows who answers which path."""
 
     def __init__(self, routes: Iterable[Any], stores_responses: bool) -> None:
@@ -140,8 +140,10 @@ class Ways:
         return "first" if any(pattern.match(path) for pattern in self._patterns) else "here"
 
 
-class PassingOn:
-    def __init__(self, app: ASGIApp, others: OtherFrontends, ways: Ways, sessions: str, bodies: BodyRoom) -> None:
+class Forwarding:
+    def __init__(
+        self, app: ASGIApp, others: SiblingFrontends, ways: RouteTable, sessions: str, bodies: BodyBudget
+    ) -> None:
         """``sessions``: a file that exists once a client has opened a session."""
         self._app = app
         self._others = others
@@ -192,13 +194,13 @@ class PassingOn:
                     await self._at_first(scope, body, receive, send)
                 else:
                     await self._app(scope, again(body, receive), send)
-        except Refused as refused:
+        except RefusedError as refused:
             await own_refusal(refused.failure)(scope, receive, send)
 
     async def _at_first(self, scope: Scope, body: bytes | AsyncIterator[bytes], receive: Receive, send: Send) -> None:
         try:
             response = await self._others.forwarder.ask(address_of(self._others.first.passed_on), scope, body)
-        except Unreachable as problem:
+        except UnreachableError as problem:
             said = f"the frontend that answers this is not there, and starts again: try again ({problem})"
             failure = Failure(503, said, "no_group", RETRY_AFTER)
             await own_refusal(failure)(scope, receive, send)
@@ -269,11 +271,11 @@ def _after(scope: Scope, answer: Mapping[str, Any]) -> int:
     return int(after) if query.get("instance") == answer["instance"] and after.isdigit() else -1
 
 
-def install(app: Any, others: OtherFrontends, sessions: str, stores_responses: bool, most: int) -> None:
+def install(app: Any, others: SiblingFrontends, sessions: str, stores_responses: bool, most: int) -> None:
     """Put the middleware around all others. To be called when the application has all its routes.
 
     ``most``: bytes of one request.
     """
     build = app.build_middleware_stack
-    ways = Ways(app.router.routes, stores_responses)
-    app.build_middleware_stack = lambda: PassingOn(build(), others, ways, sessions, BodyRoom(most))
+    ways = RouteTable(app.router.routes, stores_responses)
+    app.build_middleware_stack = lambda: Forwarding(build(), others, ways, sessions, BodyBudget(most))

@@ -13,7 +13,7 @@ import zmq
 from sglang.srt.managers.io_struct import BaseBatchReq, sock_send
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
 
-from sglang_kevlar.cluster.batches import UnknownShape, cut
+from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.journal import frontend_of
 from sglang_kevlar.upstream.adapter import outputs_api
@@ -73,7 +73,7 @@ def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
     def split(whole: Any) -> dict[int, Any]:
         try:
             return cut(whole, owners)
-        except UnknownShape:
+        except UnknownShapeError:
             # A frontend ignores what is not for its own requests.
             return {owner: msgspec.structs.replace(whole) for owner in different}
 

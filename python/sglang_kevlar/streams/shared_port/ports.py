@@ -8,7 +8,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from sglang_kevlar.runtime.processes.held_ports import shared_sockets
-from sglang_kevlar.server.admin_port import MARK, PortBeside
+from sglang_kevlar.server.admin_port import MARK, ExtraPort
 from sglang_kevlar.streams.peers.forward import UNIX
 
 
@@ -29,7 +29,7 @@ def share_port(inherited: list[socket.socket]) -> None:
 PASSED_ON = "kevlar.passed_on"
 
 
-class PrivatePort(PortBeside):
+class PrivatePort(ExtraPort):
     """Answers HTTP requests that other frontends pass on, at a Unix socket in the private run directory."""
 
     def __init__(self, app: ASGIApp, path: str) -> None:

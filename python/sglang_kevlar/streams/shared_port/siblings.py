@@ -19,8 +19,8 @@ from sglang.srt.managers.io_struct import PauseGenerationReqInput
 from starlette.types import Scope
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.streams.peers.forward import Forwarder, Unreachable
-from sglang_kevlar.streams.shared_port.calls import CallServer, Gone, call, during
+from sglang_kevlar.streams.peers.forward import Forwarder, UnreachableError
+from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.ports import address_of
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights import control_guards
@@ -42,7 +42,7 @@ LOOK, LOOKS = 0.02, 50
 _UNKNOWN = InUse(1, None)
 
 
-class OtherFrontends:
+class SiblingFrontends:
     """The other frontends of this launch, as one of them sees them."""
 
     def __init__(self, manager: KevlarTokenizerManager, plan: LaunchPlan, paths: Paths) -> None:
@@ -82,7 +82,7 @@ class OtherFrontends:
         calls = [asyncio.wait_for(call(other.calls, name, *arguments), patience) for other in self._others.values()]
         answers = dict(zip(self._others, await asyncio.gather(*calls, return_exceptions=True), strict=True))
         for number, answer in answers.items():
-            if isinstance(answer, BaseException) and not isinstance(answer, Gone):
+            if isinstance(answer, BaseException) and not isinstance(answer, FrontendGoneError):
                 logger.error("frontend %d did not follow %s: %s", number, name, answer or type(answer).__name__)
         return answers
 
@@ -117,7 +117,7 @@ class OtherFrontends:
         try:
             async with asyncio.timeout(ANSWER_TIME):
                 response = await self.forwarder.ask(address_of(paths.passed_on), scope, body)
-        except (Unreachable, TimeoutError):
+        except (UnreachableError, TimeoutError):
             return 0
         response.release()
         return response.status
@@ -154,7 +154,7 @@ class OtherFrontends:
             answer = await call(self.first.calls, name, request)
             await call(self.first.calls, "have_all_catch_up")
             return answer
-        except Gone as gone:
+        except FrontendGoneError as gone:
             raise HTTPException(503, f"{name}: the frontend that does this starts again: try again") from gone
 
     async def _until_all_answer(self, name: str) -> None:
@@ -178,7 +178,7 @@ class OtherFrontends:
             context = during(paths.calls, "hold", abort)
             try:
                 await context.__aenter__()
-            except Gone:
+            except FrontendGoneError:
                 return None
             return context
 
@@ -195,7 +195,7 @@ class OtherFrontends:
         manager = self._manager
         answers = (await self._ask_all("catch_up", manager.rolling.progress(), manager.is_pause)).values()
         # The requests of a frontend that is gone have ended with it.
-        there = [answer for answer in answers if not isinstance(answer, Gone)]
+        there = [answer for answer in answers if not isinstance(answer, FrontendGoneError)]
         return InUse.by_all(_UNKNOWN if isinstance(answer, BaseException) else answer for answer in there)
 
     @property

@@ -11,7 +11,7 @@ from typing import Any
 from sglang.srt.utils import auth
 from sglang.srt.utils.auth import AuthLevel
 
-from sglang_kevlar.upstream.releases import UpstreamMismatch, how_to_install
+from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
 
 #: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
 SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
@@ -62,7 +62,9 @@ def keep_key_check_outermost(app: Any) -> None:
     def build_in_order() -> Any:
         app.user_middleware.sort(key=lambda middleware: middleware.cls.__module__ != auth.__name__)
         if app.user_middleware[0].cls.__module__ != auth.__name__:
-            raise UpstreamMismatch(f"SGLang's application has no key check from {auth.__name__}.\n{how_to_install()}")
+            raise UpstreamMismatchError(
+                f"SGLang's application has no key check from {auth.__name__}.\n{how_to_install()}"
+            )
         return build()
 
     app.build_middleware_stack = build_in_order

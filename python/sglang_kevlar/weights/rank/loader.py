@@ -26,7 +26,7 @@ from sglang.srt.runtime_context import get_exec, get_model
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.cluster import keys, lookup, query
-from sglang_kevlar.cluster.protocol import AskWeightsMessage, BadFrame, WeightsAtMessage, decode, to_group
+from sglang_kevlar.cluster.protocol import AskWeightsMessage, BadFrameError, WeightsAtMessage, decode, to_group
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.persistent.startup import weight_files
@@ -34,8 +34,8 @@ from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.weights.layout import size
 from sglang_kevlar.weights.rank import cache_daemon
-from sglang_kevlar.weights.rank.memory import LoadedWeights, NoPlainMemory, WeightMemory
-from sglang_kevlar.weights.rank.persistent_gpu import KeptWeights
+from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
+from sglang_kevlar.weights.rank.persistent_gpu import PersistentGpuWeights
 from sglang_kevlar.weights.rank.persistent_host import SharedWeights, numa_nodes
 from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
@@ -73,14 +73,14 @@ class StartWeights:
         self._far = plan.configuration is not None and plan.kevlar.advertise is not None and plan.node is None
         #: where ranks of other hosts can have the weights; empty if they cannot
         self.endpoint = ""
-        self._shared: SharedWeights | KeptWeights | None = None
+        self._shared: SharedWeights | PersistentGpuWeights | None = None
         if plan.shares_weights:
             # A group may run on the cores of another NUMA node, far from the memory of the first one.
             path = paths.shared_weights(group if numa_nodes() > 1 else 0, rank)
             self._shared = SharedWeights(path, plan.kevlar.start_timeout / 2)
         elif plan.keeps_on_device and not plan.reforms:  # which keep the model itself
             place = paths.shared_weights(group, rank)
-            self._shared = KeptWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
+            self._shared = PersistentGpuWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
         self._load = model_runner.load_model_with_memory_saver
         self._loaded: LoadedWeights | None = None
         self._origin = KEPT
@@ -102,9 +102,9 @@ class StartWeights:
         return origin
 
     @property
-    def kept(self) -> KeptWeights | None:
+    def kept(self) -> PersistentGpuWeights | None:
         """What lets the next rank find the weights on the GPU, if anything does."""
-        return self._shared if isinstance(self._shared, KeptWeights) else None
+        return self._shared if isinstance(self._shared, PersistentGpuWeights) else None
 
     def offer(self, group: int, epoch: int) -> list[WeightSource]:
         """Let ranks that start have the weights. To be called when the rank has just joined an epoch."""
@@ -122,7 +122,7 @@ class StartWeights:
                 sources.append(
                     WeightSource(self._loaded.memory, socket, self.endpoint, plan.configuration.model_digest)
                 )
-        except (TransferError, TransportError, NoPlainMemory) as error:
+        except (TransferError, TransportError, NotCopyableError) as error:
             logger.warning("Groups that start cannot have the weights of this rank: %s", error)
         for source in sources:
             source.start()
@@ -257,7 +257,7 @@ class StartWeights:
         try:
             for address in _addresses(frontends):
                 message = AskWeightsMessage(session=query.session(), rank=self._rank)
-                with suppress(query.NoAnswer, keys.KeyProblem, BadFrame, ValueError):
+                with suppress(query.NoReplyError, keys.KeyProblem, BadFrameError, ValueError):
                     answer = decode(to_group, query.ask(context, address, self._key, message))
                     if isinstance(answer, WeightsAtMessage):
                         return {endpoint: group for group, endpoint in answer.endpoints.items() if endpoint}

@@ -25,7 +25,7 @@ from sglang_kevlar.weights.protocol import TensorLayout, WeightLayout
 PIECE_BYTES = 4 << 20
 
 
-class NoPlainMemory(ValueError):
+class NotCopyableError(ValueError):
     """A tensor cannot be copied byte by byte. The message names the tensor."""
 
 
@@ -53,7 +53,7 @@ class WeightMemory:
     """
 
     def __init__(self, models: Mapping[str, Modules], just_loaded: bool = False) -> None:
-        """``models`` are the models of the rank, by the names of their runners. Raises NoPlainMemory.
+        """``models`` are the models of the rank, by the names of their runners. Raises NotCopyableError.
 
         ``just_loaded`` is explained at `LoadedWeights`.
         """
@@ -86,7 +86,7 @@ class WeightMemory:
         self.layout = WeightLayout(tensors, numbers)
         for region in regions(self.layout):
             if region.end > self._storages[region.storage].nbytes():
-                raise NoPlainMemory(f"storage {region.storage} is smaller than what lies in it")
+                raise NotCopyableError(f"storage {region.storage} is smaller than what lies in it")
         if any(storage.device.type == "cuda" for storage in self._storages):
             # The streams below would not wait for work on other streams, for example for an update that has just begun.
             torch.cuda.synchronize()
@@ -160,18 +160,18 @@ class LoadedWeights:
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
-        """Raises NoPlainMemory."""
+        """Raises NotCopyableError."""
         memory = WeightMemory({"": model}, just_loaded=True)
         self._layout = memory.layout
         # They are not kept alive, because the model may be dropped or its weights replaced.
         self._storages = [StorageWeakRef(storage) for storage in memory.storages]
 
     def memory(self) -> WeightMemory:
-        """Raises NoPlainMemory if something has taken the place of the weights."""
+        """Raises NotCopyableError if something has taken the place of the weights."""
         found = [torch.UntypedStorage._new_with_weak_ptr(storage.cdata) for storage in self._storages]
         storages = [storage for storage in found if storage is not None]
         if len(storages) < len(found):
-            raise NoPlainMemory("its weights were replaced after they had been loaded")
+            raise NotCopyableError("its weights were replaced after they had been loaded")
         return WeightMemory.of(self._layout, storages)
 
 
@@ -222,6 +222,6 @@ def _values(name: str, value: Any) -> Iterator[tuple[str, torch.Tensor | float]]
 
 def _check(name: str, tensor: torch.Tensor) -> None:
     if is_traceable_wrapper_subclass(tensor) or tensor.layout is not torch.strided or tensor.is_quantized:
-        raise NoPlainMemory(f"{name} is a {type(tensor).__name__}, which is not one piece of memory")
+        raise NotCopyableError(f"{name} is a {type(tensor).__name__}, which is not one piece of memory")
     if tensor.device.type not in ("cpu", "cuda"):
-        raise NoPlainMemory(f"{name} is on device {tensor.device}")
+        raise NotCopyableError(f"{name} is on device {tensor.device}")

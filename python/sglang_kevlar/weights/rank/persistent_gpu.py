@@ -24,7 +24,7 @@ from sglang.srt.model_loader import loader as upstream
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.kv.persistent.allocation import TensorsBy
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
-from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, NotNow
+from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyUnavailableError
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
 from sglang_kevlar.weights.rank import gpu_manifest
@@ -67,7 +67,7 @@ class _Model:
         return next((name for name, place in before.items() if after.get(name) != place), next(changed, None))
 
 
-class KeptWeights:
+class PersistentGpuWeights:
     """Of one rank."""
 
     def __init__(self, path: str, keeper: str, name: str) -> None:
@@ -139,15 +139,15 @@ class KeptWeights:
 
     def _take_borrowed(self, head: _Head | None, without_weights: Callable[[], Any]) -> Any:
         if head is None:
-            raise NotNow("the weights that serve are just being changed")
+            raise StandbyUnavailableError("the weights that serve are just being changed")
         if head.name == AT_START and self._owner and head.owner != self._owner:
-            raise NotNow("the weights that serve are not those of the model's files")
+            raise StandbyUnavailableError("the weights that serve are not those of the model's files")
         with self._holds_new_models():
             loaded = without_weights()
         self._model, self.name = _Model(loaded.model), head.name
         # They may change until this rank goes on, so their checksums are compared then.
         if (problem := _fill(self._model.memory, head, checked=False)) is not None:
-            raise NotNow(f"the weights that serve cannot be used: {problem}")
+            raise StandbyUnavailableError(f"the weights that serve cannot be used: {problem}")
         return loaded
 
     @contextmanager

@@ -23,7 +23,7 @@ from sglang_kevlar.weights.protocol import (
     TakenMessage,
     ToSource,
 )
-from sglang_kevlar.weights.rank.memory import PIECE_BYTES, NoPlainMemory, WeightMemory
+from sglang_kevlar.weights.rank.memory import PIECE_BYTES, NotCopyableError, WeightMemory
 from sglang_kevlar.weights.rank.sockets import TransferError, close, decode
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class WeightSource:
     def __init__(
         self, weights: Callable[[], WeightMemory], socket: zmq.Socket[bytes], endpoint: str, ticket: str
     ) -> None:
-        """``weights`` is called for each rank that comes, and may raise NoPlainMemory."""
+        """``weights`` is called for each rank that comes, and may raise NotCopyableError."""
         self.endpoint = endpoint
         self._weights: Callable[[], WeightMemory] | None = weights
         self._socket = socket
@@ -88,7 +88,7 @@ class WeightSource:
             self._check()
             assert weights is not None
             self._send(weights())
-        except (TransferError, NoPlainMemory) as error:
+        except (TransferError, NotCopyableError) as error:
             if self._peer is not None:
                 logger.warning("sending weights failed: %s", error)
                 self._say(FailedMessage(str(error), isinstance(error, TransferError) and error.busy))

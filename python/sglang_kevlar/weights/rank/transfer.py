@@ -34,8 +34,8 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReqOutput,
 )
 from sglang_kevlar.weights.protocol import RankStatement
-from sglang_kevlar.weights.rank.memory import NoPlainMemory, WeightMemory
-from sglang_kevlar.weights.rank.persistent_gpu import KeptWeights
+from sglang_kevlar.weights.rank.memory import NotCopyableError, WeightMemory
+from sglang_kevlar.weights.rank.persistent_gpu import PersistentGpuWeights
 from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
 from sglang_kevlar.weights.rank.target import WeightTarget
@@ -66,7 +66,7 @@ class RankWeights:
         epoch: int,
         rank: int,
         offers: Sequence[WeightSource] = (),
-        kept: KeptWeights | None = None,
+        kept: PersistentGpuWeights | None = None,
     ) -> None:
         """``offers`` send the weights to ranks that start, as long as they are those of the start. ``kept``: what lets
         the next epoch go on with them, if anything does."""
@@ -133,7 +133,7 @@ class RankWeights:
             self._source = WeightSource(lambda: memory, socket, endpoint, request.ticket)
             self._source.start()
             statement = RankStatement(request.ticket, endpoint=endpoint)
-        except (TransferError, TransportError, NoPlainMemory, keys.KeyProblem) as error:
+        except (TransferError, TransportError, NotCopyableError, keys.KeyProblem) as error:
             busy = isinstance(error, TransferError) and error.busy
             statement = RankStatement(request.ticket, reason=str(error), busy=busy)
         self._state(statement)
@@ -158,7 +158,7 @@ class RankWeights:
             network = self._network_of_rank()
             target = WeightTarget(self._memory(), network, endpoint, request.ticket, request.timeout)
             self._fetching = _Fetch(target, request.ticket)
-        except (TransferError, NoPlainMemory, keys.KeyProblem) as error:
+        except (TransferError, NotCopyableError, keys.KeyProblem) as error:
             self._state(RankStatement(request.ticket, reason=str(error)))
 
     def turn(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
