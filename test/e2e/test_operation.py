@@ -110,7 +110,7 @@ def test_planned_restart_moves_live_requests(server: Server, undisturbed: Answer
 
 
 def ctl(server: Server, *words: str) -> subprocess.CompletedProcess[str]:
-    """In this process, because a new one takes longer than most answers. As a command: test/unit/test_ctl.py."""
+    """In this process, because a new one takes longer than most answers. As a command: test/unit/tools/test_ctl.py."""
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
         status = run_ctl([words[0], "--url", server.url, *words[1:]])
     return subprocess.CompletedProcess(words, status, output.getvalue(), errors.getvalue())

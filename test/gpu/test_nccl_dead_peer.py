@@ -1,4 +1,5 @@
-"""`test/unit/test_dead_peer.py` with NCCL, whose kernels wait for a dead rank for ever, one of them in a graph."""
+"""`test/unit/reform/test_dead_peer.py` with NCCL, whose kernels wait for a dead rank for ever, one of them in a
+graph."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def test_a_word_chooses_files() -> None:
     done = quick("kv_ways", "--collect-only")
     assert done.returncode == 0 and "test_kv_ways.py" in done.stdout, done.stderr
     files = {line.partition("::")[0] for line in done.stdout.splitlines() if "::" in line}
-    assert files == {"test/unit/test_kv_ways.py"}
+    assert files == {"test/unit/kv/test_transfer_paths.py"}
 
 
 def test_a_word_that_no_file_has_is_told() -> None:

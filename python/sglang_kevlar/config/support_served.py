@@ -361,8 +361,8 @@ _TESTS: dict[str, str] = {
     "test/e2e/test_weight_cache.py": "weight_cache_mode weight_cache_socket",
     "test/gpu/test_failover_on_devices.py": "gpu_id_step",
     "test/gpu/test_reform_on_devices.py": "mem_fraction_static",
-    "test/unit/test_scheduler_queue_limit.py": "max_queued_requests",
-    "test/unit/test_upstream_commands.py": "dp_size",
+    "test/unit/worker/test_scheduler_queue_limit.py": "max_queued_requests",
+    "test/unit/upstream/test_upstream_commands.py": "dp_size",
 }
 _TEST_OF = {field: test for test, fields in _TESTS.items() for field in fields.split()}
 

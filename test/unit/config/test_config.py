@@ -1,0 +1,166 @@
+"""Our own flags: what is ours, what is SGLang's, and what is refused."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+import warm
+
+from sglang_kevlar.config import cli
+from sglang_kevlar.config.flag_table import FLAGS
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.config.support_matrix import fields_of
+from sglang_kevlar.upstream.releases import SUPPORTED
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+
+
+def test_flags_of_sglang_pass_through_in_order_and_ours_are_taken_out():
+    args, rest = cli.split_args(
+        [
+            "--model-path",
+            "m",
+            "--worker-groups",
+            "3",
+            "--lora-paths",
+            "a=x",
+            "b=y",
+            "--hang-timeout=5",
+            "--tp-size",
+            "2",
+        ]
+    )
+    assert (args.worker_groups, args.hang_timeout) == (3, 5.0)
+    assert rest == ["--model-path", "m", "--lora-paths", "a=x", "b=y", "--tp-size", "2"]
+
+
+def test_a_switch_takes_no_value():
+    args, rest = cli.split_args(["--allow-chaos", "--worker-groups", "3", "m"])
+    assert args == KevlarArgs(allow_chaos=True, worker_groups=3) and rest == ["m"]
+
+
+def test_defaults_are_those_of_the_protocol():
+    assert cli.split_args([]) == (KevlarArgs(), [])
+
+
+@pytest.mark.parametrize("token", ["--worker-group", "--hang", "--hold", "-w"])
+def test_no_abbreviation_of_ours_swallows_a_flag_of_sglang(token):
+    args, rest = cli.split_args([token, "7"])
+    assert args == KevlarArgs()
+    assert rest == [token, "7"]
+
+
+def test_nothing_behind_a_double_dash_is_ours():
+    assert cli.split_args(["--", "--worker-groups", "9"]) == (KevlarArgs(), ["--", "--worker-groups", "9"])
+
+
+def test_no_flag_of_ours_has_the_name_of_one_of_sglang():
+    for version in SUPPORTED:
+        assert not set(KevlarArgs.__struct_fields__) & fields_of(version)
+
+
+def test_every_setting_has_a_flag_with_help_and_survives_json():
+    args, _ = cli.split_args(["--run-dir", "/tmp/x"])
+    assert msgspec.json.decode(msgspec.json.encode(args), type=KevlarArgs) == args
+    for field in KevlarArgs.__struct_fields__:
+        assert FLAGS[field].help
+
+
+@pytest.mark.parametrize(
+    ("argv", "flag"),
+    [
+        (["--worker-groups", "two"], "--worker-groups"),
+        (["--worker-groups"], "--worker-groups"),
+        (["--worker-groups", "2", "--standby-groups", "2"], "--standby-groups"),
+        (["--standby-groups", "-1"], "--standby-groups"),
+        (["--spare-ranks", "-1"], "--spare-ranks"),
+        (["--spare-ranks", "1", "--reform", "off"], "--spare-ranks"),
+        (["--reform", "maybe"], "--reform"),
+        (["--hold-queue", "-1"], "--hold-queue"),
+        (["--worker-api-key", "key\n"], "--worker-api-key"),
+        (["--stream-keep-alive", "-1"], "--stream-keep-alive"),
+        (["--stream-retention", "0"], "--stream-retention"),
+        (["--stream-retention", "inf"], "--stream-retention"),
+        (["--stream-memory", "0"], "--stream-memory"),
+        (["--stream-memory", "1.5"], "--stream-memory"),
+        (["--hang-timeout", "0"], "--hang-timeout"),
+        (["--hang-timeout", "nan"], "--hang-timeout"),
+        (["--start-timeout", "inf"], "--start-timeout"),
+        (["--error-budget", "0"], "--error-budget"),
+        (["--poison-deaths", "0"], "--poison-deaths"),
+        (["--journal-interval", "0"], "--journal-interval"),
+        (["--restart-backoff", "5", "--restart-backoff-max", "1"], "--restart-backoff-max"),
+        (["--run-dir", ""], "--run-dir"),
+        (["--shadow-transport", "pigeon"], "--shadow-transport"),
+        (["--listen", "nowhere"], "--listen"),
+        (["--listen", "10.0.0.1:1000"], "--listen"),
+        (["--listen", "127.0.0.1:1000", "--cluster-key-file", "/none"], "--cluster-key-file"),
+        (["--lease", "0.1"], "--lease"),
+        (["--worker-urls", "http://a:1,http://b:1"], "--worker-urls"),
+        (["--worker-urls", "http://a:1", "ftp://b:1"], "--worker-urls"),
+        (["--worker-urls", "http://a:1", "a:1/"], "--worker-urls"),
+        (["--worker-urls", "http://me:secret@a:1"], "--worker-urls"),
+        (["--worker-urls", "http://a:123456"], "--worker-urls"),
+        (["--moved-answers", "some"], "--moved-answers"),
+        (["--host-label", "a/b"], "--host-label"),
+        (["--listen", "127.0.0.1:1000", "--worker-groups", "0", "--standby-groups", "1"], "--standby-groups"),
+    ],
+)
+def test_a_bad_value_exits_2_and_names_the_flag(argv, flag, capsys):
+    with pytest.raises(SystemExit) as exit_:
+        cli.split_args(argv)
+    assert exit_.value.code == 2
+    error = capsys.readouterr().err.splitlines()[-1]
+    assert f"argument {flag}:" in error
+
+
+def test_several_urls_follow_one_flag_as_with_sglang_router():
+    argv = ["--worker-urls", "http://a:30000/", " b:30000", "https://[::1]:8000", "--tp-size", "2"]
+    args, rest = cli.split_args(argv)
+    assert args.worker_urls == ("http://a:30000", "http://b:30000", "https://[::1]:8000")
+    assert rest == ["--tp-size", "2"]
+    assert cli.split_args(["--worker-groups", "0", "--worker-urls", "http://a:1"])[0].worker_groups == 0
+
+
+def test_what_is_decided_later_is_what_was_not_given():
+    assert cli.left_open(["--model-path", "m"]) == ["worker_groups", "hold_timeout"]
+    assert cli.left_open(["--worker-groups=2", "--hang-timeout", "5"]) == ["hold_timeout"]
+    assert cli.left_open(["--hold-timeout", "60", "--worker-groups", "1"]) == []
+    assert cli.left_open(["--", "--worker-groups", "1"]) == ["worker_groups", "hold_timeout"]
+
+
+def test_standbys_may_be_all_that_is_said_of_groups():
+    args, _ = cli.split_args(["--standby-groups", "2"])
+    assert (args.worker_groups, args.standby_groups) == (3, 2)
+
+
+def test_all_groups_may_be_on_other_hosts_where_they_can_join():
+    args, _ = cli.split_args(["--worker-groups", "0", "--listen", "[::1]:1000"])
+    assert (args.worker_groups, args.listen) == (0, "[::1]:1000")
+
+
+def test_config_imports_nothing_heavy():
+    command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.config.cli"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang", "zmq"} & set(done.stdout.split())
+
+
+def test_stock_becomes_sglangs_own_server_with_the_remaining_flags(monkeypatch):
+    became = []
+    monkeypatch.setattr(os, "execv", lambda path, argv: became.append(argv))
+    with pytest.raises(SystemExit):  # execv does not return; what follows it here does not matter
+        cli.split_args(["--stock", "--model-path", "m", "--worker-groups", "-1"])
+    assert became == [[sys.executable, "-m", "sglang_kevlar.runtime.stock", "--model-path", "m"]]
+
+
+def test_help_shows_both_ours_and_sglangs(capfd):
+    done = warm.program(PROGRAMS / "print_help.py")
+    assert done.returncode == 0, done.stderr
+    ours, _, theirs = done.stdout.partition("\nSGLang\n")
+    assert "SGLang-Kevlar:" in ours and "--worker-groups" in ours and "--stock" in ours
+    assert "--tensor-parallel-size" in theirs and "--mem-fraction-static" in theirs

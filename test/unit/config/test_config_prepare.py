@@ -1,0 +1,206 @@
+"""launcher.prepare: decided once, for all processes; what cannot work is refused before anything starts."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import pytest
+import warm
+
+from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import checks
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.runtime.launcher import prepare
+from sglang_kevlar.upstream import saved_args
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+CONFIG = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "num_hidden_layers": 2,
+    "vocab_size": 512,
+    "max_position_embeddings": 2048,
+    "torch_dtype": "float32",
+}
+
+LOAD = PROGRAMS / "load_saved_args.py"
+
+
+FORKS = PROGRAMS / "prepare_in_forks.py"
+
+
+class Done(NamedTuple):
+    directory: Path
+    status: int
+    stderr: str
+
+    @property
+    def plan(self) -> LaunchPlan:
+        assert self.status == 0, self.stderr
+        with open(Paths(str(self.directory)).plan, "rb") as file:
+            return msgspec.json.decode(file.read(), type=LaunchPlan)
+
+
+def outcomes(top: Path, cases: dict[str, tuple[list[str], int | None]]) -> dict[str, Done]:
+    """What becomes of each command line of `runtime.launcher.prepare`, on a host with so many GPUs."""
+    calls = []
+    for name, (argv, gpus) in cases.items():
+        (top / name).mkdir()
+        calls.append((str(top / name), ["--run-dir", str(top / name), "--launch-id", "abc", *argv], gpus))
+    forks = warm.program(FORKS, json.dumps(calls))
+    statuses = [int(line) for line in forks.stdout.split()]
+    assert len(statuses) == len(cases), forks.stderr
+    return {
+        name: Done(top / name, status, (top / name / "stderr").read_text())
+        for name, status in zip(cases, statuses, strict=True)
+    }
+
+
+@pytest.fixture(scope="module")
+def done(tmp_path_factory) -> dict[str, Done]:
+    """The outcome of every case, by name."""
+    top = tmp_path_factory.mktemp("prepare")
+    for model, config in (("model", json.dumps(CONFIG)), ("broken", "{"), ("empty", json.dumps(CONFIG))):
+        (top / model).mkdir()
+        (top / model / "config.json").write_text(config)
+    (top / "model/model.safetensors").touch()
+    model = ["--model-path", str(top / "model"), "--device", "cpu"]
+    lora = ["--enable-lora", "--lora-paths", "a=/nowhere/a", "--max-lora-rank", "8", "--lora-target-modules", "q_proj"]
+    exact = ["--enable-deterministic-inference", "--attention-backend", "torch_native"]
+    cases = {
+        "good": [*model, "--tp-size", "2", "--port", "35123", *lora, *exact],
+        "unsupported": [*model, "--grpc-port", "5000", "--encoder-only"],
+        "broken model": ["--model-path", str(top / "broken"), "--device", "cpu"],
+        "no weights": ["--model-path", str(top / "empty"), "--device", "cpu"],
+        "no folder": ["--model-path", "/no/such", "--device", "cpu"],
+        "no name": ["--model-path", "no/such--model", "--device", "cpu"],
+        "unknown flag": ["--model-path", "m", "--no-such-flag"],
+        "divided attention": [*model, "--tp-size", "2", "--attn-dp-size", "2"],
+        "one daemon": [*model, "--tp-size", "2", "--weight-cache-mode", "client", "--weight-cache-socket", "/tmp/s"],
+        "daemons": [*model, "--tp-size", "2", "--weight-cache-mode", "client"],
+    }
+    kevlar = msgspec.json.encode(KevlarArgs(worker_groups=3)).decode()
+    done = outcomes(top, {name: (["--kevlar", kevlar, "--", *argv], None) for name, argv in cases.items()})
+    return done
+
+
+def test_the_record_and_the_plan(done):
+    plan = done["good"].plan
+    assert (plan.tp_size, plan.pp_size, plan.port, plan.launch_id) == (2, 1, 35123, "abc")
+    assert plan.kevlar.worker_groups == 3
+    assert plan.gpu_ids == [[0, 0]] * 3
+    assert (done["good"].directory / "server_args.pickle").stat().st_mode & 0o77 == 0
+
+    loads = [warm.program(LOAD, plan.server_args_file) for _ in range(2)]
+    assert [load.returncode for load in loads] == [0, 0], loads[0].stderr
+    first, second = (load.stdout.splitlines()[-1] for load in loads)
+    assert first == second
+    assert first.endswith("True 64 1") and "('a', '" in first
+
+
+def test_a_file_of_the_model_that_this_user_may_not_read(tmp_path, monkeypatch):
+    def copy(source, to, copyfile=shutil.copyfile):
+        if source.endswith("private"):
+            raise PermissionError
+        copyfile(source, to)
+
+    monkeypatch.setattr(shutil, "copyfile", copy)
+    (tmp_path / "model").mkdir()
+    for name in ("private", "config.json"):
+        (tmp_path / "model" / name).touch()
+    saved_args._copy_small_files(str(tmp_path / "model"), str(tmp_path / "copy"))
+    assert [file.name for file in (tmp_path / "copy").iterdir()] == ["config.json"]
+
+
+@pytest.mark.parametrize(
+    ("case", "said"),
+    [
+        ("unsupported", "--grpc-port 5000:"),
+        ("unsupported", "--encoder-only:"),
+        ("broken model", "error: cannot load the model '"),
+        ("no weights", "/empty: there are no weights in this folder (.safetensors, .bin, .pt)"),
+        # `config.flag_errors` finds most of them before, but not on a host that joins.
+        ("no folder", "error: --model-path /no/such: there is no such folder"),
+        ("no name", "no/such--model is no folder here. The model hub is asked for it."),
+        ("no name", "cannot load the model 'no/such--model', which is no folder here: "),
+        ("divided attention", "--attn-dp-size 2: SGLang has no data-parallel attention for LlamaFor"),
+        ("one daemon", "--weight-cache-socket /tmp/s: is one daemon's"),
+    ],
+)
+def test_what_cannot_work_is_refused_with_the_reason(done, case, said):
+    refused = done[case]
+    assert refused.status == EXIT_CONFIG and said in refused.stderr
+    assert not (refused.directory / "plan.json").exists()
+
+
+def test_a_command_line_that_sglang_cannot_parse_exits_2_in_one_line(done):
+    refused = done["unknown flag"]
+    assert refused.status == 2
+    assert "unrecognized arguments: --no-such-flag" in refused.stderr.splitlines()[-1]
+    assert "usage:" not in refused.stderr
+
+
+def test_ranks_may_each_have_a_daemon_of_their_own(done):
+    assert done["daemons"].status == 0, done["daemons"].stderr
+
+
+def test_tracing_needs_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    checks.tracing(False)
+    with pytest.raises(prepare.LaunchRefusedError, match="pip install"):
+        checks.tracing(True)
+
+
+def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
+    for args in (KevlarArgs(), KevlarArgs(advertise="127.0.0.1")):
+        checks.shadow(args)
+    with pytest.raises(prepare.LaunchRefusedError, match=r"--advertise 10\.0\.0\.1: .*--cluster-key-file"):
+        checks.shadow(KevlarArgs(advertise="10.0.0.1"))
+    file = tmp_path / "key"
+    with pytest.raises(prepare.LaunchRefusedError, match="cannot read the cluster key"):
+        checks.shadow(KevlarArgs(cluster_key_file=str(file)))
+    file.touch(0o600)
+    file.write_text(keys.generate())
+    checks.shadow(KevlarArgs(advertise="10.0.0.1", cluster_key_file=str(file)))
+    monkeypatch.setenv(keys.ENVIRONMENT, file.read_text())
+    checks.shadow(KevlarArgs(advertise="10.0.0.1"))
+
+
+def test_events_that_another_frontend_would_not_make_again() -> None:
+    peers = KevlarArgs(peers="a=127.0.0.1:7000,b=127.0.0.1:7001", frontend_name="a")
+    for size in (0, 1):
+        with pytest.raises(prepare.LaunchRefusedError, match=rf"--batch-notify-size {size}: with --peers"):
+            checks.peers(peers, size)
+        checks.peers(KevlarArgs(), size)
+    checks.peers(peers, 2)
+
+
+def assign(groups, ranks, base=0, step=1, available=8):
+    return prepare.assign_devices(groups, ranks, base=base, step=step, available=available)
+
+
+def test_devices():
+    assert assign(2, 2) == [[0, 1], [2, 3]]
+    assert assign(2, 2, base=4) == [[4, 5], [6, 7]]
+    assert assign(2, 2, step=2) == [[0, 2], [4, 6]]
+    assert assign(3, 1, available=None) == [[0], [0], [0]]
+
+
+def test_too_few_devices_are_refused_with_the_numbers():
+    with pytest.raises(
+        prepare.LaunchRefusedError, match=r"--worker-groups 3 .*needs 12 GPU\(s\).*torch sees 8; one group"
+    ):
+        assign(3, 4)
+    with pytest.raises(prepare.LaunchRefusedError, match=r"needs 32 GPU\(s\), but torch sees 8$"):
+        assign(2, 16)
+    with pytest.raises(prepare.LaunchRefusedError, match=r"up to index 8 .*--base-gpu-id 5.*torch sees 8"):
+        assign(2, 2, base=5)

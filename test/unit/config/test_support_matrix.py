@@ -1,0 +1,214 @@
+"""The support matrix knows every flag, and refuses by name."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from release_lines import only_on
+from sglang_cpu import torchvision_shim
+from sglang_kevlar import recommended
+from sglang_kevlar.config import support_matrix
+from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.start_summary import never_ran
+from sglang_kevlar.config.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
+from sglang_kevlar.config.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
+from sglang_kevlar.runtime.launcher import prepare
+from sglang_kevlar.upstream.releases import SUPPORTED
+
+ROOT = Path(__file__).parents[3]
+#: how the README says the outcomes of `recommended`
+README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
+
+
+@pytest.fixture(scope="module")
+def server_args_class():
+    torchvision_shim.install()
+    from sglang.srt.server_args import ServerArgs
+
+    return ServerArgs
+
+
+@pytest.fixture(scope="module")
+def defaults(server_args_class):
+    return server_args_class(model_path="m")
+
+
+def refusals(defaults, environment=(), **values):
+    return support_matrix.refusals(lambda name: values.get(name, getattr(defaults, name)), dict(environment))
+
+
+def test_every_field_of_the_installed_version_is_known(server_args_class):
+    assert support_matrix.unknown(server_args_class.__struct_fields__) == []
+    assert support_matrix.known_fields() == set(server_args_class.__struct_fields__)
+
+
+def test_an_unknown_flag_is_named():
+    assert support_matrix.unknown(["tp_size", "brand_new"]) == ["brand_new"]
+
+
+def test_a_new_flag_of_a_later_release_is_served_with_a_warning(server_args_class, monkeypatch):
+    server_args = server_args_class(model_path="none", decode_log_interval=7)
+    known = support_matrix.known_fields() - {"decode_log_interval"} | {"dropped_since"}
+    monkeypatch.setattr(support_matrix, "known_fields", lambda: known)
+    with pytest.raises(LaunchRefusedError, match="unknown flag --decode-log-interval"):
+        prepare._check_supported(server_args, None)
+    monkeypatch.setattr(prepare, "is_untested", lambda: True)
+    prepare._check_supported(server_args, None)
+    assert "--decode-log-interval" in never_ran(*prepare._served(server_args))
+
+
+def test_the_tables_name_only_existing_flags_by_their_real_spelling(server_args_class):
+    import argparse
+
+    named = {row.field for row in REFUSED} | {row.field for row in SERVED}
+    assert named <= set().union(*map(support_matrix.fields_of, SUPPORTED))
+    fields = named & support_matrix.known_fields()
+    parser = argparse.ArgumentParser()
+    server_args_class.add_cli_args(parser)
+    spellings = {spelling for action in parser._actions for spelling in action.option_strings}
+    internal = {"forward_pass_metrics_ipc_name", "enable_cp_tp_group_sharing"}
+    assert {support_matrix.option(field) for field in fields - internal} <= spellings
+
+
+def test_a_list_that_is_a_difference_differs_in_what_it_says():
+    older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
+    assert {"attn_dp_size", "enable_watermark"} <= newer - older
+    assert "cuda_graph_tc_compiler" in older - newer
+
+
+def test_what_a_later_version_dropped_is_accepted_there():
+    older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
+    assert {row.field for row in DROPPED} == older - newer
+
+
+def test_a_flag_that_the_installed_version_lacks_is_not_asked_for(monkeypatch):
+    monkeypatch.setattr(support_matrix, "known_fields", lambda: frozenset({"encoder_only"}))
+    asked = []
+    assert support_matrix.refusals(asked.append, {}) == []
+    assert asked == ["encoder_only"]
+
+
+def test_defaults_are_not_refused(defaults):
+    assert refusals(defaults) == []
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "shown"),
+    [
+        ("nnodes", 2, "--nnodes 2:"),
+        ("disaggregation_mode", "prefill", "--disaggregation-mode prefill:"),
+        pytest.param("smg_grpc_mode", True, "--smg-grpc-mode:", marks=only_on("v0_5", "since removed")),
+        ("grpc_port", 5000, "--grpc-port 5000:"),
+        ("ep_join_mode", "scale", "--elastic-ep-join-mode scale:"),
+        ("encoder_only", True, "--encoder-only:"),
+    ],
+)
+def test_refused_by_name_and_with_a_reason(defaults, field, value, shown):
+    [message] = refusals(defaults, **{field: value})
+    assert message.startswith(shown)
+    assert len(message) > len(shown) + 10
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("dp_size", 2),
+        ("ep_size", 2),
+        ("speculative_algorithm", "EAGLE"),
+        ("enable_multimodal", True),
+        ("load_publish_endpoint", "off"),
+        ("load_format", "dummy"),
+        ("device", "cuda"),
+    ],
+)
+def test_served(defaults, field, value):
+    assert refusals(defaults, **{field: value}) == []
+
+
+def test_all_findings_are_reported_at_once(defaults):
+    assert len(refusals(defaults, encoder_only=True, nnodes=2, grpc_port=1)) == 3
+
+
+@pytest.mark.parametrize("name", REFUSED_ENVIRONMENT)
+def test_environment_that_selects_another_server(defaults, name):
+    [message] = refusals(defaults, environment={name: "1"})
+    assert message.startswith(f"{name} in the environment:")
+    assert refusals(defaults, environment={name: "0"}) == []
+
+
+def test_no_flag_is_both_refused_for_every_use_and_served():
+    both = {row.field for row in REFUSED} & {row.field for row in SERVED}
+    # One value of the first is refused, and the other is served on the command line.
+    assert both == {"load_format", "nnodes"}
+
+
+def used(defaults, **values):
+    """Fates by flag."""
+
+    def value(name):
+        return values.get(name, getattr(defaults, name))
+
+    rows = support_matrix.in_use(value, value, lambda name: getattr(defaults, name))
+    return {row.field: row.fate for row in rows}
+
+
+def test_a_plain_launch_uses_nothing_that_needs_a_remark(defaults):
+    assert used(defaults) == {}
+
+
+def test_each_use_of_a_flag_has_its_fate(defaults):
+    flags = {"dcp_size": 8, "enable_return_hidden_states": True, "tp_size": 2, "speculative_algorithm": "DSPARK"}
+    assert used(defaults, **flags) == {
+        "dcp_size": AGAIN, "enable_return_hidden_states": ERROR, "tp_size": EXACTLY, "speculative_algorithm": EXACTLY
+    }  # fmt: skip
+
+
+def test_one_row_applies_to_each_algorithm_of_speculation():
+    rows = [row for row in SERVED if row.field == "speculative_algorithm"]
+    for value, tested in (("EAGLE", 1), ("ngram", 1), ("DFLASH", 0), (None, None)):
+        found = [bool(row.ran) for row in rows if row.applies(value)]
+        assert found == ([] if tested is None else [bool(tested)]), value
+
+
+def test_the_tests_that_rows_name_are_there():
+    named = {row.ran for row in (*SERVED, *KINDS) if row.ran} | set(recommended.RAN.values())
+    assert {name for name in named if not (ROOT / name).is_file()} == set()
+
+
+def test_help_names_each_fate():
+    text = support_matrix.help_text()
+    for said in ("continued exactly", f"{AGAIN}, with --", f"{ERROR}, if a", "refused at the start: --"):
+        assert said in text
+    assert max(map(len, text.splitlines())) <= 100
+
+
+def test_recommended_commands_start_as_the_readme_says():
+    found = recommended.counts()
+    said = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
+    assert len(recommended.commands()) == 43 and found["refused"] <= 4
+    readme = " ".join((ROOT / "README.md").read_text().split())
+    assert all(words in readme for words in said), said
+
+
+def test_the_recommended_commands_of_one_model(capsys):
+    assert recommended.main(["Qwen/qwen3.8-27b"]) == 0
+    *lines, total = capsys.readouterr().out.splitlines()
+    assert lines and all(line.startswith("Qwen3.8-27B (") for line in lines)
+    assert total.startswith(f"{len(lines)} commands: ")
+    assert recommended.main(["no-such-model"]) == 1
+    out, err = capsys.readouterr()
+    assert out == "" and err.startswith("no-such-model: no recommended command") and "Qwen3.8-27B" in err
+
+
+def test_a_recommended_command_is_judged_by_its_model_and_its_flags(monkeypatch):
+    def judged(**flags):
+        return recommended.judge(recommended.Command("m", False, "", flags))
+
+    assert judged() == ("may start, never ran", "its architecture")
+    monkeypatch.setitem(recommended.RAN, "m", "test/e2e/test_architectures.py")
+    assert judged() == ("ran here with a tiny model", "test/e2e/test_architectures.py")
+    assert judged(dcp_size=8) == ("may start, never ran", "--dcp-size")
+    outcome, why = judged(dcp_size=8, grpc_port=5000)
+    assert outcome == "refused" and why.startswith("--grpc-port 5000: ")

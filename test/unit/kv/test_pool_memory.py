@@ -1,0 +1,251 @@
+"""Memory that outlives a rank: what the next one recognises, and what it does not."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from sglang_kevlar.kv.persistent import memory as memory_module
+from sglang_kevlar.kv.persistent.memory import PoolMemory, PoolView, disown
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written
+from sglang_kevlar.runtime.processes import persistent_memory
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+WORDS = 1000
+KEPT = np.arange(WORDS, dtype=np.uint64)
+
+
+@pytest.fixture
+def path(tmp_path):
+    descriptors = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
+    yield f"{tmp_path}/pools/g0.rank0"
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+def open_pieces(path, words=WORDS):
+    memory = PoolMemory(path)
+    return memory, np.frombuffer(memory.take(words * 8, "kv"), np.uint64)
+
+
+def test_another_process_finds_what_a_killed_one_has_left(path):
+    program = PROGRAMS / "fill_pool_and_crash.py"
+    assert subprocess.run([sys.executable, program, path]).returncode == -9
+    memory, found = open_pieces(path)
+    assert memory.recognise("model") and memory.budget == 77
+    assert (found == KEPT).all()
+
+
+@pytest.mark.parametrize(("owner", "words"), [("other model", WORDS), ("model", WORDS - 1)])
+def test_another_owner_or_size_does_not_count_and_neither_does_what_was_there_before(path, owner, words):
+    memory, kept = open_pieces(path)
+    assert not memory.recognise("model")
+    memory.sign("model")
+    kept[:] = KEPT
+    assert not open_pieces(path, words)[0].recognise(owner)
+    # The rank that had asked for something else may have died before it signed, and may have written.
+    assert not open_pieces(path)[0].recognise("model")
+
+
+@pytest.mark.parametrize(("proven", "afresh"), [(True, False), (False, False), (True, True)])
+def test_a_takeover_that_never_served_or_a_fresh_start_gives_everything_back(path, proven, afresh):
+    memory, kept = open_pieces(path)
+    memory.sign("model")
+    kept[:], memory.budget = KEPT, 77
+    memory.prove(False)
+    if proven:
+        memory.prove(True)
+    stays = proven and not afresh
+    memory = PoolMemory(path, afresh)
+    found = np.frombuffer(memory.take(WORDS * 8, "kv"), np.uint64)
+    assert memory.recognise("model") == stays and memory.budget == (77 if stays else 0)
+    assert found.any() == stays
+
+
+def pool_at(path, slots, row_bytes=8, owner="model"):
+    """As a rank leaves it, with its number of slots as KV in each."""
+    memory = PoolMemory(path)
+    piece = np.frombuffer(memory.take(2 * slots * row_bytes, "k and v"), np.uint8)
+    for begin in (slots * row_bytes, 0):  # not in the order in which they lie there
+        memory.add_kv(piece.ctypes.data + begin, slots, row_bytes)
+    memory.take(100, "names")
+    if not memory.recognise(owner):
+        memory.sign(owner)
+        memory.kv[0][:], memory.kv[1][:] = slots % 256, slots % 256 + 1
+    return memory
+
+
+@pytest.fixture
+def other(tmp_path):
+    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g1.rank0"])
+    yield f"{tmp_path}/pools/g1.rank0"
+    os.close(descriptor)
+
+
+def test_another_rank_reads_a_pool_of_any_size(path, other):
+    view = PoolView(other, pool_at(path, 10).description("model"))
+    assert not view.look(), "nobody was there yet"
+    for slots in (20, 200, 5):
+        pool_at(other, slots)
+        assert view.look() and len(view.pieces["names"]) == 100
+        assert [rows.shape for rows in view.kv] == [(slots, 8)] * 2
+        assert [rows.min() for rows in view.kv] == [rows.max() for rows in view.kv] == [slots, slots + 1]
+
+
+@pytest.mark.parametrize("different", [{"row_bytes": 16}, {"owner": "other model"}])
+def test_a_pool_that_does_not_fit_is_not_read(path, other, different):
+    pool_at(other, 10, **different)
+    assert not PoolView(other, pool_at(path, 10).description("model")).look()
+
+
+def test_a_pool_of_another_version_is_not_read(other, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(memory_module, "FORMAT", memory_module.FORMAT + 1)
+        pool_at(other, 10)
+        assert PoolView(other, None).look()
+    assert not PoolView(other, None).look()
+
+
+def test_who_reads_a_pool_outlives_its_end(path, other):
+    memory = pool_at(other, 10_001)
+    view = PoolView(other, pool_at(path, 10).description("model"))
+    assert view.look()
+    kept = view.kv[0]
+    del memory
+    PoolMemory(other, afresh=True)
+    assert not kept.any() and not view.look()
+    os.unlink(other)
+    assert not PoolView(other, pool_at(path, 10).description("model")).look()
+
+
+def test_what_was_left_is_found_by_nobody_after_a_flush(path):
+    disown(path)  # no rank was there so far
+    memory, _ = open_pieces(path)
+    memory.sign("model")
+    view = PoolView(path, None)
+    view.look()
+    assert "kv" in view.pieces
+
+    starting, _ = open_pieces(path)
+    assert starting.recognise("model")
+    disown(path)
+    view.look()
+    assert not starting.is_signed and not view.pieces
+    starting.sign_again()
+    view.look()
+    assert starting.is_signed and "kv" in view.pieces
+
+    disown(path)
+    assert not open_pieces(path)[0].recognise("model")
+
+
+def test_what_a_larger_pool_needed_is_given_back(path):
+    memory, kept = open_pieces(path, 1 << 20)
+    kept[:] = 1
+    memory.sign("model")
+    memory, _ = open_pieces(path)
+    memory.sign("model")
+    assert os.stat(path).st_blocks * 512 < 1 << 20
+
+
+def test_namespaces_are_found_by_their_hashes():
+    memory = bytearray(NAMESPACES_BYTES)
+    namespaces = NamespaceTable(memory)
+    origins = [(None, None), ("adapter", None), ("adapter", "täglich\ud800"), (None, "adapter")]
+    pairs = [Namespace(content, *origin) for content in ("0", "1") for origin in origins]
+    hashes = {namespaces.add(pair): pair for pair in pairs * 2}
+    assert len(hashes) == len(pairs)
+    assert NamespaceTable(memory).read() == hashes
+
+
+def test_more_namespaces_than_there_is_room_for_harm_no_others(caplog):
+    memory = bytearray(NAMESPACES_BYTES)
+    namespaces = NamespaceTable(memory)
+    hashes = [namespaces.add(Namespace("0", None, f"{number:01000000}")) for number in range(20)]
+    assert [record.message for record in caplog.records if "not kept for now" in record.message] != []
+    assert len(caplog.records) == 1
+    assert all(hashes[:4]) and not any(hashes[4:])
+    assert list(NamespaceTable(memory).read()) == hashes[:4]
+    assert namespaces.add(Namespace("0", None, "short")) is not None
+    namespaces.clear()
+    assert namespaces.add(Namespace("0", None, f"{0:01000000}")) is not None and len(NamespaceTable(memory).read()) == 1
+
+
+def test_namespaces_without_pages_make_room_for_new_ones():
+    """However many cache salts come, those of the KV that is there are told."""
+    memory, reader_saw = bytearray(NAMESPACES_BYTES // 512), {}
+    namespaces, reader = NamespaceTable(memory), NamespaceTable(memory)
+    recent = []
+
+    def begun(hashes):
+        return np.array([each in recent for each in hashes])
+
+    for number in range(1500):
+        namespaces.make_room(begun)
+        namespace = Namespace("0", None, f"{number}")
+        recent = [*recent[-99:], namespaces.add(namespace)]
+        reader_saw = reader.read()
+        assert reader_saw[recent[-1]] == namespace
+    assert all(recent) and NamespaceTable(memory).read().keys() >= set(recent)
+    assert len(reader_saw) < 600
+
+
+def test_namespaces_that_have_pages():
+    hashes = PageHashTable(lambda size, _: bytearray(size), 10, 1)
+    before = [bytes([number]) * HASH_BYTES for number in range(1, 4)]
+    for page, namespace in enumerate(before):
+        hashes.keep(Written(namespace, np.array([page]), np.array([[5]])), 0)
+    hashes.forget(np.array([1]))
+    assert hashes.begun([*before, b"x" * HASH_BYTES]).tolist() == [True, False, True, False]
+
+
+def cost(function) -> float:
+    """CPU time of the fastest of five calls."""
+    times = []
+    for _ in range(5):
+        began = time.thread_time()
+        function()
+        times.append(time.thread_time() - began)
+    return min(times)
+
+
+def test_a_search_for_many_hashes_takes_little_longer_than_one_for_few():
+    hashes = PageHashTable(lambda size, _: bytearray(size), 1_000_000, 1)
+    chance = np.random.default_rng(0)
+    hashes._hashes[:] = chance.integers(1, 1 << 63, hashes._hashes.shape)
+    wanted = hashes._hashes[chance.choice(1_000_000, 100_000, replace=False)].copy()
+    assert len(hashes.find(wanted)) == len(wanted)
+    assert cost(lambda: hashes.find(wanted)) < 16 * cost(lambda: hashes.find(wanted[:100]))
+
+
+def test_a_takeover_does_not_look_at_all_pages_for_each_salt():
+    def takeover(salts: int):
+        namespaces = [Namespace("0", None, str(number)).hash for number in range(salts)]
+        hashes = PageHashTable(lambda size, _: bytearray(size), 20_000, 1)
+        parts = np.arange(20_000).reshape(salts, -1)
+        for namespace, part in zip(namespaces, parts, strict=True):
+            hashes.keep(Written(namespace, part, part[:, None]), 0)
+        assert len(list(hashes.paths(namespaces))) == salts
+        return lambda: list(hashes.paths(namespaces))
+
+    assert cost(takeover(20_000)) < 50 * cost(takeover(100))
+
+
+def test_what_follows_a_page_is_found_wherever_that_has_gone():
+    """The page that stood before another one may hold something else, while a third one has the same KV."""
+    hashes = PageHashTable(lambda size, _: bytearray(size), 1000, 1)
+    namespace, draw = b"r" * HASH_BYTES, np.random.default_rng(0)
+    first, second = draw.permutation(np.arange(1, 1000))[:800].reshape(2, -1)
+    for pages in (first, second):
+        hashes.keep(Written(namespace, pages, np.arange(400)[:, None]), 0)
+    hashes.allocate(np.append(first[:100], second[200:]))
+    paths = {path.pages[-1]: path.pages for path in hashes.paths([namespace])}
+    assert paths[first[-1]].tolist() == [*second[:100], *first[100:]]
+    assert sorted(paths) == sorted([first[-1], second[199]])

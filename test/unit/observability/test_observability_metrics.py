@@ -1,0 +1,134 @@
+"""Metrics in prometheus_client's multiprocess mode, each case in processes of its own (it is decided at import)."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+from small_disk import with_small_disk
+
+from sglang_kevlar.observability.metrics import forget_dead_processes
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+
+pytest.importorskip("prometheus_client")
+
+
+def run(steps: list[str], directory: Path | None, front: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
+    env = {key: value for key, value in os.environ.items() if key != "PROMETHEUS_MULTIPROC_DIR"}
+    if directory is not None:
+        env["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
+    command = [*front, sys.executable, PROGRAMS / "metrics_steps.py", *steps]
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
+
+
+def values(steps: list[str], directory: Path) -> dict[str, float]:
+    done = run([*steps, "scrape"], directory)
+    assert done.returncode == 0, done.stderr
+    samples = (line.rsplit(" ", 1) for line in done.stdout.splitlines() if line.startswith("sglang_kevlar"))
+    return {name: float(value) for name, value in samples}
+
+
+def test_every_metric_is_exported(tmp_path: Path) -> None:
+    got = values(["start", "record_every_metric"], tmp_path)
+    expected = {
+        'failovers_total{cause="signal",group="0"}': 1,
+        'redirects_total{group="0"}': 2,
+        'groups_formed_total{group="1",how="reformed"}': 2,
+        'groups_formed_seconds_total{group="1",how="reformed"}': 1.25,
+        'weight_transfers_total{outcome="changed"}': 1,
+        'weight_transfers_total{outcome="done"}': 1,
+        "weight_transfer_bytes_total": 5000,
+        "weight_transfer_seconds_sum": 2,
+        "recomputed_tokens_total": 500,
+        "restored_tokens_total": 70,
+        'shadow_linked{group="1"}': 0,
+        'shadow_lag_tokens{group="1"}': 9,
+        'shadow_lag_seconds{group="1"}': 0.25,
+        'shadow_store_hits{group="1"}': 2,
+        'refused_requests_total{kind="no_group"}': 1,
+        "held_requests": 3,
+        'group_requests{group="0"}': 0,
+        'group_requests{group="1"}': 5,
+        'group_ready{group="0"}': 0,
+        'group_ready{group="1"}': 1,
+        'group_epoch{group="0"}': 4,
+        "detection_seconds_count": 1,
+        'redirect_stall_seconds_bucket{le="0.05"}': 1,
+        "hold_seconds_sum": 1.5,
+    }
+    assert {name: got[f"sglang_kevlar_{name}"] for name in expected} == expected
+
+
+def test_what_can_happen_is_zero_before_it_happens(tmp_path: Path) -> None:
+    """With `increase()` Prometheus sees no event of a counter that appears with it. Group 7 joins, 8 stands by."""
+    (tmp_path / "before").mkdir()
+    before = values(["start", "join_groups"], tmp_path / "before")
+    after = values(["start", "join_groups", "record_events"], tmp_path)
+    changed = {name for name, value in after.items() if before.get(name) != value}
+    assert len(changed) > 10 and {before.get(name) for name in changed} == {0}
+
+
+def test_groups_that_are_known_no_more_have_no_metrics(tmp_path: Path) -> None:
+    """Also after a restart, which finds the counters of the process before."""
+    before = run(["start", "report_load", "scrape"], tmp_path).stdout
+    assert 'sglang:num_queue_reqs{group_name="pod-8",model_name="llama",worker_group="8"} 4.0' in before
+    assert "sglang_kevlar_wanted_groups 3.0" in before
+    after = run(["start", "report_load", "remove_group_8", "scrape"], tmp_path).stdout
+    assert "pod-7" in after and "sglang_kevlar_wanted_groups 2.0" in after
+    restarted = run(["start", "keep_own_groups", "scrape"], tmp_path).stdout
+    assert "wanted_groups" not in restarted, "an autoscaler would read that no group is wanted"
+    for shown in (after, restarted):
+        assert 'group_ready{group="0"}' in shown and 'group="8"' not in shown and "pod-8" not in shown
+
+
+def test_restarted_frontend_keeps_counters_and_forgets_gauges(tmp_path: Path) -> None:
+    # The first process dies as by SIGKILL, with a wall clock an hour ahead: its values carry later timestamps.
+    first = run(["advance_wall_clock", "start", "set_gauges", "record_failover", "crash"], tmp_path)
+    assert first.returncode == 1, first.stderr
+    got = values(["start", "record_failover"], tmp_path)
+    assert got['sglang_kevlar_failovers_total{cause="hang",group="1"}'] == 2
+    assert got["sglang_kevlar_held_requests"] == 0
+    assert got['sglang_kevlar_group_ready{group="1"}'] == 0
+    assert got["sglang_kevlar_detection_seconds_count"] == 2
+
+
+def test_only_gauges_of_dead_processes_are_removed(tmp_path: Path) -> None:
+    dead = subprocess.Popen(["true"])
+    dead.wait()
+    names = {
+        pid: [f"{kind}_{pid}.db" for kind in ("gauge_livesum", "gauge_mostrecent", "counter")]
+        for pid in (dead.pid, os.getpid())
+    }
+    for name in (name for of_pid in names.values() for name in of_pid):
+        (tmp_path / name).write_bytes(b"")
+    forget_dead_processes(str(tmp_path))
+    assert {path.name for path in tmp_path.iterdir()} == {*names[os.getpid()], f"counter_{dead.pid}.db"}
+
+
+def test_without_directory_it_does_not_start() -> None:
+    done = run(["start"], None)
+    assert "RuntimeError: PROMETHEUS_MULTIPROC_DIR is not set" in done.stderr
+
+
+def test_import_before_the_directory_was_set_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LATE_DIRECTORY", str(tmp_path))
+    done = run(["set_directory_after_import", "start"], None)
+    assert "imported before PROMETHEUS_MULTIPROC_DIR" in done.stderr
+
+
+def test_a_full_disk_costs_metrics_and_not_the_process(tmp_path: Path) -> None:
+    """Without room for a new entry in a file, or for a new file. With room, everything has its whole value."""
+    front = with_small_disk(tmp_path, 1024)
+    full = run(["fill_disk", "count", "scrape"], tmp_path, front)
+    assert full.returncode == 0, full.stderr
+    assert 'answers_total{kind="first"} 2.0' in full.stdout and 'kind="2999"' not in full.stdout
+    assert full.stderr.count(f"The disk with {tmp_path} has no room (No space left on device)") == 1
+    again = run(["fill_disk", "count", "free_disk", "count", "scrape"], tmp_path, front)
+    assert again.returncode == 0, again.stderr
+    for sample in ('answers_total{kind="first"} 3.0', 'answers_total{kind="2999"} 2.0', "waits_count 2.0"):
+        assert sample in again.stdout

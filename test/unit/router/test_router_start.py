@@ -1,0 +1,261 @@
+"""What a router learns of the servers behind it before it starts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import warm
+from plain_http import Asked, Write, dead_url, head, plain_http
+from server import free_port
+
+from sglang_kevlar.__main__ import main as sglang_kevlar_command
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unparsed
+from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.external.probe import (
+    FirstWorkerProbe,
+    NotReadyError,
+    ServerInfo,
+    UnusableWorkerError,
+    server_info,
+)
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+
+INFO: ServerInfo = {
+    "model_path": "org/model",
+    "tokenizer_path": "org/model",
+    "served_model_name": "m",
+    "status": "ready",
+    "max_req_input_len": 100,
+    "internal_states": [{}],
+}
+
+
+async def ask(url: str, key: str | None = None) -> ServerInfo:
+    return await server_info(WorkerHttp(url, key))
+
+
+def answering(body: bytes, status: str = "200 OK", path: str = "/server_info") -> Callable[[Asked, Write], Any]:
+    async def answer(asked: Asked, write: Write) -> None:
+        if asked.path != path:
+            await write(head(0, status="404 Not Found"))
+        else:
+            await write(head(len(body), status=status) + body)
+
+    return answer
+
+
+async def nonsense(_: Asked, write: Write) -> None:
+    await write(b"SSH-2.0-OpenSSH\r\n")
+
+
+@pytest.mark.parametrize(
+    ("answer", "problem", "said"),
+    [
+        (answering(b"{}", "401 Unauthorized"), UnusableWorkerError, "wants an API key: --worker-api-key"),
+        (answering(b"", path="/other"), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b"<html>"), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b'{"model": "m"}'), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b"", "503 Busy"), NotReadyError, "status 503"),
+        (nonsense, UnusableWorkerError, "not in HTTP"),
+    ],
+)
+def test_what_is_wrong_with_a_server_is_said(answer: Any, problem: type[Exception], said: str) -> None:
+    async def main() -> None:
+        async with plain_http(answer) as server:
+            with pytest.raises(problem, match=said):
+                await ask(server.url)
+
+    asyncio.run(main())
+
+
+def test_older_servers_answer_under_the_older_name_and_get_their_key() -> None:
+    async def main() -> None:
+        async with plain_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
+            assert await ask(server.url, "k") == INFO
+            assert [asked.headers["authorization"] for asked in server.asked] == ["Bearer k"] * 2
+
+    asyncio.run(main())
+
+
+def test_a_server_without_tls_is_recognized() -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(100)
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        writer.close()
+
+    async def main() -> None:
+        server = await asyncio.start_server(refuse, "127.0.0.1", 0)
+        with pytest.raises(UnusableWorkerError, match="write http://"):
+            await ask(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        server.close()
+
+    asyncio.run(main())
+
+
+def test_a_server_with_tls_is_recognized(tmp_path: Path) -> None:
+    async def main() -> None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*certificate(tmp_path))
+        server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context)
+        at = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(UnusableWorkerError, match="write https://"):
+            await ask(f"http://{at}")
+        with pytest.raises(UnusableWorkerError, match="--ca-cert-paths"):
+            await ask(f"https://{at}")
+        server.close()
+
+    asyncio.run(main())
+
+
+def certificate(directory: Path) -> tuple[str, str]:
+    import subprocess
+
+    paths = str(directory / "cert.pem"), str(directory / "key.pem")
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=localhost"]
+    subprocess.run([*command, "-out", paths[0], "-keyout", paths[1]], check=True, capture_output=True)
+    return paths
+
+
+def test_nobody_there_may_come_later() -> None:
+    with pytest.raises(NotReadyError, match="refused"):
+        asyncio.run(ask(dead_url()))
+
+
+def test_it_waits_for_the_first_server_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    tries = {"a": 0, "b": 0}
+
+    async def later(http: WorkerHttp) -> ServerInfo:
+        tries[http.url] += 1
+        if http.url == "b" or tries["a"] < 3:
+            raise NotReadyError("is not there")
+        return INFO
+
+    with caplog.at_level("INFO"):
+        assert FirstWorkerProbe(["a", "b"], None, later).wait() == {"a": INFO}
+    assert "Waiting for a server of --worker-urls" in caplog.text and "Not there yet: b is not there" in caplog.text
+
+
+def test_it_does_not_wait_where_that_is_no_use() -> None:
+    async def never(_: WorkerHttp) -> ServerInfo:
+        raise UnusableWorkerError("is something else")
+
+    with pytest.raises(UnusableWorkerError, match="a is something else; b is something else"):
+        FirstWorkerProbe(["a", "b"], None, never).wait()
+
+
+# ---- flags
+
+
+def test_help_comes_without_sglang(capsys: pytest.CaptureFixture[str]) -> None:
+    assert sglang_kevlar_command(["router", "--help"]) == 0
+    assert "--worker-urls URL" in capsys.readouterr().out
+
+
+def chosen(info: ServerInfo, *argv: str) -> Any:
+    from sglang_cpu import torchvision_shim
+
+    torchvision_shim.install()
+    from sglang.srt.server_args import ServerArgs
+
+    from sglang_kevlar.router.startup.worker_flags import choose
+
+    return choose(info, argv, ServerArgs)
+
+
+def test_the_frontend_reads_and_answers_as_the_server_does() -> None:
+    info = {**INFO, "reasoning_parser": "qwen3", "context_length": 4096, "incremental_streaming_output": True}
+    info |= {"tp_size": 8, "trust_remote_code": True, "quantization": "fp8", "api_key": "secret"}
+    found = chosen(info, "--port", "1", "--served-model-name", "mine")
+    assert not any((found.unread.all, found.unread.chat, found.unread.tools))
+    overrides = next(flag for flag in found.argv if flag.startswith("--json-model-override-args="))
+    assert json.loads(overrides.partition("=")[2]) == {"quantization_config": None}  # it computes nothing
+    assert {*found.argv} - {overrides} == {
+        *("--model-path=org/model", "--context-length=4096", "--incremental-streaming-output"),
+        *("--reasoning-parser=qwen3", "--port", "1", "--served-model-name", "mine"),
+    }
+
+
+def test_a_folder_that_is_elsewhere_needs_a_copy(tmp_path: Path) -> None:
+    info = {**INFO, "model_path": "/far/model", "tokenizer_path": "/far/model"}
+    assert "--tokenizer-path" in chosen(info).unread.all
+    found = chosen(info, "--tokenizer-path", str(tmp_path))
+    assert not found.unread.all and f"--model-path={tmp_path}" in found.argv
+    here = {**info, "model_path": str(tmp_path), "tokenizer_path": str(tmp_path)}
+    assert chosen(here).argv[0] == f"--model-path={tmp_path}"
+
+
+def test_what_sglang_does_not_know_here_is_named() -> None:
+    info = {**INFO, "chat_template": "/far/new.jinja", "tool_call_parser": "brand-new"}
+    unread = chosen(info).unread
+    assert "--chat-template" in unread.chat and "brand-new" in unread.tools and not unread.all
+    assert "brand-new" in chosen({**INFO, "reasoning_parser": "brand-new"}).unread.chat
+    mine = chosen(info, "--chat-template", "mine.jinja", "--tool-call-parser=qwen").unread
+    assert not mine.chat and not mine.tools
+
+
+def test_servers_without_a_tokenizer_answer_alone() -> None:
+    found = chosen({**INFO, "skip_tokenizer_init": True})
+    assert "--skip-tokenizer-init" in found.unread.all and "--skip-tokenizer-init" not in found.argv
+
+
+def test_servers_that_differ() -> None:
+    from sglang_kevlar.router.startup.worker_flags import differences
+
+    other = {**INFO, "model_path": "/models/model", "tool_call_parser": "qwen"}
+    (warning,) = differences({"http://a": INFO, "http://b": other})
+    assert "--tool-call-parser" in warning and "http://b" in warning
+    with pytest.raises(UnusableWorkerError, match="http://a serves org/model, and http://b serves x"):
+        differences({"http://a": INFO, "http://b": {**INFO, "model_path": "x", "served_model_name": "x"}})
+
+
+# ---- the plan
+
+PREPARE = PROGRAMS / "run_prepare.py"
+
+
+def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str, LaunchPlan | None]:
+    """Status, log and plan of a router in front of a server that gives this answer."""
+
+    async def main() -> tuple[int | None, str]:
+        async with plain_http(answer) as server:
+            kevlar = msgspec.json.encode(KevlarArgs(worker_groups=0, worker_urls=(server.url,))).decode()
+            own = ["--run-dir", str(directory), "--launch-id", "t", "--kevlar", kevlar]
+            argv = [*own, "--", "--device", "cpu", "--port", str(free_port()), *flags]
+            done = await asyncio.to_thread(warm.program, PREPARE, *argv)
+            return done.returncode, done.stderr
+
+    status, log = asyncio.run(main())
+    plan = directory / "plan.json"
+    return status, log, msgspec.json.decode(plan.read_bytes(), type=LaunchPlan) if plan.exists() else None
+
+
+def test_a_router_reads_the_model_of_its_servers(models: Path, tmp_path: Path) -> None:
+    path = str(models / "llama-f32")
+    info = {**INFO, "model_path": path, "tokenizer_path": path}
+    status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
+    assert status == 0 and plan is not None, log
+    assert plan.unread == Unparsed()
+    assert plan.init_info == {"status": "ready", "max_req_input_len": 100, "max_req_len": 106}
+
+
+def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> None:
+    model = tmp_path / "model"
+    model.mkdir()
+    (model / "config.json").write_text('{"model_type": "brand_new", "architectures": ["BrandNew"]}')
+    info = {**INFO, "model_path": str(model), "tokenizer_path": str(model)}
+    status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
+    assert status == 0 and plan is not None, log
+    assert "brand_new" in plan.unread.all and "All requests go to a server as they are" in log
+
+
+def test_a_router_ends_where_waiting_is_no_use(tmp_path: Path) -> None:
+    status, log, _ = prepared(tmp_path, answering(b"<html>"))
+    assert status == EXIT_CONFIG and "not as a server of SGLang" in log

@@ -1,0 +1,124 @@
+"""Heartbeat pages, with a writer in another process."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from supervised_group import first_free_file
+
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
+from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+
+
+def read(reader: HeartbeatReader) -> Heartbeat:
+    beat = reader.read()
+    assert beat is not None
+    return beat
+
+
+def test_no_page_is_no_heartbeat(tmp_path: Path) -> None:
+    reader = HeartbeatReader(str(tmp_path / "page"))
+    assert reader.read() is None
+    writer = HeartbeatWriter(str(tmp_path / "page"))
+    assert read(reader).phase is Phase.STARTING
+    del writer
+    assert read(reader).phase is Phase.STARTING
+    assert HeartbeatReader(str(tmp_path / "page")).read() is None
+
+
+def test_phases_tokens_and_times(tmp_path: Path) -> None:
+    writer = HeartbeatWriter(str(tmp_path / "page"))
+    reader = HeartbeatReader(str(tmp_path / "page"))
+    before = time.monotonic_ns()
+    writer.forward(512)
+    beat = read(reader)
+    assert (beat.phase, beat.tokens, beat.steps) == (Phase.FORWARD, 512, 1)
+    assert before <= beat.phase_start_ns == beat.beat_ns <= time.monotonic_ns()
+    writer.forward(3)
+    assert (read(reader).tokens, read(reader).steps) == (3, 2)
+    assert read(reader).phase_start_ns > beat.phase_start_ns
+    writer.control()
+    assert (read(reader).phase, read(reader).tokens) == (Phase.CONTROL, 0)
+    writer.detokenize(7)
+    assert (read(reader).phase, read(reader).tokens) == (Phase.DETOKENIZE, 7)
+    writer.wait()
+    assert (read(reader).phase, read(reader).tokens) == (Phase.WAITING, 0)
+
+
+def test_idle_keeps_its_start_and_renews_its_beat(tmp_path: Path) -> None:
+    writer = HeartbeatWriter(str(tmp_path / "page"))
+    reader = HeartbeatReader(str(tmp_path / "page"))
+    writer.idle()
+    first = read(reader)
+    time.sleep(0.01)
+    writer.idle()
+    second = read(reader)
+    assert second.phase_start_ns == first.phase_start_ns and second.beat_ns > first.beat_ns
+    assert second.steps == first.steps == 0
+    assert second.since_ns == second.beat_ns
+
+
+def test_page_lies_in_memory_that_nobody_can_delete(tmp_path: Path) -> None:
+    """Not on the disk, and without a name in /dev/shm, where systemd deletes all files of a user who logs out."""
+    path = tmp_path / "page"
+    writer = HeartbeatWriter(str(path))
+    assert path.stat().st_nlink == 0
+    writer = HeartbeatWriter(str(path))  # in the place of the first one
+    writer.forward(5)
+    assert read(HeartbeatReader(str(path))).tokens == 5
+
+
+def test_who_can_open_no_more_files_reads_the_page_later(tmp_path: Path) -> None:
+    """The launcher watches loops, and must not end because of that."""
+    page = str(tmp_path / "page")
+    writer, reader = HeartbeatWriter(page), HeartbeatReader(page)
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (first_free_file(os.getpid()), limit[1]))
+    try:
+        assert reader.read() is None
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limit)
+    assert reader.read() is not None
+    del writer
+
+
+WRITER = PROGRAMS / "write_heartbeats.py"
+
+
+def test_reader_never_sees_half_a_write(tmp_path: Path) -> None:
+    page = str(tmp_path / "page")
+    process = subprocess.Popen([sys.executable, WRITER, page])
+    try:
+        reader = HeartbeatReader(page)
+        while reader.read() is None:
+            time.sleep(0.01)
+        last = 0
+        seen = set()
+        until = time.monotonic() + 2
+        while time.monotonic() < until:
+            beat = read(reader)
+            assert beat.tokens == beat.steps and beat.phase_start_ns == beat.beat_ns
+            assert beat.steps >= last
+            last = beat.steps
+            seen.add(last)
+        assert len(seen) > 5
+        # Stopped anywhere, also in the middle of a write: what was said before still counts.
+        for _ in range(20):
+            process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+            beat = read(reader)
+            assert beat.tokens == beat.steps >= last
+            assert read(reader) == beat
+            process.send_signal(signal.SIGCONT)
+            time.sleep(0.005)
+    finally:
+        process.kill()
+        process.wait()

@@ -1,0 +1,553 @@
+"""The launcher with light children: real processes, real signals, nothing left behind."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import psutil
+import pytest
+import warm
+from programs import behaviors, child_behaviors
+from small_disk import with_small_disk
+from supervised_group import alive, first_free_file
+
+from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan
+from sglang_kevlar.core.backoff import Backoff
+from waiting import eventually
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+LAUNCHER = PROGRAMS / "launcher_with_fake_children.py"
+
+
+def plan_json(groups: int, host: str = "", port: int = 0, frontends: int = 1) -> str:
+    """The plan that a preparation writes for so many groups."""
+    kevlar, what = KevlarArgs(worker_groups=groups, keep_kv="off"), {"version": 1, "upstream": "", "launch_id": ""}
+    size = {"tp_size": 1, "pp_size": 1, "gpu_ids": [], "frontends": frontends}
+    plan = LaunchPlan(**what, **size, kevlar=kevlar, host=host, port=port, server_args_file="")
+    return msgspec.json.encode(plan).decode()
+
+
+class Server:
+    """A launcher under test."""
+
+    def __init__(self, scripts: Path, base: Path) -> None:
+        self.scripts = scripts
+        self.base = base
+        self.settings: dict[str, object] = {"worker_groups": 2, "restart_backoff": 0.05, "restart_backoff_max": 0.2}
+        self.process: Any = None
+        #: when the launcher starts the next frontend
+        self.next_after = 1000.0
+        self.behave("prepare", child_behaviors.write_plan, plan_json(groups=2))
+        self.behave("supervisor", child_behaviors.supervise)
+        self.behave("frontend", child_behaviors.serve)
+
+    def behave(self, role: str, behavior: behaviors.Behavior, *arguments: object) -> None:
+        behaviors.assign(self.scripts, role, behavior, *arguments)
+
+    def start(
+        self,
+        command: list[str] | None = None,
+        pass_fds: tuple[int, ...] = (),
+        stderr: int | None = None,
+        **internal: object,
+    ) -> None:
+        encoded = [msgspec.json.encode(what).decode() for what in (self.settings, internal)]
+        arguments = [LAUNCHER, str(self.scripts), *encoded]
+        search = os.pathsep.join([str(PROGRAMS), os.environ.get("PYTHONPATH", "")])
+        environment = {**os.environ, "TMPDIR": str(self.base), "PYTHONPATH": search}
+        environment["NEXT_AFTER"] = str(self.next_after)
+        with (self.scripts / "stderr").open("wb") as errors:
+            if command is None and not pass_fds:
+                log = errors.fileno() if stderr is None else stderr
+                self.process = warm.start_python(
+                    *arguments, env=environment, stdout=log, stderr=log, imported=warm.Imported.SUPERVISION
+                )
+                return
+            self.process = subprocess.Popen(
+                [*(command or []), sys.executable, *arguments],
+                env=environment,
+                stderr=errors,
+                pass_fds=pass_fds,
+                start_new_session=True,
+            )
+
+    def started(self, role: str) -> list[int]:
+        """pids of all starts of ``role``: prepare, frontend, supervisor0, ..."""
+        if not (self.scripts / "log").exists():
+            return []
+        lines = (self.scripts / "log").read_text().splitlines()
+        return [int(line.split()[1]) for line in lines if line.split()[0] == role]
+
+    def wait_started(self, role: str, times: int = 1) -> int:
+        eventually(lambda: len(self.started(role)) >= times)
+        return self.started(role)[times - 1]
+
+    def up(self) -> None:
+        for role in ("frontend", "supervisor0", "supervisor1"):
+            self.wait_started(role)
+        eventually(lambda: len(self.started("helper")) == 2)
+        time.sleep(0.2)
+
+    def everyone(self) -> list[int]:
+        return [int(line.split()[1]) for line in (self.scripts / "log").read_text().splitlines()]
+
+    def wait(self) -> int:
+        return self.process.wait(30)
+
+    def stderr(self) -> str:
+        return (self.scripts / "stderr").read_text()
+
+    def assert_nothing_left(self) -> None:
+        eventually(lambda: not any(alive(pid) for pid in self.everyone()))
+        eventually(lambda: list(self.base.glob("kevlar-*")) == [])
+        eventually(lambda: not any("_x.shm" in name for name in os.listdir("/dev/shm")))
+        eventually(lambda: not processes_naming(str(self.base)))
+
+
+def processes_naming(text: str) -> list[str]:
+    """Command lines (the janitor's, for one) that contain ``text``."""
+    found = []
+    for entry in Path("/proc").iterdir():
+        try:
+            command = (entry / "cmdline").read_bytes().decode(errors="replace") if entry.name.isdecimal() else ""
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+        if text in command:
+            found.append(command)
+    return found
+
+
+@pytest.fixture
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    server = Server(tmp_path_factory.mktemp("scripts"), tmp_path_factory.mktemp("t"))
+    yield server
+    if server.process is not None and server.process.poll() is None:
+        server.process.kill()
+        server.process.wait()
+    server.assert_nothing_left()
+
+
+@pytest.fixture
+def other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A second launcher. It ends before the first one is looked at, also when the test fails."""
+    other = Server(tmp_path_factory.mktemp("scripts"), tmp_path_factory.mktemp("t"))
+    yield other
+    if other.process is not None and other.process.poll() is None:
+        other.process.kill()
+        other.process.wait()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_ends_everything(server: Server, number: int) -> None:
+    server.start()
+    server.up()
+    server.process.send_signal(number)
+    assert server.wait() == 0
+    # All gone when it returns, not some time later.
+    assert not any(alive(pid) for pid in server.everyone())
+    assert list(server.base.glob("kevlar-*")) == []
+
+
+def test_signals_that_operators_send_by_habit_end_nothing(server: Server) -> None:
+    server.start()
+    server.up()
+    children = psutil.Process(server.process.pid).children(recursive=True)
+    for number in (signal.SIGHUP, signal.SIGUSR1):
+        for each in (server.process, *children):  # as "systemctl kill -s HUP" does
+            each.send_signal(number)
+    server.process.send_signal(signal.SIGUSR2)
+    eventually(lambda: all(f"{name} is ignored" in server.stderr() for name in ("SIGHUP", "SIGUSR1", "SIGUSR2")))
+    assert len(children) == 6 and all(alive(child.pid) for child in children)
+    assert "shutting down" not in server.stderr()
+
+
+def test_a_frontend_never_waits_for_who_reads_its_log(server: Server) -> None:
+    server.behave("frontend", child_behaviors.flood_log)
+
+    def written() -> int:
+        path = server.scripts / "written"
+        return int(path.read_text() or 0) if path.exists() else 0
+
+    reader, writer = os.pipe()
+    with open(reader, "rb") as log:
+        server.start(stderr=writer)
+        os.close(writer)
+        eventually(lambda: written() > 10_000)  # ten times what pipes and memory take
+        read = b""
+        while b"lines of this log were lost" not in read[-10_000:]:
+            read += os.read(log.fileno(), 1 << 16)
+        server.process.terminate()
+        while os.read(log.fileno(), 1 << 16):
+            pass
+    assert server.wait() == 0
+
+
+def test_silence_at_the_start_is_announced(server: Server) -> None:
+    server.behave("prepare", child_behaviors.write_plan_after_go, plan_json(groups=1))
+    server.behave("supervisor", child_behaviors.hang)
+    server.start()
+    eventually(lambda: "SGLang's code is loaded to check the flags" in server.stderr())
+    eventually(lambda: "s: the check of the flags and the model's configuration" in server.stderr())
+    assert "processes start" not in server.stderr()
+    (server.scripts / "go").touch()
+    eventually(lambda: "the server's processes start" in server.stderr())
+    eventually(lambda: "s: worker group 0\n" in server.stderr())
+
+
+def test_a_start_that_is_over_is_not_announced(server: Server) -> None:
+    def silent() -> bool:
+        said = server.stderr()
+        time.sleep(0.8)
+        return server.stderr() == said
+
+    server.start()
+    server.up()
+    eventually(silent)
+
+
+def test_groups_serve_while_the_frontend_drains(server: Server) -> None:
+    server.behave("frontend", child_behaviors.drain_on_sigterm)
+    server.start()
+    server.up()
+    server.process.terminate()
+    assert server.wait() == 3  # the frontend's own status
+    assert (server.scripts / "alive").read_text() == "True"
+
+
+def test_second_signal_ends_at_once(server: Server) -> None:
+    server.behave("frontend", child_behaviors.hang_and_ignore_sigterm)
+    server.start()
+    server.up()
+    server.process.terminate()
+    eventually(lambda: "shutting down" in server.stderr())
+    server.process.terminate()
+    server.wait()
+    assert not any(alive(pid) for pid in server.everyone())
+
+
+def test_sigkill_of_the_launcher_leaves_nothing(server: Server) -> None:
+    server.start()
+    server.up()
+    server.process.kill()
+    server.process.wait()
+    server.assert_nothing_left()
+
+
+def test_sigkill_during_preparation_leaves_nothing(server: Server) -> None:
+    server.behave("prepare", child_behaviors.hang)
+    server.start()
+    server.wait_started("prepare")
+    server.process.kill()
+    server.process.wait()
+    server.assert_nothing_left()
+
+
+def test_signal_during_preparation(server: Server) -> None:
+    server.behave("prepare", child_behaviors.hang)
+    server.start()
+    server.wait_started("prepare")
+    time.sleep(0.2)
+    server.process.send_signal(signal.SIGINT)
+    assert server.wait() == 0
+    assert server.started("frontend") == []
+
+
+@pytest.mark.parametrize("groups", [1, 3])
+def test_the_preparation_decides_how_many_groups_there_are(server: Server, groups: int) -> None:
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=groups))
+    server.behave("supervisor", child_behaviors.record_group_count_and_supervise)
+    server.start()
+    server.wait_started(f"supervisor{groups - 1}")
+    eventually(lambda: len(server.started("helper")) == groups)
+    assert server.started(f"supervisor{groups}") == []
+    assert (server.scripts / "groups").read_text() == str(groups)
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+@pytest.mark.parametrize("status", [2, EXIT_CONFIG])
+def test_refused_launch_starts_nothing(server: Server, status: int) -> None:
+    server.behave("prepare", child_behaviors.exit_with, status)
+    server.start()
+    assert server.wait() == status
+    assert server.started("supervisor0") == []
+
+
+def test_a_port_is_the_server_s_until_it_is_told_to_end(server: Server, other: Server) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    for each in (server, other):
+        each.behave("prepare", child_behaviors.write_plan, plan_json(1, "127.0.0.1", port))
+    server.behave("frontend", child_behaviors.serve_and_ignore_sigterm)
+    server.start()
+    server.wait_started("frontend")
+    other.start()
+    assert other.wait() == EXIT_CONFIG and other.started("frontend") == other.started("supervisor0") == []
+    assert f"--port {port}: cannot listen on 127.0.0.1: another server" in other.stderr()
+    other.start(groups_only=True)  # which listens nowhere
+    other.wait_started("supervisor0")
+    other.process.terminate()
+    assert other.wait() == 0
+    server.process.terminate()  # its frontend still finishes requests
+    eventually(lambda: "shutting down" in server.stderr())
+    other.start()
+    other.wait_started("frontend")
+    other.process.terminate()
+    assert other.wait() == 0 and server.process.poll() is None
+
+
+def test_the_launcher_sleeps_during_preparation(server: Server) -> None:
+    server.behave("prepare", child_behaviors.hang)
+    server.start()
+    server.wait_started("prepare")
+    launcher = psutil.Process(server.process.pid)
+    before = sum(launcher.cpu_times()[:2])
+    time.sleep(1)
+    assert sum(launcher.cpu_times()[:2]) - before < 0.2
+    server.process.terminate()
+    server.wait()
+
+
+@pytest.mark.parametrize("role", ["frontend", "supervisor1"])
+def test_dead_child_is_replaced_and_the_others_stay(server: Server, role: str) -> None:
+    server.start()
+    server.up()
+    others = [server.started(other)[0] for other in ("frontend", "supervisor0", "supervisor1") if other != role]
+    for times in (1, 2):
+        os.kill(server.started(role)[-1], signal.SIGKILL)
+        server.wait_started(role, times + 1)
+    assert all(alive(pid) for pid in others)
+    eventually(lambda: server.stderr().count("killed by SIGKILL") == 2)
+
+
+def test_the_next_frontend_waits_and_serves_at_once(server: Server) -> None:
+    server.settings["restart_backoff"] = server.settings["restart_backoff_max"] = 1000
+    server.next_after = 0.1
+    server.behave("frontend", child_behaviors.serve_after_promotion)
+    server.start()
+    server.up()
+    for times in (1, 2):
+        waiting = server.wait_started("frontend", times + 1)
+        assert len(server.started("turn")) == times - 1
+        os.kill(server.started("frontend")[-2], signal.SIGKILL)
+        assert server.wait_started("turn", times) == waiting
+    last = server.wait_started("frontend", 4)
+    os.kill(last, signal.SIGKILL)  # one that only waits is missed by nobody
+    eventually(lambda: not alive(last))
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+def test_with_several_frontends_none_waits(server: Server) -> None:
+    server.next_after = 0.0
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
+    server.behave("frontend1", child_behaviors.serve)
+    server.start()
+    server.up()
+    assert len(server.started("frontend")) == 1
+
+
+def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> None:
+    server.settings["hang_timeout"] = 2.0
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
+    for name in ("frontend", "frontend1"):
+        server.behave(name, child_behaviors.serve_with_heartbeats)
+    server.start()
+    server.up()
+    stopped, other = server.wait_started("frontend1"), server.started("frontend")
+    time.sleep(3)
+    assert server.started("frontend1") == [stopped]
+    os.kill(stopped, signal.SIGSTOP)
+    server.wait_started("frontend1", 2)
+    assert not alive(stopped) and "frontend1" in server.stderr() and "hangs" in server.stderr()
+    assert server.started("frontend") == other and len(server.started("supervisor0")) == 1
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+def test_supervisor_that_hangs_on_a_later_host_of_a_group_is_replaced(server: Server) -> None:
+    server.behave("prepare", child_behaviors.write_plan, plan_json(groups=1))
+    server.behave("supervisor", child_behaviors.serve_with_heartbeats)
+    server.start(groups_only=True, follows=True)
+    stopped = server.wait_started("supervisor0")
+    time.sleep(3)
+    assert server.started("supervisor0") == [stopped]
+    os.kill(stopped, signal.SIGSTOP)
+    server.wait_started("supervisor0", 2)
+    assert not alive(stopped)
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+@pytest.mark.parametrize("full", ["disk", "files"])
+def test_a_dead_child_on_a_machine_that_is_full_does_not_end_the_server(server: Server, full: str) -> None:
+    """Neither the log nor the run directory has room, or no process can be started. That passes."""
+    server.start()
+    server.up()
+    pid = server.process.pid
+    what, left = (resource.RLIMIT_FSIZE, 0) if full == "disk" else (resource.RLIMIT_NOFILE, first_free_file(pid))
+    limit = resource.prlimit(pid, what)
+    resource.prlimit(pid, what, (left, limit[1]))
+    os.kill(server.started("supervisor1")[0], signal.SIGKILL)
+    time.sleep(1)
+    assert server.process.poll() is None
+    assert alive(server.started("frontend")[0]) and alive(server.started("supervisor0")[0])
+    resource.prlimit(pid, what, limit)
+    server.wait_started("supervisor1", 2)
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+def test_a_full_disk_is_named_before_a_process_dies(server: Server) -> None:
+    """Not again and again, and not the run directory, which has room."""
+    server.start(command=with_small_disk("/dev/shm", 64))
+    server.up()
+    eventually(lambda: "/dev/shm is full: a process that dies may not start again" in server.stderr())
+    time.sleep(2)
+    assert server.stderr().count(" is full") == 1
+
+
+@pytest.mark.parametrize("role", ["supervisor0", "frontend", "janitor"])
+def test_child_in_a_stopped_state_is_ended_too(server: Server, role: str) -> None:
+    server.start()
+    server.up()
+    children = psutil.Process(server.process.pid).children()
+    (janitor,) = [child.pid for child in children if "sglang_kevlar.runtime.launcher.janitor" in child.cmdline()]
+    os.kill(janitor if role == "janitor" else server.started(role)[0], signal.SIGSTOP)
+    server.process.terminate()
+    assert server.wait() == 0
+
+
+def test_first_start_that_fails_ends_the_server_with_its_cause(server: Server) -> None:
+    server.behave("supervisor", child_behaviors.fail_to_start_group)
+    server.start()
+    assert server.wait() == 1
+    assert "failed to start: no weights for group" in server.stderr()
+    assert all(len(server.started(role)) <= 1 for role in ("supervisor0", "supervisor1"))
+
+
+def test_failed_start_beside_a_ready_group_is_tried_again(server: Server) -> None:
+    server.behave("supervisor", child_behaviors.fail_late_in_group, 1)
+    server.start()
+    server.wait_started("supervisor1", times=2)
+    assert server.process.poll() is None
+
+
+def test_a_frontend_that_cannot_start_ends_the_server_with_its_cause(server: Server) -> None:
+    server.behave("frontend", child_behaviors.fail_to_start_frontend, "OSError: no template")
+    server.start()
+    assert server.wait() == 1
+    assert "frontend exited with status 1 before it was ready" in server.stderr()
+    assert server.stderr().rstrip().endswith("OSError: no template")
+    assert len(server.started("frontend")) == 1
+
+
+def test_a_frontend_that_has_served_is_tried_again_whatever_happens(server: Server) -> None:
+    server.start()
+    server.up()
+    server.behave("frontend", child_behaviors.exit_with, 1)
+    os.kill(server.started("frontend")[0], signal.SIGKILL)
+    server.wait_started("frontend", 4)
+    delays = [line.split("next start in ")[1] for line in server.stderr().splitlines() if "next start" in line]
+    assert delays[:3] == ["0.05 s", "0.1 s", "0.2 s"]
+
+
+def test_configuration_error_of_a_child_ends_the_server(server: Server) -> None:
+    server.behave("frontend", child_behaviors.exit_with, EXIT_CONFIG, 1)
+    server.start()
+    assert server.wait() == EXIT_CONFIG
+    assert "frontend cannot work with this configuration" in server.stderr()
+
+
+def test_groups_only_for_an_engine(server: Server) -> None:
+    """The engine is the frontend: told about the progress, and the groups end with it."""
+    reader, writer = os.pipe()
+    engine = subprocess.Popen(["sleep", "1000"])
+    server.start(pass_fds=(writer,), groups_only=True, owner_pid=engine.pid, status_fd=writer)
+    os.close(writer)
+    with os.fdopen(reader) as messages:
+        prepared = msgspec.json.decode(messages.readline())
+        assert prepared["status"] == "prepared"
+        assert (Path(prepared["run_dir"]).parent, prepared["run_dir"][-8:]) == (server.base, prepared["launch_id"])
+        assert msgspec.json.decode(messages.readline()) == {"status": "ready"}
+        eventually(lambda: len(server.started("helper")) == 2)
+        assert server.started("frontend") == []
+        engine.kill()
+        engine.wait()
+        server.wait()
+    assert "SGLang's code" not in server.stderr(), "an offline engine says nothing of its own"
+
+
+def test_run_directory_of_the_operator(server: Server) -> None:
+    server.settings["run_dir"] = str(server.base / "mine")
+    server.start()
+    server.up()
+    second = Server(server.scripts, server.base)
+    assert (server.base / "mine" / "lock").exists()
+    server.process.kill()
+    second.settings["run_dir"] = str(server.base / "mine")
+    second.start()  # while the janitor cleans up
+    second.wait_started("frontend", times=2)
+    second.process.terminate()
+    assert second.wait() == 0
+    assert not (server.base / "mine").exists()
+
+
+def test_version_names_both() -> None:
+    result = subprocess.run(
+        [sys.executable, "-m", "sglang_kevlar.launch_server", "--version"],
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+    )
+    assert result.stdout.startswith("sglang-kevlar ") and "(sglang " in result.stdout
+
+
+def test_launcher_and_supervisor_stay_light() -> None:
+    command = [
+        sys.executable,
+        PROGRAMS / "print_imported_modules.py",
+        "sglang_kevlar.runtime.launcher.main",
+        "sglang_kevlar.runtime.supervisor.main",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
+    assert not {"torch", "sglang", "transformers"} & set(done.stdout.split())
+
+
+def test_default_settings_are_valid_for_the_backoff() -> None:
+    kevlar = KevlarArgs()
+    Backoff(kevlar.restart_backoff, kevlar.restart_backoff_max)
+
+
+def test_backoff_doubles_up_to_the_cap_and_resets_after_health() -> None:
+    backoff = Backoff(0.5, 3.0, healthy_after=10.0)
+    assert [backoff.failed(healthy_for) for healthy_for in (0, 1, 9, 0, 0)] == [0.5, 1.0, 2.0, 3.0, 3.0]
+    assert [backoff.failed(healthy_for) for healthy_for in (10, 0)] == [0.5, 1.0]
+
+
+def test_backoff_without_delay_stays_without() -> None:
+    backoff = Backoff(0.0, 0.0)
+    assert [backoff.failed(0) for _ in range(3)] == [0, 0, 0]
+    with pytest.raises(ValueError):
+        Backoff(2.0, 1.0)
+
+
+def test_the_copy_of_the_log_goes_on_when_nobody_reads_the_log(tmp_path: Path) -> None:
+    program = PROGRAMS / "copy_log_lines.py"
+    reader, writer = os.pipe()
+    os.close(reader)
+    subprocess.run([sys.executable, program, tmp_path / "logs"], stdout=writer, check=True, timeout=60)
+    os.close(writer)
+    (file,) = (tmp_path / "logs").iterdir()
+    assert file.read_text() == "line\n" * 3

@@ -1,0 +1,35 @@
+"""SIGHUP is sent by habit, and also tells that a terminal was closed."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import termios
+from pathlib import Path
+
+import pytest
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+WAITS = PROGRAMS / "idle_launcher.py"
+
+
+def test_a_launcher_ends_with_its_terminal_and_not_before() -> None:
+    ours, theirs = os.openpty()
+    launcher = subprocess.Popen(
+        [sys.executable, WAITS],
+        stdin=theirs,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+    )
+    os.close(theirs)
+    with launcher.stdout:
+        assert launcher.stdout.readline() == b"up\n"
+    launcher.send_signal(signal.SIGHUP)
+    with pytest.raises(subprocess.TimeoutExpired):
+        launcher.wait(0.3)
+    os.close(ours)
+    assert launcher.wait(20) == 0

@@ -1,0 +1,172 @@
+"""A frontend that ends lets its answers end, tells those that take too long, and leaves the others to its peers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+from actor_world import World
+from actor_world import play as play_actor
+from cluster_world import eventually
+from peer_nodes import Events, Node, play
+from plain_http import CHUNKED, chunk, plain_http
+from test_relay import frontend
+
+from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.server import connections, graceful_shutdown
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
+from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.streams.resumable.progress import Progress, Recorded
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
+
+
+def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(w: World) -> None:
+        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
+        await w.ready(0)
+        w.submit("short"), w.submit("long")
+        began = w.loop.time()
+        running = w.actor.requests.in_flight
+        last = GracefulShutdown(w.actor, ResumableStreams(60, 1 << 20), [], lambda: len(running), 60.0)
+        waiting = asyncio.ensure_future(last.end())
+        await w.output(0, (w.wire("short"), [1], "x", {"type": "length"}))
+        await waiting
+        assert w.refusals() == {"long": "shutdown"}
+        assert "shut down" in (said := w.aborted[-1].finished_reason["message"]) and "ask again" in said
+        assert 60 <= w.loop.time() - began < 62
+
+    play_actor(script)
+
+
+def test_a_new_request_gets_503_and_is_told_to_come_again() -> None:
+    outcome = RequestOutcome()
+    graceful_shutdown.refuse_while_ending(False, outcome)
+    assert outcome.failure is None
+    with pytest.raises(InvalidRequestError, match="shutting down"):
+        graceful_shutdown.refuse_while_ending(True, outcome)
+    assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
+
+
+def test_the_last_request_of_an_older_connection_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "is_late", lambda: False)
+    outcome = RequestOutcome()
+    graceful_shutdown.refuse_while_ending(True, outcome)
+    assert outcome.failure is None
+
+
+def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(w: World) -> None:
+        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
+        monkeypatch.setattr(connections, "are_open", lambda: True)
+        generating = [1, 0, 0, 1, 1, 0]
+        last = GracefulShutdown(
+            w.actor, ResumableStreams(60, 1 << 20), [], lambda: generating.pop(0) if generating else 0, 60.0
+        )
+        began = w.loop.time()
+        await last.end()
+        assert not generating and 1 < w.loop.time() - began < 3
+
+    play_actor(script)
+
+
+def test_a_request_of_a_frontend_that_has_ended_is_not_new() -> None:
+    outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
+    graceful_shutdown.refuse_while_ending(True, outcome)
+    assert outcome.failure is None
+
+
+class Groups:
+    """In place of `Failover`."""
+
+    def __init__(self, node: Node | None = None) -> None:
+        self._node = node
+        self.aborted: list[str | None] = []
+
+    def abort(self, abort: Any) -> None:
+        self.aborted.append(abort.rid)
+        if self._node is not None:
+            self._node.say["p"].put_nowait(None)
+
+    async def refuse_running(self, which: Any, failure: Any) -> None:
+        pass
+
+
+async def end(node: Node, seconds: float, groups: Any) -> None:
+    """As `KevlarTokenizerManager.sigterm_watchdog` does."""
+    last = GracefulShutdown(groups, node.runs, [node.peers.under_way], lambda: 0, seconds)
+    await last.end()
+    await node.peers.close()
+    node.hangs()  # its sessions end
+    last.tell()
+
+
+@pytest.mark.parametrize("stream", [True, False])
+def test_another_frontend_goes_on_with_a_kept_request(stream: bool) -> None:
+    async def script(c: Any) -> None:
+        groups = Groups(c["a"])
+        body = {"stream": stream}
+        c["a"].say["p"].put_nowait("one")
+        asking = asyncio.ensure_future(c.answer("a", body=body))
+        await eventually(lambda: "p" in c["a"].started)
+        await end(c["a"], 0.2, groups)
+        told = await asking
+        assert len(groups.aborted) == 1
+        for word in ("two", None):
+            c["b"].say["p"].put_nowait(word)
+        if not stream:
+            assert told.status_code == 503 and told.headers["retry-after"] == "1"
+            assert (await c.answer("b", body=body)).json() == {"text": "one two"}
+            return
+        *events, last = told.content.split(b"\n\n")[:-1]
+        retry, data = last.split(b"\n")
+        error = json.loads(data.removeprefix(b"data: "))["error"]
+        assert retry == b"retry: 1000" and "Idempotency-Key" in error["message"]
+        assert b"[DONE]" not in told.content
+        last_id = events[-1].split(b"\n")[0].removeprefix(b"id: ").decode()
+        rest = await c.answer("b", body=body, last_event_id=last_id)
+        assert rest.status_code == 200 and b'"one two"' in rest.content and b'"one"' not in rest.content
+
+    play(script)
+
+
+def test_nobody_waits_for_a_kept_request_that_no_client_reads() -> None:
+    async def script(c: Any) -> None:
+        c["a"].say["p"].put_nowait("one")
+        async with c.post("a") as response:
+            await Events(response).next()
+        await eventually(lambda: c["a"].runs.needed_here == 0)
+        async with asyncio.timeout(10):
+            await end(c["a"], 1000.0, Groups(c["a"]))
+        for word in ("two", None):
+            c["b"].say["p"].put_nowait(word)
+        assert b'"one two"' in (await c.answer("b")).content
+
+    play(script)
+
+
+def test_what_passes_through_from_a_plain_server() -> None:
+    async def main() -> None:
+        async def endless(asked: Any, write: Any) -> None:
+            if b"silent" not in asked.body:
+                await write(CHUNKED + chunk(b'data: {"a": 1}\n\n'))
+            await asyncio.sleep(1000)
+
+        async with plain_http(endless) as server, frontend(server.url) as ours:
+            begun = ours.begin("/generate", {"text": "a", "stream": True})
+            await begun.until(lambda answer: answer.events)
+            silent = ours.begin("/generate", {"text": "silent"})
+            await eventually(lambda: len(server.asked) == 2)
+            last = GracefulShutdown(Groups(), ResumableStreams(60, 1 << 20), [ours.relay.under_way], lambda: 0, 0.3)
+            ending = asyncio.ensure_future(last.end())
+            await asyncio.sleep(0)
+            assert (await ours.ask("/generate", {"text": "new"})).status == 503
+            await ending
+            await begun.end()
+            error = json.loads(begun.events[-1].removeprefix(b"data: "))["error"]
+            assert "ask again" in error["message"] and error["retryable"] and begun.complete
+            assert (await silent.end()).status == 503 and silent.headers["retry-after"] == "5"
+            assert len(server.asked) == 2
+
+    asyncio.run(main())

@@ -1,0 +1,169 @@
+"""The installer's own decisions: which packages, and what it makes of pip's log."""
+
+from __future__ import annotations
+
+import importlib
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+import sglang_cpu
+from sglang_kevlar.config.plan import EXIT_CONFIG
+from sglang_kevlar.install_engine import driver, host, pins, torchvision_hook
+from sglang_kevlar.install_engine.pip_install import PipError, activity, pip_install
+from sglang_kevlar.install_engine.pip_install import cause as cause_of
+from sglang_kevlar.runtime import engine_required
+from sglang_kevlar.upstream.releases import SUPPORTED
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+REPOSITORY = Path(__file__).parents[3]
+#: what SGLang pins otherwise, or what belongs to another PyTorch
+DIFFERENT = {"compressed-tensors", "numpy", "openai", "sentencepiece", "soundfile", "torch", "torchvision", "triton"}
+DIFFERENT |= {"torchaudio"}
+
+
+def test_the_versions_are_those_that_are_supported() -> None:
+    assert sorted(pins.versions()) == sorted(SUPPORTED)
+
+
+def test_the_cuda_extra_keeps_every_release_that_starts() -> None:
+    extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    sglang, *others = extras["cuda"]
+    assert others == pins.cuda_wanted(pins.default_version())[1:]
+    releases = ["0.5.20", "0.5.22", *SUPPORTED, "9.0.0"]
+    assert list(Requirement(sglang).specifier.filter(releases)) == [*SUPPORTED, "9.0.0"]
+
+
+@pytest.mark.parametrize("version", pins.versions()[1:])
+def test_another_version_differs_in_its_own_pins_only(version: str) -> None:
+    usual, other = pins.cpu_pins(pins.default_version()), pins.cpu_pins(version)
+    assert f"sglang=={pins.default_version()}" in usual.alone and f"sglang=={version}" in other.alone
+    assert [pin.partition("==")[0] for pin in usual.alone] == [pin.partition("==")[0] for pin in other.alone]
+    assert set(usual.with_dependencies) & set(other.with_dependencies)
+    changed = {*other.with_dependencies, *other.alone} - {*usual.with_dependencies, *usual.alone}
+    written = (Path(pins.__file__).parent / f"requirements-cpu-{version}.txt").read_text()
+    assert changed == {line for line in written.splitlines() if not line.startswith(("#", "-"))}
+
+
+LOG = """\
+Collecting torch==2.13.0
+  Downloading https://index.example/files/torch-2.13.0-cp311-cp311-linux_x86_64.whl (191.8 MB)
+"""
+
+
+def test_what_pip_does_is_told_in_a_few_words() -> None:
+    assert activity("") == "pip starts"
+    assert activity(LOG) == "Downloading torch-2.13.0-cp311-cp311-linux_x86_64.whl (191.8 MB)"
+    assert activity(LOG + "Installing collected packages: a, b, c\n") == "Installing 3 packages"
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("ERROR: Could not install packages due to an OSError: [Errno 28] No space left on device", "disk is full"),
+        (
+            "WARNING: Retrying after connection broken by 'NewConnectionError('... [Errno 111] Connection refused')'",
+            "PIP_",
+        ),
+        ("ERROR: No matching distribution found for torch==2.13.0", "No matching distribution found for torch==2.13.0"),
+        ("Killed", "does not say"),
+    ],
+)
+def test_the_cause_of_a_failure_is_one_sentence(line: str, cause: str) -> None:
+    found = cause_of(f"{LOG}{line}\n")
+    assert cause in found and "\n" not in found
+
+
+def test_a_failure_shows_the_end_of_pips_log(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture) -> None:
+    monkeypatch.setenv("PIP_NO_INDEX", "1")  # pip's settings apply
+    with pytest.raises(PipError) as failure:
+        pip_install("a package", ["sglang-kevlar-has-no-such-package==1"])
+    text = str(failure.value)
+    assert "a package could not be installed: No matching distribution found for sglang-kevlar-has-no-such-" in text
+    log = Path(text.splitlines()[-1].removeprefix("All of pip's log: "))
+    assert "ERROR: Could not find a version" in log.read_text()
+    log.unlink()
+    assert capfd.readouterr().err == "    a package\n"
+
+
+def test_what_is_there_already_takes_one_line_and_leaves_no_log(capfd: pytest.CaptureFixture) -> None:
+    pip_install("msgspec", ["--no-index", "msgspec"])
+    first, last = capfd.readouterr().err.splitlines()
+    assert first == "    msgspec" and last.startswith("    msgspec: installed in ")
+
+
+def test_outside_of_a_virtual_environment_it_says_what_to_do(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(sys, "base_prefix", str(tmp_path))
+    with pytest.raises(host.CannotInstallError, match="python3 -m venv"):
+        host.check("cpu", system=False)
+    host.check("cpu", system=True)
+    (tmp_path / "conda-meta").mkdir()
+    host.check("cpu", system=False)
+
+
+def test_the_hook_does_nothing_where_the_package_is_gone(tmp_path: Path) -> None:
+    (tmp_path / "hook.pth").write_text(torchvision_hook.LINE)
+    for options, hooked in ((["-I", "-S"], False), ([], True)):
+        command = [sys.executable, *options, PROGRAMS / "print_import_hooks.py", tmp_path]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+        assert done.stderr == "" and ("torchvision_shim" in done.stdout) is hooked
+
+
+def test_what_older_versions_have_written_into_an_environment_still_works() -> None:
+    """An update of the package alone leaves their hook there, and that of a checkout its entry points."""
+    for name in ("activate", "torchvision_shim"):
+        assert getattr(importlib.import_module("sglang_kevlar.platform"), name) is getattr(sglang_cpu, name)
+    assert importlib.import_module("sglang_kevlar.platform.torchvision_shim") is sglang_cpu.torchvision_shim
+
+
+def test_the_status_is_that_of_a_wrong_configuration() -> None:
+    assert engine_required.EXIT_CONFIG == EXIT_CONFIG
+
+
+def test_an_environment_keeps_its_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    installed: set[str] = set()
+    monkeypatch.setattr(host.importlib.util, "find_spec", lambda name: name if name in installed else None)
+    monkeypatch.setattr(driver, "lists_gpu", lambda: True)
+    assert (host.device(), host.device("cpu")) == ("cuda", "cpu")
+    monkeypatch.setattr(driver, "lists_gpu", lambda: False)  # or nvidia-smi has failed this time
+    assert (host.device(), host.device("cuda")) == ("cpu", "cuda")
+    installed |= {"sglang", "sgl_kernel"}
+    assert (host.device(), host.device("cpu")) == ("cuda", "cuda")
+    with pytest.raises(host.CannotInstallError, match="has SGLang for a GPU"):
+        host.check("cpu", system=True)
+    installed.remove("sgl_kernel")
+    monkeypatch.setattr(driver, "lists_gpu", lambda: True)
+    assert host.device() == "cpu"
+
+
+def test_a_missing_compiler_is_named_before_anything_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(driver, "lists_gpu", lambda: False)
+    monkeypatch.setattr(host.shutil, "which", lambda name: None if name == "g++" else name)
+    with pytest.raises(host.CannotInstallError, match=r"g\+\+.* missing\n.*apt-get install"):
+        host.check_for_cuda("13.0")
+
+
+@pytest.mark.parametrize("version", pins.versions())
+def test_packages_for_cuda_are_pinned_like_those_for_a_cpu(version: str) -> None:
+    def by_name(requirements: list[str]) -> dict[str, str]:
+        return {pin.partition("==")[0]: pin.partition("==")[2].partition(",")[0] for pin in requirements}
+
+    usual, cuda = pins.cpu_pins(version), by_name(pins.cuda_pins(version))
+    cpu = by_name([*usual.with_dependencies, *usual.alone])
+    assert cpu.keys() <= cuda.keys()
+    assert {name for name in cpu if cpu[name] != cuda[name]} <= DIFFERENT
+    assert cuda["sglang"] == version and f"sglang=={version}" in pins.cuda_wanted(version)
+    # One release, or the compiler refuses the headers.
+    release = pins.cuda_release(version)
+    for package in ("cuda-nvcc", "cuda-crt", "nvvm", "cuda-cccl", "cuda-runtime", "cuda-nvrtc"):
+        assert cuda[f"nvidia-{package}"].startswith(f"{release}."), package
+
+
+def test_pytorch_for_cpus_is_no_pytorch_for_cuda() -> None:
+    (torch,) = (Requirement(pin) for pin in pins.cuda_pins("0.5.21") if pin.startswith("torch=="))
+    assert torch.specifier.contains("2.13.0") and not torch.specifier.contains("2.13.0+cpu")

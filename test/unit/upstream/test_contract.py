@@ -1,0 +1,382 @@
+"""The contract with SGLang: it holds for the installed version, and names what moved when it does not."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import re
+import sys
+import textwrap
+import types
+from pathlib import Path
+
+import pytest
+import warm
+
+from release_lines import LINE
+from sglang_cpu import torchvision_shim
+from sglang_kevlar.upstream import adapter, contract, releases, state
+from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
+from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatchError
+from source_tree import SourceTree
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+
+torchvision_shim.install()
+
+SOURCES = Path(__file__).parents[3] / "python"
+SEAMS = contract.declarations(releases.tested_version())
+ADAPTERS = {releases.line_of(version) for version in SUPPORTED}
+#: our source files that run with the installed SGLang
+FILES = [file for file in sorted(SOURCES.rglob("*.py")) if file.parent.name not in ADAPTERS - {LINE}]
+
+MOVED = textwrap.dedent(
+    """
+    import dataclasses
+    LIMIT = 7
+    def call(a, b, *, c=1): ...
+    def anything(a, **rest): ...
+    @dataclasses.dataclass
+    class Record:
+        rid: str
+        tokens: list
+    class Base:
+        def step(self, batch): self.inherited = 1
+    class Worker(Base):
+        def __init__(self, model, port):
+            self.queue = []
+        def run(self, batch, proxy=None): return self.queue or self.never_assigned
+    """
+)
+
+
+@pytest.fixture(params=["installed", "source"])
+def source(request, tmp_path, monkeypatch):
+    """The same small package, seen by both readers."""
+    if request.param == "source":
+        (tmp_path / "moved").mkdir()
+        (tmp_path / "moved/inner.py").write_text(MOVED)
+        (tmp_path / "moved/__init__.py").write_text("from .inner import *\nfrom moved.inner import call as renamed\n")
+        return SourceTree(tmp_path)
+    package, inner = types.ModuleType("moved"), types.ModuleType("moved.inner")
+    monkeypatch.setitem(sys.modules, "moved", package)
+    monkeypatch.setitem(sys.modules, "moved.inner", inner)
+    exec(compile(MOVED, "inner.py", "exec"), inner.__dict__)
+    package.__dict__.update({k: v for k, v in vars(inner).items() if not k.startswith("__")}, renamed=inner.call)
+    return InstalledSource()
+
+
+def problems(source, target, **expected):
+    return list(judge(Seam(target=target, roles=("rank",), **expected), source))
+
+
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("moved:call", {"signature": ("a", "b", "c")}),
+        ("moved:renamed", {"passes": ("c",)}),
+        ("moved:anything", {"passes": ("whatever",)}),
+        ("moved.inner:Record", {"fields": ("rid", "tokens"), "passes": ("tokens",)}),
+        ("moved:Worker", {"fields": ("queue", "inherited", "run", "step"), "signature": ("model", "port")}),
+        ("moved:Worker.step", {"signature": ("self", "batch")}),
+        ("moved.inner:LIMIT", {"equals": 7}),
+        ("moved:", {}),
+    ],
+)
+def test_what_holds(source, target, expected):
+    assert problems(source, target, **expected) == []
+
+
+@pytest.mark.parametrize(
+    ("target", "expected", "said"),
+    [
+        ("moved.gone:call", {}, "moved.gone:call: module does not"),
+        ("moved:gone", {}, "moved:gone: does not exist"),
+        ("moved:Worker.gone", {}, "moved:Worker.gone: does not exist"),
+        ("moved:call", {"signature": ("a", "b")}, "moved:call: parameters are (a, b, c), expected (a, b)"),
+        ("moved:call", {"passes": ("a", "d")}, "moved:call: takes no parameter (d)"),
+        ("moved:Record", {"fields": ("rid", "lora_id")}, "moved:Record: has no field (lora_id)"),
+        ("moved:Worker", {"fields": ("waiting",)}, "moved:Worker: has no field (waiting)"),
+        ("moved:Worker", {"fields": ("never_assigned",)}, "moved:Worker: has no field (never_assigned)"),
+        ("moved.inner:LIMIT", {"equals": 8}, "moved.inner:LIMIT: is 7, expected 8"),
+        ("moved.inner:LIMIT", {"passes": ("a",)}, "moved.inner:LIMIT: is no longer a function"),
+    ],
+)
+def test_what_moved_is_named(source, target, expected, said):
+    [problem] = problems(source, target, **expected)
+    assert problem.startswith(said)
+
+
+@pytest.mark.parametrize("role", ["prepare", "frontend", "rank", "detokenizer"])
+def test_the_installed_version_holds(role):
+    contract.check(role)
+
+
+def test_the_installed_version_holds_for_the_cpu_platform():
+    """In a process of its own: importing what the others use applies what that platform changes."""
+    done = warm.python(PROGRAMS / "check_cpu_contract.py")
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
+@pytest.fixture(scope="module")
+def tree():
+    """Of the installed SGLang, which takes seconds to read."""
+    import sglang
+
+    return SourceTree(Path(sglang.__file__).parents[1])
+
+
+def test_both_readers_agree_on_the_installed_version(tree):
+    assert [problem for seam in SEAMS for problem in judge(seam, tree)] == []
+
+
+def test_a_mismatch_stops_with_every_finding(monkeypatch):
+    gone = tuple(Seam(target=f"sglang.srt.server_args:Gone{i}", roles=("rank",)) for i in range(2))
+    monkeypatch.setattr(contract, "declarations", lambda version: gone)
+    with pytest.raises(UpstreamMismatchError, match=r"(?s)Gone0: does not exist.*Gone1: does not exist"):
+        contract.check("rank")
+    contract.check("frontend")  # nothing of it is this role's
+
+
+def test_the_installed_version_has_every_optional_feature():
+    assert {feature: contract.moved(feature) for feature in contract.OPTIONAL if not contract.holds(feature)} == {}
+
+
+def test_a_moved_optional_seam_switches_off_its_feature_alone(monkeypatch, request, caplog):
+    gone = Seam(target="sglang.srt.server_args:Gone", feature="schema-cache")
+    monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
+    caplog.set_level("WARNING", contract.logger.name)
+    contract.moved.cache_clear()
+    request.addfinalizer(contract.moved.cache_clear)
+    contract.check("frontend")
+    assert contract.holds_or_warn("kv-reuse") and not contract.holds_or_warn("schema-cache")
+    (warning,) = caplog.messages
+    assert warning.startswith(contract.OPTIONAL["schema-cache"]) and "Gone: does not exist" in warning
+
+
+@pytest.mark.parametrize(
+    ("found", "tested"),
+    [
+        ("0.5.24", "0.5.23"),
+        ("0.5.23.post1", "0.5.23"),
+        ("0.10.0rc1", "0.5.23"),
+        ("1.0.0.dev2+g1234", "1.0.1"),
+        ("1.0.2", "1.0.1"),
+        ("2.0.0", "1.0.1"),
+    ],
+)
+def test_an_untested_release_has_to_keep_what_the_nearest_supported_one_has(monkeypatch, found, tested):
+    monkeypatch.setattr(releases, "version", lambda name: found)
+    assert releases.is_untested() and releases.tested_version() == tested
+    gone = Seam(target="sglang.srt.server_args:Gone", roles=("rank",))
+    monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
+    with pytest.raises(
+        UpstreamMismatchError, match=re.escape(f"SGLang {found} has changed") + "(?s:.)*Gone: does not"
+    ) as e:
+        contract.check("rank")
+    assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {SUPPORTED[-1]}" in str(e.value)
+
+
+@pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
+def test_another_version_is_refused_by_name(monkeypatch, found):
+    monkeypatch.setattr(releases, "version", lambda name: found)
+    with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is installed"):
+        contract.check("rank")
+
+
+def test_a_table_says_what_is_expected():
+    table = contract.parse_table("""# a comment
+[rank cpu]
+a.b LIMIT = 7 something
+    # another
+    def ours(x
+        y)
+    theirs(x)
+a.b:C one two
+    def method(self)
+[optional kv-reuse]
+a.c
+[absent]
+a.d:E three
+a.f
+""")
+    both = ("rank", "cpu")
+    assert table.seams == [
+        Seam(target="sglang.a.b:LIMIT", roles=both, equals=7),
+        Seam(target="sglang.a.b:something", roles=both),
+        Seam(target="sglang.a.b:ours", roles=both, signature=("x", "y")),
+        Seam(target="sglang.a.b:theirs", roles=both, passes=("x",)),
+        Seam(target="sglang.a.b:C.method", roles=both, signature=("self",)),
+        Seam(target="sglang.a.b:C", roles=both, fields=("one", "two")),
+        Seam(target="sglang.a.c:", feature="kv-reuse"),
+    ]
+    assert table.absent == {"sglang.a.d:E.three", "sglang.a.f:"}
+
+
+@pytest.mark.parametrize("text", ["[server]\na.b C\n", "a.b C = seven\n", "[optional speed]\na.b C\n"])
+def test_a_wrong_table_is_an_error(text):
+    with pytest.raises(ValueError):
+        contract.parse_table(text)
+
+
+SEAM = Seam(target="sglang.a:B", roles=("rank",), fields=("old", "kept"))
+CALLED = Seam(target="sglang.a:B.call", roles=("rank",), signature=("self",))
+
+
+def test_a_version_is_declared_by_what_differs():
+    kept = contract.without((SEAM, CALLED), {"sglang.a:B.old", "sglang.a:B.call"})
+    assert [(seam.target, seam.fields) for seam in kept] == [("sglang.a:B", ("kept",))]
+
+
+@pytest.mark.parametrize("absent", ["sglang.a:Gone", "sglang.a:B.gone"])
+def test_a_difference_to_nothing_is_an_error(absent):
+    with pytest.raises(ValueError, match=r"not declared: sglang\.a:"):
+        contract.without((SEAM, CALLED), {absent})
+
+
+@pytest.mark.parametrize("version", SUPPORTED)
+def test_every_supported_version_has_its_tables(version):
+    assert len(contract.declarations(version)) > 400
+    assert all(state.table(version)[kind] for kind in state.FATES)
+
+
+def test_all_state_of_the_installed_version_is_listed(tree):
+    assert {kind: state.unlisted(kind, names) for kind, names in tree.state().items()} == {k: [] for k in state.FATES}
+    assert state.unlisted_attributes() == []
+
+
+def public_names(file):
+    """What a module defines or exports, with the parameters of its functions."""
+    names = {}
+    for node in ast.parse(file.read_text()).body:
+        if isinstance(node, ast.FunctionDef):
+            names[node.name] = len(node.args.args)
+        elif isinstance(node, ast.ClassDef):
+            names[node.name] = None
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            targets = [ast.unparse(each) for each in (node.targets if isinstance(node, ast.Assign) else [node.target])]
+            names = dict.fromkeys(ast.literal_eval(node.value) if targets == ["__all__"] else targets) | names
+    return {name: parameters for name, parameters in names.items() if not name.startswith("_") and "." not in name}
+
+
+@pytest.mark.parametrize("api", adapter.__all__)
+def test_every_adapter_has_the_names_of_the_newest(api):
+    importlib.import_module(f"sglang_kevlar.upstream.{LINE}.{api}")
+    files = {line: SOURCES / "sglang_kevlar/upstream" / line / f"{api}.py" for line in ADAPTERS}
+    newest = public_names(files[releases.line_of(SUPPORTED[-1])])
+    for line, file in files.items():
+        names = public_names(file)
+        assert newest.keys() - names.keys() == set(), line
+        assert [
+            name for name, count in newest.items() if None not in (count, names[name]) and count != names[name]
+        ] == []
+
+
+def imports_of_sglang():
+    """(file, module, name) of every import of SGLang in our packages, wherever it stands."""
+    for file in FILES:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.ImportFrom) and not node.level and (node.module or "").split(".")[0] == "sglang":
+                yield from ((file.name, node.module, alias.name) for alias in node.names)
+            elif isinstance(node, ast.Import):
+                yield from ((file.name, alias.name, "") for alias in node.names if alias.name.split(".")[0] == "sglang")
+
+
+def test_every_import_of_sglang_is_declared():
+    modules = {seam.module for seam in SEAMS}
+    targets = {seam.target for seam in SEAMS} | {seam.target.rpartition(".")[0] for seam in SEAMS}
+    undeclared = [
+        f"{file}: from {module} import {name}"
+        for file, module, name in imports_of_sglang()
+        if f"{module}:{name}" not in targets and f"{module}.{name}" not in modules and (name or module not in modules)
+    ]
+    assert undeclared == []
+
+
+def overrides_of_sglang():
+    """(module, class, method) for every method of ours with the name of a method in an SGLang base class."""
+    trees = {".".join(file.relative_to(SOURCES).with_suffix("").parts): ast.parse(file.read_text()) for file in FILES}
+    classes = {(module, n.name): n for module, tree in trees.items() for n in ast.walk(tree) if type(n) is ast.ClassDef}
+    imports = {
+        (module, alias.asname or alias.name): (node.module, alias.name)
+        for module, tree in trees.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+
+    def upstreams(module, cls):
+        for base in cls.bases:
+            found = imports.get((module, ast.unparse(base)), (module, ast.unparse(base)))
+            if isinstance(base, ast.Attribute) and (owner := imports.get((module, ast.unparse(base.value)))):
+                home = ".".join(owner).replace(".adapter.", f".{LINE}.")
+                found = imports.get((home, base.attr), (home, base.attr))
+            if found[0].startswith("sglang."):
+                yield found
+            elif found in classes:
+                yield from upstreams(found[0], classes[found])
+
+    for (module, _), cls in classes.items():
+        methods = [node for node in cls.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+        for base in upstreams(module, cls):
+            yield from ((*base, method) for method in methods if method.name != "__init__")
+
+
+def test_every_override_of_sglang_is_declared(tree):
+    """Otherwise SGLang could rename a method, and ours would never be called again."""
+    declared = {seam.target.rpartition(".")[2] for seam in SEAMS} | {field for seam in SEAMS for field in seam.fields}
+    found = {(module, cls, method.name) for module, cls, method in overrides_of_sglang()}
+    existing = {
+        each
+        for each in found
+        if next(judge(Seam(target=f"{each[0]}:{each[1]}.{each[2]}", roles=()), tree), None) is None
+    }
+    assert len(existing) > 50
+    assert {each for each in existing if each[2] not in declared} == set()
+
+
+def test_every_override_takes_the_parameters_of_sglangs_method(tree):
+    """SGLang passes some of them only with rare flags, such as pipeline parallelism."""
+    lacking = []
+    for module, cls, method in overrides_of_sglang():
+        try:
+            theirs = tree.shape(module, f"{cls}.{method.name}").parameters or ()
+        except LookupError:
+            continue  # a method of our own
+        ours = [*method.args.posonlyargs, *method.args.args, *method.args.kwonlyargs]
+        if len(ours) < len(theirs) and method.args.kwarg is None:
+            lacking.append(f"{cls}.{method.name}{theirs} in line {method.lineno}")
+    assert lacking == []
+
+
+#: Attributes of our own objects, and of those of Python, Starlette, uvicorn, torch and transformers. An entry in angle
+#: brackets is the expression for an object whose attribute is named by a variable.
+NOT_OF_SGLANG = {
+    *("loader", "fget", "keywords", "argv", "seconds", "group", "session", "long_prompts", "rolling", "_multiprocess"),
+    *("name", "path", "endpoint", "headers", "detail", "_body", "chunked_encoding", "itemsize", "dtype", "torch_dtype"),
+    *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "chat_template"),
+    *("quantization_config", "<torch>", "<type(owner)>"),
+}
+
+
+def reads_with_default(files):
+    """(file name, attribute) of every `getattr` with a default."""
+    for file in files:
+        for call in ast.walk(ast.parse(file.read_text())):
+            if isinstance(call, ast.Call) and ast.unparse(call.func) == "getattr" and len(call.args) == 3:
+                owner, name, _ = call.args
+                yield file.name, name.value if isinstance(name, ast.Constant) else f"<{ast.unparse(owner)}>"
+
+
+def test_only_adapters_read_sglangs_attributes_with_a_default():
+    """Otherwise SGLang could rename the attribute, and we would silently read the default."""
+    reads = reads_with_default(file for file in FILES if file.parent.name not in ADAPTERS)
+    ours = ("__", "kevlar_", "sglang_cpu_")
+    assert [(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)] == []
+
+
+def test_what_the_newest_adapter_reads_with_a_default_is_a_declared_seam():
+    seams = contract.declarations(SUPPORTED[-1])
+    declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
+    reads = reads_with_default(file for file in FILES if file.parent.name == releases.line_of(SUPPORTED[-1]))
+    assert [(file, name) for file, name in reads if name not in declared | NOT_OF_SGLANG] == []

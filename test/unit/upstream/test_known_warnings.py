@@ -1,0 +1,48 @@
+"""What is hidden of SGLang's log is still what SGLang says."""
+
+from __future__ import annotations
+
+import logging
+import re
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from release_lines import IS_0_5
+from sglang_kevlar.upstream import known_warnings
+from sglang_kevlar.upstream.releases import tested_version
+from tiers import NOT_APPLICABLE
+
+PROGRAMS = Path(__file__).parent.with_name("programs")
+LINES = [
+    (name, line)
+    for lines in (known_warnings._LINES, known_warnings._LINES_ON_CPU)
+    for name, beginnings in lines.items()
+    for line in beginnings
+]
+
+
+@pytest.mark.skipif(tested_version() == "0.5.21", reason=NOT_APPLICABLE + "this release logs from other modules")
+@pytest.mark.parametrize(("name", "line"), LINES)
+def test_sglang_says_so_there(name: str, line: str) -> None:
+    name = known_warnings._OLD_NAMES.get(name, name) if IS_0_5 else name
+    sglang = find_spec("sglang")
+    assert sglang is not None and sglang.submodule_search_locations is not None
+    source = Path(sglang.submodule_search_locations[0]).joinpath(*name.split(".")[1:]).with_suffix(".py")
+    # Up to the first value that SGLang puts in, or that is ours.
+    said = re.split(r"sglang\.|signum=|this server", line)[0]
+    assert len(said) > 10 and said.strip() in source.read_text()
+
+
+def test_only_these_lines_are_hidden() -> None:
+    program = PROGRAMS / "log_rlimit_warnings.py"
+    done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=60)
+    assert done.stderr == "Fail to set RLIMIT_STACK: why\n", done.stderr
+
+
+def test_a_line_with_values_is_known_by_its_beginning() -> None:
+    record = logging.LogRecord("x", logging.WARNING, "", 0, "Disable prefill CUDA graph because %s", ("why",), None)
+    assert not known_warnings._Without(("Disable prefill",)).filter(record)
