@@ -55,7 +55,7 @@ class Pair:
 
     def copiers(self) -> list[int]:
         """The pids of the processes that copy KV."""
-        return self._pids("shadow.copier")
+        return self._pids("replication.copier")
 
     def _pids(self, name: str) -> list[int]:
         return [pid for launch in self._launches for pid in launch.pids_of(name)]

@@ -1,7 +1,7 @@
 """The frontend's real actor over real sockets, with stand-ins for the worker groups, and what its turns cost.
 
 Everything between `submit` and the sockets is the server's own: `core.failover.Failover` with journal, router,
-hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.WorkerGroups`. Of
+hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.FrontendGroups`. Of
 the frontend only upstream's side (HTTP, tokenizer, detokenized text) is missing.
 """
 
@@ -39,23 +39,24 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths  # noqa: E402
 from sglang_kevlar.core.dispatcher import Dispatcher  # noqa: E402
-from sglang_kevlar.core.failover import Failover  # noqa: E402
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef  # noqa: E402
-from sglang_kevlar.core.groups import WorkerGroups  # noqa: E402
 from sglang_kevlar.core.membership import Event, GroupMembership, GroupReady  # noqa: E402
-from sglang_kevlar.core.outcome import RequestOutcome  # noqa: E402
-from sglang_kevlar.core.output_processor import FENCED_RID  # noqa: E402
-from sglang_kevlar.core.response_sink import ResponseSink  # noqa: E402
+from sglang_kevlar.core.outages import Outages  # noqa: E402
 from sglang_kevlar.core.routing import RequestRouter  # noqa: E402
+from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import ShadowCounters  # noqa: E402
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
-from sglang_kevlar.observability.outages import Outages  # noqa: E402
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter  # noqa: E402
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader  # noqa: E402
+from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
+from sglang_kevlar.server.groups import FrontendGroups  # noqa: E402
+from sglang_kevlar.server.outcome import RequestOutcome  # noqa: E402
+from sglang_kevlar.server.output_processor import SKIPPED_RID  # noqa: E402
+from sglang_kevlar.server.response_sink import ResponseSink  # noqa: E402
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, ShadowPlanReq, StartedReqOutput, register_wire_types  # noqa: E402
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput, register_wire_types  # noqa: E402
 
 #: text of every token, about as long as those of English
 TEXT = "word"
@@ -101,7 +102,9 @@ class StandIns:
         self._reports: list[GroupReportMessage] = []
 
     def run(self) -> None:
-        register_wire_types()
+        from sglang_kevlar.features.messages import wire_types
+
+        register_wire_types(*wire_types())
         try:
             while (command := self._commands.recv())[0] != "end":
                 if command[0] in ("accompany", "report"):  # these go on until the next command
@@ -233,7 +236,7 @@ class Clocks(msgspec.Struct):
         return {name: getattr(self, name) - getattr(before, name) for name in self.__struct_fields__}
 
 
-class Actor(Failover):
+class Actor(SglangFailover):
     """Notes when the last request was sent on, or refused."""
 
     settled = awaited = 0
@@ -265,7 +268,7 @@ def unasked(*what: object) -> None:
     raise AssertionError(f"nothing is wrong with {what}")
 
 
-class Healthy(WorkerGroups):
+class Healthy(FrontendGroups):
     """Only the channels of the groups, whose membership is the benchmark's."""
 
     kill = on_internal_error = staticmethod(unasked)
@@ -298,7 +301,7 @@ class Frontend(ResponseSink):
         if (text := batch.output_strs[0]).startswith(AT):
             self._late.append(time.monotonic() - float(text.removeprefix(AT)))
             return
-        self._awaited -= sum(rid != FENCED_RID for rid in batch.rids)
+        self._awaited -= sum(rid != SKIPPED_RID for rid in batch.rids)
         if self._awaited <= 0:
             self._all_came.set()
 
@@ -306,7 +309,7 @@ class Frontend(ResponseSink):
         pass
 
     def delivered_text(self, rid: str) -> str:
-        entry = self._actor.requests.journal.get(rid)
+        entry = self._actor.journal.get(rid)
         return TEXT * (0 if entry is None else len(entry.delivered))
 
     async def prepare_group(self, channel: Any) -> str | None:
@@ -360,7 +363,7 @@ class Frontend(ResponseSink):
 
     async def _batches(self, group: int, tokens: list[int], interval: float = 0.0, reason: Any = None) -> None:
         """Let a group make these numbers of tokens for each of its requests, and wait until they are delivered."""
-        here = sum(r.entry.attempt.group == group for r in self._actor.requests.in_flight.values() if r.entry.attempt)
+        here = sum(r.entry.attempt.group == group for r in self._actor.dispatcher.in_flight.values() if r.entry.attempt)
         await self._expecting(here * len(tokens), self._tell("make", group, tokens, interval, reason))
 
     async def _expecting(self, rows: int, done: Any) -> None:
@@ -426,14 +429,14 @@ class Frontend(ResponseSink):
         await self._tell("read", others, (point.elsewhere * len(others)) + 1 + moved)
         before = Clocks.now()
         for group in others if moved and not point.elsewhere else []:
-            here = sum(r.entry.attempt.group == group for r in actor.requests.in_flight.values() if r.entry.attempt)
+            here = sum(r.entry.attempt.group == group for r in actor.dispatcher.in_flight.values() if r.entry.attempt)
             await self._expecting(here, self._tell("resume", group))
         result["resume"] = Clocks.now().since(before)
         before = Clocks.now()
         for group in others:
             await self._batches(group, [1], reason={"type": "length"})
         result["finish"] = Clocks.now().since(before)
-        assert not actor.requests.in_flight and not len(actor.requests.hold), "every request has ended"
+        assert not actor.dispatcher.in_flight and not len(actor.dispatcher.hold), "every request has ended"
         await self._start(0, capacity)
         return result
 
@@ -485,7 +488,7 @@ class Watcher:
 
     async def measure(self) -> dict[str, Any]:
         plan = launch_plan(KevlarArgs(worker_groups=self._groups))
-        groups = WorkerGroups(plan, self._paths, self._on_event)
+        groups = FrontendGroups(plan, self._paths, self._on_event)
         groups.start()
         for command in [*(("live", group) for group in range(self._groups)), ("report",)]:
             self._commands.send(command)
@@ -505,7 +508,7 @@ class Watcher:
         groups.close()
         return result
 
-    def _status(self, groups: WorkerGroups, plan: LaunchPlan) -> Callable[[], dict[str, Any]]:
+    def _status(self, groups: FrontendGroups, plan: LaunchPlan) -> Callable[[], dict[str, Any]]:
         """Of a frontend that has run for long, with 32 requests a group."""
         events = FailoverEvents(NoMetrics())
         for count in range(HISTORY):
@@ -517,7 +520,7 @@ class Watcher:
         known.running = partial(Dispatcher.running, known)
         failover = SimpleNamespace(
             requests=known,
-            groups=SimpleNamespace(channels=channels, router=RequestRouter(), have_roles=False),
+            groups=SimpleNamespace(channels=channels, router=RequestRouter(KevlarArgs()), have_roles=False),
             events=events,
             outages=Outages(),
             stalls=SimpleNamespace(status=dict),

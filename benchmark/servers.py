@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[1]
 START_TIMEOUT = 300.0
 #: how the processes of a server are called on their command lines
 _ROLES = {
-    "frontend": "sglang_kevlar.server.main",
+    "frontend": "sglang_kevlar.entrypoints.frontend",
     "scheduler": "sglang::scheduler",
     "detokenizer": "sglang::detokenizer",
 }

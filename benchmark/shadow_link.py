@@ -36,7 +36,7 @@ from net.hosts import Host, Hosts, unavailable
 from net.link_faults import Faults
 from options import parse_with_quick
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.kv.replication.link_state import SentSequence
 
 torchvision_shim.install()

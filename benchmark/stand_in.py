@@ -210,9 +210,10 @@ def group(run_dir: str, number: int, status_fd: int) -> None:
     from sglang_cpu import torchvision_shim
 
     torchvision_shim.install()
+    from sglang_kevlar.features.messages import wire_types
     from sglang_kevlar.worker.messages import register_wire_types
 
-    register_wire_types()
+    register_wire_types(*wire_types())
     groups = [Group(run_dir, each) for each in numbers]
     StatusWriter(status_fd).send({"status": "ready"})
     while True:

@@ -76,7 +76,7 @@ class Router(Launch):
         super().__init__([*command, "--worker-urls", f"http://127.0.0.1:{server}"], log)
 
     def frontends(self) -> list[int]:
-        return self.pids_of("sglang_kevlar.server.main" if self._ours else "")
+        return self.pids_of("sglang_kevlar.entrypoints.frontend" if self._ours else "")
 
 
 async def ask(port: int, tokens: int = SHORT, delay: float = 0.0) -> None:

@@ -1,8 +1,8 @@
 """Runs a frontend, and writes down the turns of its event loop that took long.
 
-`stand_in` starts it in place of ``sglang_kevlar.server.main``. Each line of the file STAND_IN_TURNS is a JSON object:
-``cpu``, the seconds of CPU time that the event loop's thread had before it could look at the clock again, ``at``, the
-time of the end (Unix), and ``doing``, what it did in the middle of that.
+`stand_in` starts it in place of ``sglang_kevlar.entrypoints.frontend``. Each line of the file STAND_IN_TURNS is a JSON
+object: ``cpu``, the seconds of CPU time that the event loop's thread had before it could look at the clock again,
+``at``, the time of the end (Unix), and ``doing``, what it did in the middle of that.
 """
 
 from __future__ import annotations

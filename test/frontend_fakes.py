@@ -21,12 +21,17 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput as Tokenized
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan  # noqa: E402
-from sglang_kevlar.core import dispatcher, drain, failover, kv_discards, output_processor, retry  # noqa: E402
+from sglang_kevlar.core import dispatcher, drain, failover, kv_discards, retry  # noqa: E402
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle  # noqa: E402
-from sglang_kevlar.core.group_source import ChannelFullError, QueuedChannel  # noqa: E402
+from sglang_kevlar.core.group_source import ChannelFullError, Place, QueuedChannel  # noqa: E402
+from sglang_kevlar.core.journal import Journal  # noqa: E402
 from sglang_kevlar.core.membership import GroupReady  # noqa: E402
+from sglang_kevlar.features.frontend import request_hooks  # noqa: E402
 from sglang_kevlar.kv.disaggregation import handoff  # noqa: E402
-from sglang_kevlar.kv.replication.partners import Place  # noqa: E402
+from sglang_kevlar.observability import stall_reports  # noqa: E402
+from sglang_kevlar.server import output_processor  # noqa: E402
+from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
+from sglang_kevlar.streams.resumable import hooks as stream_hooks  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 
 
@@ -62,7 +67,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 def run_virtual(loop: VirtualLoop, main: Coroutine[Any, Any, Any]) -> Any:
     """Run ``main`` in the time of ``loop``, in which the actor and its helpers live, too."""
     with contextlib.ExitStack() as patches:
-        for module in (drain, failover, handoff, kv_discards, output_processor, dispatcher, retry):
+        for module in (
+            drain,
+            failover,
+            handoff,
+            kv_discards,
+            output_processor,
+            stall_reports,
+            stream_hooks,
+            dispatcher,
+            retry,
+        ):
             patches.enter_context(patch.object(module, "time", loop))
         try:
             return loop.run_until_complete(main)
@@ -92,6 +107,12 @@ def plan(args: KevlarArgs) -> LaunchPlan:
     )
 
 
+def make_failover(clients, groups, plan, paths, incarnation, events, metrics, mark="", kind=SglangFailover):
+    """A failover actor with the hooks of all features."""
+    journal = Journal(plan.kevlar, incarnation, mark)
+    return kind(clients, groups, plan, journal, events, metrics, request_hooks(paths))
+
+
 class FakeGroups:
     """Stands in for `WorkerGroups`, with as many groups as ``args`` says, in a simulated world."""
 
@@ -113,7 +134,7 @@ class FakeGroups:
     def skip_backoff(self) -> None:
         self.urgent_calls += 1
 
-    def let_go(self, group: int) -> None:
+    def release(self, group: int) -> None:
         self.gone.append(group)
 
     def ids(self) -> list[int]:

@@ -18,7 +18,7 @@ from pod_failures import PodFailure, find_startup_failure
 from services import run, until
 from whole_cluster import FOLDER, Cluster
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 
 MANIFESTS = Path(__file__).parent / "manifests"
 #: seconds for new pods to serve, on a busy machine

@@ -106,7 +106,9 @@ class ResumeEngine(Engine):
 
     def __init__(self, **kwargs: Any) -> None:
         os.environ.setdefault("SGLANG_KEVLAR", "1")
-        register_wire_types()
+        from sglang_kevlar.features.messages import wire_types
+
+        register_wire_types(*wire_types())
         warm.fork_server()
         fork_server = functools.partial(multiprocessing.set_start_method, "forkserver", force=True)
         # Upstream asks for "spawn", with which each process of each engine imports SGLang anew.

@@ -202,7 +202,9 @@ class Server:
 
     def frontend_pid(self) -> int:
         """Of the one that serves. The next one, which waits, is younger."""
-        found = [pid for pid in self.descendants() if b"frontend.main" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+        found = [
+            pid for pid in self.descendants() if b"entrypoints.frontend" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        ]
         return min(found, key=lambda pid: int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]))
 
     def serving_group(self) -> int:

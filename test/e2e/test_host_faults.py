@@ -25,8 +25,8 @@ from test_shadow import assert_same, flush, run_all
 
 from net.hosts import Hosts, unavailable
 from net.link_faults import Faults
+from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from waiting import eventually, gone
 
 pytestmark = [
@@ -105,7 +105,7 @@ class World:
     def copiers(self) -> list[int]:
         """Processes that copy KV to the other host."""
         pids = [pid for name in WORKERS for pid in self.hosts[name].pids()]
-        return [pid for pid in pids if b"shadow.copier" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+        return [pid for pid in pids if b"replication.copier" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
     # ---- what has to happen
 

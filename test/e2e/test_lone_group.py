@@ -15,8 +15,8 @@ from server import Server
 from test_shadow import CHECKS, flush, request, run_all, tokens, update
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 
 PROMPT = 600

@@ -19,7 +19,7 @@ from server import Server, free_port
 from test_shadow import assert_same, run_all
 
 from net.hosts import Hosts, unavailable
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from waiting import gone
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))

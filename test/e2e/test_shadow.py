@@ -20,7 +20,7 @@ from cases import Answer, Case
 from server import Server
 
 import monitoring
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
 #: tokens that a redirected request may compute again; the rest of its context is in the shadow

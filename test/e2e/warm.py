@@ -45,16 +45,16 @@ import setproctitle
 
 #: what is forked when a server starts it; everything else is executed as always
 MODULES = {
-    "sglang_kevlar.runtime.launcher.main",
+    "sglang_kevlar.entrypoints.launcher",
     "sglang_kevlar.cluster.join",
-    "sglang_kevlar.runtime.launcher.prepare",
-    "sglang_kevlar.server.main",
+    "sglang_kevlar.entrypoints.prepare",
+    "sglang_kevlar.entrypoints.frontend",
     "sglang_kevlar.cluster.gateway.main",
-    "sglang_kevlar.runtime.supervisor.main",
+    "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
     # What is started cold, because a start from the template failed, has no time for the imports either.
-    "sglang_kevlar.worker.rank",
-    "sglang_kevlar.worker.detokenizer",
+    "sglang_kevlar.entrypoints.rank",
+    "sglang_kevlar.entrypoints.detokenizer",
 }
 #: Room for the command line and the environment that /proc shows of a fork.
 _ROOM = 16384
@@ -75,12 +75,12 @@ _LIBRARIES = (
 )
 #: What supervisors, launchers and templates import. Forks of a process with as little take milliseconds.
 _SUPERVISION = (
-    "sglang_kevlar.runtime.supervisor.main",
+    "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
     "sglang_kevlar.cluster.multinode.main",
     "sglang_kevlar.cluster.multinode.follower",
     "sglang_kevlar.cluster.multinode.head",
-    "sglang_kevlar.runtime.launcher.main",
+    "sglang_kevlar.entrypoints.launcher",
 )
 _MESSAGE = 1 << 17
 _IMPORTS = 300.0
@@ -351,9 +351,9 @@ def _import_all() -> None:
     template._import_the_rest()
     for module in MODULES:
         importlib.import_module(module)
-    for module in ("launch_server", "support_matrix", "launcher.main", "launcher.join", "upstream.saved_args"):
+    for module in ("launch_server", "support_matrix", "runtime.launcher.main", "cluster.join", "upstream.saved_args"):
         importlib.import_module(f"sglang_kevlar.{module}")
-    for module in ("endpoints", "middleware", "admin_port", "groups_engine", "kept.endpoints"):
+    for module in ("endpoints", "middleware", "admin_port", "engine_launch"):
         importlib.import_module(f"sglang_kevlar.server.{module}")
     if reason := template.why_not_forkable():
         raise RuntimeError(reason)

@@ -13,8 +13,8 @@ import yaml
 
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import launch_router
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.multinode import launch
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import DRAIN_TIMEOUT
 from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT
 

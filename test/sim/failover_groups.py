@@ -21,14 +21,9 @@ from sglang_kevlar.core.group_messages import COPIES_KV, GroupReportMessage, Pro
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
-from sglang_kevlar.core.outcome import RequestOutcome
-from sglang_kevlar.worker.messages import (
-    CopiedKvOutput,
-    CopyKvEarlyReq,
-    ResumedGenerateReqInput,
-    ShadowPlanReq,
-    StartedReqOutput,
-)
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq
+from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
 
 if TYPE_CHECKING:
     from failover_streams import Stream
@@ -263,7 +258,7 @@ class SimGroup:
             wire, tokens, text, reason = row
             reader = self.readers[wire]
             reader.line = reader.line or channel.token_sink(wire)
-            if reason is not None or reader.line is None or not reader.line.give(text, tokens, reader.position):
+            if reason is not None or reader.line is None or not reader.line.write(text, tokens, reader.position):
                 rest.append(row)
             reader.position += len(tokens)
         return str_batch(*rest) if rest else None

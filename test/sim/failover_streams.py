@@ -147,7 +147,7 @@ class Stream:
             yield {"text": state.text if self._cumulative else "".join(queued)}
 
     def _ends(self) -> tuple[ResponseState, Entry] | None:
-        return synced_state(self.client, self._sim.rid_to_state, self._sim.failover.requests.journal)
+        return synced_state(self.client, self._sim.rid_to_state, self._sim.failover.journal)
 
     async def _endpoint(self) -> None:
         send, sent = self._client_connection.send, 0
@@ -173,11 +173,11 @@ class ObservedLine(FastPathWriter):
         super().__init__(*args)
         self._sim = sim
 
-    def give(self, text: str, tokens: Sequence[int], behind: int, now: float | None = None) -> bool:
+    def write(self, text: str, tokens: Sequence[int], behind: int, now: float | None = None) -> bool:
         sim, entry = self._sim, self._entry
         fenced = entry.attempt is not self._attempt
         sim.coverage["fenced attempt"] += fenced and self._stream.ends is not None
-        if not super().give(text, tokens, behind, now):
+        if not super().write(text, tokens, behind, now):
             return False
         assert not fenced, f"{entry.rid} was given a token of a fenced attempt"
         client = sim.accept_output(entry.rid, list(tokens), text, "router" if now is None else "fast")

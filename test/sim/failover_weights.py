@@ -61,7 +61,7 @@ class SimWeights:
     def start(self, deadline: float) -> None:
         if self.driver is None:
             sim = self.sim
-            groups: Any = sim.failover._worker_groups
+            groups: Any = sim.failover.worker_groups
             control: Any = self
             self.driver = RollingWeights(sim.failover, groups, control, control, TIMEOUT, lambda: None)
         self.replayable = self.sim.faults.chance(0.8)

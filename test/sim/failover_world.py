@@ -28,6 +28,7 @@ from frontend_fakes import (
     FakeGroups,
     TokenizedGenerateReqInput,
     VirtualLoop,
+    make_failover,
     plan,
     run_virtual,
     str_batch,
@@ -37,18 +38,18 @@ from frontend_fakes import (
 from invariants import check_books
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import dispatcher as requests_module
-from sglang_kevlar.core import output_processor as outputs_module
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
-from sglang_kevlar.core.outcome import RequestOutcome
-from sglang_kevlar.core.output_processor import FENCED_RID
-from sglang_kevlar.core.response_sink import ResponseSink
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server import fast_path as direct_stream_module
+from sglang_kevlar.server import output_processor as outputs_module
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.server.output_processor import SKIPPED_RID
+from sglang_kevlar.server.response_sink import ResponseSink
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.weights import rolling_update as rolling_module
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
@@ -72,7 +73,7 @@ class CheckedEvents(FailoverEvents):
     def dispatched(self, rid: str) -> None:
         actor = self.sim.failover
         # Of two sets of weights each has its own groups.
-        requests = actor.requests
+        requests = actor.dispatcher
         moved = held_of(requests.hold, moved=True)
         alike = [held for held in moved if held != rid and self.weights(held) == self.weights(rid)]
         # A suspect has to wait for its trial, and holds nobody up.
@@ -81,13 +82,15 @@ class CheckedEvents(FailoverEvents):
         super().dispatched(rid)
 
     def weights(self, rid: str) -> str:
-        return self.sim.failover.requests.weights_for(self.sim.failover.requests.in_flight[rid].entry)
+        return self.sim.failover.dispatcher.weights_for(self.sim.failover.dispatcher.in_flight[rid].entry)
 
 
 class Sim(ResponseSink):
     """The world: groups, clients, and the frontend's surroundings (Host, monitor, channels)."""
 
-    def __init__(self, seed: int, actor: type[Failover] = Failover, only: frozenset[str] | None = None) -> None:
+    def __init__(
+        self, seed: int, actor: type[SglangFailover] = SglangFailover, only: frozenset[str] | None = None
+    ) -> None:
         self.faults = Faults(seed, only)
         self.random = self.faults.random
         self.loop = VirtualLoop()
@@ -174,7 +177,7 @@ class Sim(ResponseSink):
 
     async def deliver(self, batch: BatchStrOutput) -> None:  # type: ignore[override]
         for i, rid in enumerate(batch.rids):
-            if rid == FENCED_RID:
+            if rid == SKIPPED_RID:
                 continue
             client = self.accept_output(rid, list(outputs_api.tokens(batch, i)), batch.output_strs[i], "endpoint")
             if client.stream is not None:
@@ -235,7 +238,7 @@ class Sim(ResponseSink):
         self.check_batch(client)
         parts = [*(other.call for other in self.open.values()), *(call for _, call, _ in self.batches)]
         if client.call is not None and not any(call is client.call for call in parts):
-            self.failover.requests.call_ended(client.call)
+            self.failover.dispatcher.call_ended(client.call)
 
     def check_batch(self, client: Client) -> None:
         parts = [part for part in self.clients.values() if part.call is client.call]
@@ -290,7 +293,7 @@ class Sim(ResponseSink):
         return self.clients[wire.split("~")[0]]
 
     def served(self, rid: str) -> bool:
-        requests = self.failover.requests
+        requests = self.failover.dispatcher
         return requests.is_served(requests.in_flight[rid].entry)
 
     def submit(
@@ -332,7 +335,7 @@ class Sim(ResponseSink):
             self.failover.groups.set_weights(up_to_date, "")
             for channel in up_to_date:
                 self.failover.groups.send(channel, ("weights", self.weights))
-            self.failover.requests.journal.weights = str(self.weights)
+            self.failover.journal.weights = str(self.weights)
             self.failover.groups.set_weights(up_to_date, str(self.weights))
         if self.control.rolling is None and strike("weights group by group", 0.006):
             self.control.start(self.random.choice([0.5, 5.0, 50.0]))
@@ -401,7 +404,7 @@ class Sim(ResponseSink):
             if left and outcome.failure is None:
                 self.batches.append((outcome, call, left))
             elif not any(client.call is call for client in self.open.values()):
-                self.failover.requests.call_ended(call)
+                self.failover.dispatcher.call_ended(call)
         if not self.faults.over:
             self.misfortunes()
         if any(group.hung or group.deaf or group.mute for group in self.groups):
@@ -420,7 +423,7 @@ class Sim(ResponseSink):
         rids, message = self.random.choice(self.stray)
         live = {
             request.entry.attempt.wire_rid
-            for request in self.failover.requests.in_flight.values()
+            for request in self.failover.dispatcher.in_flight.values()
             if request.entry.attempt
         }
         channels = [channel for channel in self.failover.groups.channels.values() if channel.lifecycle.is_up_to_date]
@@ -432,14 +435,14 @@ class Sim(ResponseSink):
 
     def check(self) -> None:
         actor = self.failover
-        check_books(actor.requests.journal)
+        check_books(actor.journal)
         now = self.loop.now
         per_group: dict[tuple[int, int], int] = {}
         nowhere: dict[str, Any] = {}
-        for rid, request in actor.requests.in_flight.items():
+        for rid, request in actor.dispatcher.in_flight.items():
             assert rid in self.open or request.ended, f"{rid} is in flight, and its client has gone"
             attempt = request.entry.attempt
-            held = rid in actor.requests.hold
+            held = rid in actor.dispatcher.hold
             assert not (held and attempt), f"{rid} is held and runs"
             if attempt is not None:
                 key = (attempt.group, attempt.epoch)
@@ -454,32 +457,32 @@ class Sim(ResponseSink):
         forgotten = [rid for rid, request in nowhere.items() if self.nowhere.get(rid) is request]
         assert not forgotten, f"{forgotten} are forgotten"
         self.nowhere = nowhere
-        assert self.open.keys() <= actor.requests.in_flight.keys(), "a client waits for a request that nobody has"
+        assert self.open.keys() <= actor.dispatcher.in_flight.keys(), "a client waits for a request that nobody has"
         for group, load in actor.groups.router._loads.items():
             assert load.requests == per_group.get((group, load.lifecycle.epoch), 0), f"group {group} has another load"
-        new, moved = (held_of(actor.requests.hold, moved) for moved in (False, True))
+        new, moved = (held_of(actor.dispatcher.hold, moved) for moved in (False, True))
         assert len(new) <= self.args.hold_queue, "too many wait"
         for held_request in [*new.values(), *moved.values()]:
             late = held_request.deadline <= now - 1 and self.well_since <= now - 1
             assert not late, f"{held_request.rid} is held beyond its time"
         self.check_bounds(now)
-        if not actor.requests._pumping:
+        if not actor.dispatcher._pumping:
             self.given_out = now
         elif self.well_since <= now - 1:
             assert self.given_out > now - 1, "some were given out, and then no more"
-        if len(actor.requests.trials) or actor.requests.trials.alone(now):
+        if len(actor.dispatcher.trials) or actor.dispatcher.trials.alone(now):
             self.tried_at = now
         # After a death some wait for their trial. The actor looks for the end of its time four times a second.
-        if actor.groups.router.groups and not actor.requests._pumping and now - self.tried_at > 0.5:
+        if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
             waiting = [rid for rid in moved if self.served(rid)]
             assert not waiting, f"redirected {waiting} wait while a group serves"
-            if self.control.rolling is None and len(actor.groups.router.groups) >= actor._worker_groups.active:
+            if self.control.rolling is None and len(actor.groups.router.groups) >= actor.worker_groups.active:
                 assert not new, "a request waits while all groups serve"
 
     def check_bounds(self, now: float) -> None:
         actor = self.failover
-        assert len(actor.requests.hold) <= len(actor.requests.in_flight) == len(actor.requests.journal)
-        assert actor.requests.redirected <= actor.requests.in_flight.keys()
+        assert len(actor.dispatcher.hold) <= len(actor.dispatcher.in_flight) == len(actor.journal)
+        assert actor.dispatcher.redirected <= actor.dispatcher.in_flight.keys()
         # Those of channels that were closed a moment ago still end.
         assert len(actor._tasks) <= 20 * len(self.groups), "tasks pile up"
         assert actor._inbox.qsize() <= 100, "events pile up"
@@ -497,11 +500,11 @@ class Sim(ResponseSink):
         events = CheckedEvents(NoMetrics(), self.loop.time, self.loop.time)
         events.sim = self
         groups = FakeGroups(self, self.args, self.kill, self.internal_error)
-        self.failover = self._actor(
+        self.failover = make_failover(
             clients=self, groups=groups, plan=plan(self.args), paths=Paths("run"), incarnation="i", events=events,
-            metrics=NoMetrics(),
+            metrics=NoMetrics(), kind=self._actor,
         )  # fmt: skip
-        self.failover.requests.journal.weights = str(self.weights)
+        self.failover.journal.weights = str(self.weights)
         running = self.loop.create_task(self.failover.run())
         try:
             for _ in range(self.steps):
@@ -511,8 +514,8 @@ class Sim(ResponseSink):
             running.cancel()
             self.failover.close()
 
-    def internal_error(self, group: int, epoch: int, likeness: frozenset[Hashable]) -> None:
-        self.dispatch(self.membership.on_internal_error(group, epoch, self.loop.now, likeness))
+    def internal_error(self, group: int, epoch: int, queue_key: frozenset[Hashable]) -> None:
+        self.dispatch(self.membership.on_internal_error(group, epoch, self.loop.now, queue_key))
 
     async def one(self, running: asyncio.Task[None]) -> None:
         self.step()
@@ -521,7 +524,7 @@ class Sim(ResponseSink):
             raise self.errors[0]
         if running.done():
             running.result()
-        if not self.failover._turn.locked():
+        if not self.failover.lock.locked():
             self.check()
 
     async def quiet(self, running: asyncio.Task[None]) -> None:
@@ -533,23 +536,23 @@ class Sim(ResponseSink):
         end = self.loop.now + QUIET
         actor = self.failover
         while self.loop.now < end and (
-            actor.requests.in_flight
+            actor.dispatcher.in_flight
             or self.batches
             or self.streams
             or self.control.rolling
-            or len(actor.groups.router.groups) < actor._worker_groups.active
+            or len(actor.groups.router.groups) < actor.worker_groups.active
         ):
             await self.one(running)
         assert self.control.rolling is None, f"a weight update does not end: {self.control.driver.status()}"
-        assert not actor.requests.calls and actor.requests.journal.other_weights is None
+        assert not actor.dispatcher.calls and actor.journal.other_weights is None
         assert not self.open, f"never ended: {list(self.open)}"
         assert not self.streams, f"responses never ended: {[stream.client.rid for stream in self.streams]}"
         assert (
-            not self.failover.requests.in_flight
-            and not len(self.failover.requests.hold)
-            and not len(self.failover.requests.journal)
+            not self.failover.dispatcher.in_flight
+            and not len(self.failover.dispatcher.hold)
+            and not len(self.failover.journal)
         )
-        assert len(self.failover.groups.router.groups) == self.failover._worker_groups.active
+        assert len(self.failover.groups.router.groups) == self.failover.worker_groups.active
         await asyncio.sleep(1.0)
         assert len(actor._tasks) <= 2 * len(self.groups), "tasks of closed channels are left"
         for group in self.groups:
@@ -562,7 +565,7 @@ class Sim(ResponseSink):
 
 
 def simulate(
-    seed: int, only: frozenset[str] | None = None, steps: int = STEPS, actor: type[Failover] = Failover
+    seed: int, only: frozenset[str] | None = None, steps: int = STEPS, actor: type[SglangFailover] = SglangFailover
 ) -> Sim:
     """Raises AssertionError, with the world in the error's ``world``."""
     sim = Sim(seed, actor, only)
@@ -570,7 +573,7 @@ def simulate(
     with (
         patch.object(rolling_module, "time", sim.loop),
         patch.object(direct_stream_module, "time", sim.loop),
-        patch.object(outputs_module, "DirectLine", partial(ObservedLine, sim)),
+        patch.object(outputs_module, "FastPathWriter", partial(ObservedLine, sim)),
         patch.object(requests_module, "GIVEN_AT_ONCE", requests_module.REQUEST_COST * (1 + seed % 3)),
         known(sim),
     ):

@@ -13,10 +13,10 @@ import torch
 from shadow_pool import BLOCK, LAYOUT, Node, Pool, Tree, first_kv, kv_of
 
 import frontend_fakes  # noqa: F401  (before sglang)
+from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.rank import Place, RankShadow
-from sglang_kevlar.worker.messages import ShadowPlanReq
 
 if TYPE_CHECKING:
     from shadow_sim import ShadowWorld

@@ -24,13 +24,13 @@ from shadow_rank import LONGEST, ROWS, Request, SimRank
 from frontend_fakes import plan, tokenized
 from invariants import check_books
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.connected_groups import ShadowPlans
+from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.persistent import insertion
 from sglang_kevlar.kv.replication import exporter, links, sender, server
 from sglang_kevlar.kv.replication import rank as rank_module
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
-from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.kv.replication.plans import ShadowPlans
 from sglang_kevlar.kv.transport import choose
 
 GROUPS = 3

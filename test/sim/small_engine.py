@@ -11,9 +11,8 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.group_source import GroupSource, QueuedChannel
+from sglang_kevlar.core.group_source import GroupSource, Place, QueuedChannel
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
-from sglang_kevlar.kv.replication.partners import Place
 
 ARGS = KevlarArgs()
 #: seconds between two tokens, and until a group that has ended begins again

@@ -20,14 +20,15 @@ from frontend_fakes import (
     FakeChannel,
 )
 from sglang_kevlar.core import dispatcher as requests_module
-from sglang_kevlar.core import failover as failover_module
 from sglang_kevlar.core.admission import Held, HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.output_processor import OutputProcessor
+from sglang_kevlar.kv.disaggregation.handoff import Handoffs
+from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter
+from sglang_kevlar.server.in_flight import SglangRequest
+from sglang_kevlar.server.output_processor import OutputProcessor
 from sglang_kevlar.weights.rolling_plan import Done, RollingUpdate, Switch
 from sglang_kevlar.weights.rolling_update import RollingWeights
 
@@ -49,7 +50,7 @@ def test_clients_get_exactly_their_answers():
     for seed in range(SEEDS):
         sim = simulate(seed)
         assert sim.count > STEPS
-        handed_over += sim.failover.hand_overs.record.status()["done"]
+        handed_over += sim.failover.hook(Handoffs).record.status()["done"]
         tokens += sim.tokens_by_path
         coverage += sim.coverage
         for how, times in sim.ends.items():
@@ -78,7 +79,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
 # What the invariants are worth: each of these frontends is broken in one place, and must be found out.
 
 
-def caught(match: str, actor: type[Failover] = Failover, **search: Any) -> None:
+def caught(match: str, actor: type[SglangFailover] = SglangFailover, **search: Any) -> None:
     find_out(partial(simulate, actor=actor), match, **search)
 
 
@@ -96,13 +97,13 @@ def test_a_message_handled_twice_is_noticed(monkeypatch):
         def drain(self) -> list[Any]:
             return [message for message in super().drain() for _ in range(2)]
 
-    real = failover_module.Failover._lost
+    real = SglangFailover._fail_over
 
-    async def lost(self: Failover, channel: Any, event: Any) -> None:
+    async def lost(self: SglangFailover, channel: Any, event: Any) -> None:
         channel.__class__ = Twice
         await real(self, channel, event)
 
-    monkeypatch.setattr(Failover, "_lost", lost)
+    monkeypatch.setattr(SglangFailover, "_fail_over", lost)
     # The ids of the first handling are in the message already: the second must be under the wire ids again.
     original = OutputProcessor._deliver
 
@@ -147,23 +148,23 @@ def test_a_forgotten_request_is_noticed(monkeypatch):
 
 
 def test_a_message_overtaken_at_a_loss_is_noticed(monkeypatch):
-    class TakesFirst(Failover):
+    class TakesFirst(SglangFailover):
         async def _receive(self, channel: Any) -> None:
             while not channel.closed:
                 await channel.arrival()
                 if channel.closed:
                     return
                 message = channel.take()
-                async with self._turn:
+                async with self.lock:
                     if not channel.closed:
                         await self.outputs.handle(channel, message)
-                        self.requests.pump()
+                        self.dispatcher.pump()
 
     caught("other t", TakesFirst)
 
 
 def test_text_that_is_sent_again_is_noticed(monkeypatch):
-    monkeypatch.setattr(InFlight, "new_text", lambda self, text, delivered: text)
+    monkeypatch.setattr(SglangRequest, "new_text", lambda self, text, delivered: text)
     caught("other text")
 
 
@@ -227,12 +228,12 @@ def test_a_group_that_gets_other_weights_before_it_is_empty_is_noticed(monkeypat
 
 
 def test_a_batch_whose_parts_have_different_weights_is_noticed(monkeypatch):
-    real = Failover.submit
+    real = SglangFailover.submit
 
-    def submit(self: Failover, message: Any, outcome: Any, pinned_group: Any = None, call: Any = None) -> None:
+    def submit(self: SglangFailover, message: Any, outcome: Any, pinned_group: Any = None, call: Any = None) -> None:
         real(self, message, outcome, pinned_group, None)
 
-    monkeypatch.setattr(Failover, "submit", submit)
+    monkeypatch.setattr(SglangFailover, "submit", submit)
     caught("parts of a batch|its client has gone", first=1, often={"weights group by group": 8.0})
 
 
@@ -256,25 +257,47 @@ def mutate(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, old: str, 
 #: name: (class, method, source to replace, replacement, expected error)
 FAST_PATH_BUGS = {
     "overtakes queued tokens": (
-        FastPathWriter, "give", "len(delivered) != behind", "False", "other tokens|connection got wrong text",
+        FastPathWriter,
+        "write",
+        "len(delivered) != offset",
+        "False",
+        "other tokens|connection got wrong text",
     ),
     "tokens not journaled": (
-        FastPathWriter, "give", "self._journal.deliver(entry, tokens)", "pass", "token ids differ|not continued where",
+        FastPathWriter,
+        "write",
+        "self._journal.deliver(entry, tokens)",
+        "pass",
+        "token ids differ|not continued where",
     ),
     "text not written": (
-        FastPathWriter, "give", "stream.write(text)", "pass", "connection got wrong text|connection lacks text",
+        FastPathWriter,
+        "write",
+        "stream.write(text)",
+        "pass",
+        "connection got wrong text|connection lacks text",
     ),
     "close drops text": (FastPathStream, "close", "state.append_text(text)", "pass", "SGLang's text differs"),
     "close drops token ids": (FastPathStream, "close", "state.output_ids.extend", "list", "token ids differ"),
-    "endpoint repeats text": (FastPathStream, "close", "self._passed += len(text)", "pass", "connection got wrong text"),
+    "endpoint repeats text": (
+        FastPathStream,
+        "close",
+        "self._passed += len(text)",
+        "pass",
+        "connection got wrong text",
+    ),
     "buffered text dropped": (
-        FastPathStream, "write", "self._waiting.append(text)", "pass", "connection got wrong text|connection lacks text",
+        FastPathStream,
+        "write",
+        "self._waiting.append(text)",
+        "pass",
+        "connection got wrong text|connection lacks text",
     ),
     "no backpressure": (FastPathStream, "write", " or cycle.flow.write_paused", "", "write to a paused connection"),
     "writes after disconnect": (FastPathStream, "write", "not cycle.disconnected", "True", "write to a closed"),
     "wrong chunk size": (FastPathStream, "write", "len(json)", "len(text)", "malformed HTTP chunk"),
-    "not closed before the endpoint writes": (OutputProcessor, "_deliver", "request.direct.close()", "pass", "differ|wrong"),
-}  # fmt: skip
+    "not closed before the endpoint writes": (OutputProcessor, "_take_row", "stream.close()", "pass", "differ|wrong"),
+}
 
 
 @pytest.mark.parametrize("bug", FAST_PATH_BUGS)
@@ -285,5 +308,5 @@ def test_a_bug_in_the_fast_path_is_caught(monkeypatch, bug):
 
 
 def test_a_fast_path_without_the_fence_check_is_caught(monkeypatch):
-    mutate(monkeypatch, FastPathWriter, "give", "entry.attempt is not self._attempt", "False")
+    mutate(monkeypatch, FastPathWriter, "write", "entry.attempt is not self._attempt", "False")
     caught("fenced attempt|runs nowhere", first=19)

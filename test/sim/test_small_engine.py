@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from small_engine import SmallEngine
 
-from frontend_fakes import AbortReq, VirtualLoop, plan, run_virtual, tokenized, tokens_of
+from frontend_fakes import AbortReq, VirtualLoop, make_failover, plan, run_virtual, tokenized, tokens_of
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import Failover, ResponseSink
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.failover import ResponseSink
+from sglang_kevlar.server.groups import FrontendGroups
 
 LENGTH = 60
 
@@ -53,8 +53,8 @@ def test_a_small_engine_serves_dies_and_comes_back(seed: int) -> None:
 
     async def main() -> None:
         engine = SmallEngine(3, lambda event: failover.on_event(event), answer)
-        groups = WorkerGroups(described, Paths("run"), engine._on_event, plain=engine)
-        failover = Failover(
+        groups = FrontendGroups(described, Paths("run"), engine._on_event, plain=engine)
+        failover = make_failover(
             clients, groups, described, Paths("run"), "i", FailoverEvents(metrics, loop.time, loop.time), metrics
         )
         running = loop.create_task(failover.run())
@@ -64,7 +64,7 @@ def test_a_small_engine_serves_dies_and_comes_back(seed: int) -> None:
             await asyncio.sleep(0.05)
             if number % 3 == 2:
                 engine.crash(chance.randrange(3))
-        while failover.requests.in_flight:
+        while failover.dispatcher.in_flight:
             await asyncio.sleep(0.1)
         await asyncio.sleep(1.0)
         assert {group["state"] for group in groups.snapshot()} == {"ready"} and not running.done()

@@ -9,10 +9,10 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import MAX_TICK, CpuTime, Observation
+from sglang_kevlar.core.failure_detection import MAX_TICK
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership, GroupReady
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 if TYPE_CHECKING:
     from group_world import GroupProcess, GroupWorld

@@ -13,6 +13,7 @@ from frontend_fakes import (
     FakeChannel,
     FakeGroups,
     VirtualLoop,
+    make_failover,
     plan,
     run_virtual,
     str_batch,
@@ -21,15 +22,15 @@ from frontend_fakes import (
 from invariants import check_books
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import Failover, ResponseSink
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.worker.messages import ShadowPlanReq
+from sglang_kevlar.server.failover import ResponseSink
+from sglang_kevlar.server.outcome import RequestOutcome
 
 ARGS = KevlarArgs(worker_groups=2, hold_timeout=10.0, hold_queue=2)
 LENGTH = {"type": "length"}
@@ -66,9 +67,9 @@ class World(ResponseSink):
             self,
             args,
             kill=self.kill,
-            internal_error=lambda group, epoch, likeness: self.errors.append((group, epoch)),
+            internal_error=lambda group, epoch, fingerprint: self.errors.append((group, epoch)),
         )
-        self.actor = Failover(
+        self.actor = make_failover(
             clients=self, groups=self.groups, plan=plan(args), paths=Paths("run"),
             incarnation="i", events=FailoverEvents(metrics, loop.time, loop.time), metrics=metrics,
         )  # fmt: skip
@@ -90,7 +91,7 @@ class World(ResponseSink):
 
     async def prepare_group(self, channel: Any) -> str | None:
         await asyncio.sleep(0.1)
-        channel.lifecycle.weights = self.actor.requests.journal.weights
+        channel.lifecycle.weights = self.actor.journal.weights
         return self.unprepared
 
     async def deliver(self, batch: Any) -> None:
@@ -162,7 +163,7 @@ class World(ResponseSink):
         return self.attempt(rid).wire_rid
 
     def attempt(self, rid: str = "a") -> Attempt:
-        attempt = self.actor.requests.in_flight[rid].entry.attempt
+        attempt = self.actor.dispatcher.in_flight[rid].entry.attempt
         assert attempt is not None
         return attempt
 
@@ -187,6 +188,6 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs 
         await script(world)
         if running.done():
             running.result()
-        check_books(world.actor.requests.journal)
+        check_books(world.actor.journal)
 
     run_virtual(loop, main())

@@ -87,7 +87,7 @@ class FakeServer:
         return self._children[name].pid
 
     def _start(self, group: int) -> None:
-        arguments = ["sglang_kevlar.runtime.supervisor.main", "--run-dir", self.paths.run_dir, "--group", str(group)]
+        arguments = ["sglang_kevlar.entrypoints.supervisor", "--run-dir", self.paths.run_dir, "--group", str(group)]
         for member in MEMBERS:
             name = f"g{group}.{member}"
             if name in self._children:

@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 
 import zmq
 
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import Configuration, GroupState, Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Event
+from sglang_kevlar.config import keys
 
 LEASE = 3.0
 #: seconds in which what must happen happens, on a machine that is busy

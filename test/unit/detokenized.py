@@ -25,8 +25,8 @@ from transformers import PreTrainedTokenizerFast
 from frontend_fakes import tokenized
 from release_lines import IS_0_5
 from sglang_kevlar.config.cli import KevlarArgs
-from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
@@ -147,7 +147,7 @@ def client_text(
     """The text that a client has in the end. Before each token whose number is in ``moves`` its group dies."""
     journal = Journal(KevlarArgs(worker_groups=2), "i")
     entry = journal.open("a", len(prompt), 1 << 20)
-    request = InFlight(entry, tokenized("a", list(prompt)), None, interval)
+    request = SglangRequest(entry, tokenized("a", list(prompt)), None, interval)
     text, delivered, epoch = "", 0, 0
 
     def begin() -> Answering:

@@ -11,8 +11,9 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware import Middleware
 
 from asgi_exchange import Exchange
-from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.middleware import OutcomeMiddleware
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable import endpoints
 from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

@@ -18,8 +18,9 @@ from fastapi.responses import JSONResponse, StreamingResponse
 from peer_frontends import Frontend
 from starlette.middleware import Middleware
 
-from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.middleware import OutcomeMiddleware
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.peers.records import PeerRecords
 from sglang_kevlar.streams.peers.takeover import PeerTakeover
 from sglang_kevlar.streams.resumable import endpoints

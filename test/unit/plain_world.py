@@ -10,12 +10,10 @@ from typing import Any
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 
-from frontend_fakes import AbortReq, plan, tokenized, tokens_of
+from frontend_fakes import AbortReq, make_failover, plan, tokenized, tokens_of
 from invariants import check_books
 from plain_stand_in import Letters, StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failover import Failover, ResponseSink
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.client_request import ClientRequest
@@ -24,6 +22,8 @@ from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import named_by_flags
 from sglang_kevlar.router.frontend import FrontendWorkerRegistry
 from sglang_kevlar.router.relay.targets import RelayTargets
+from sglang_kevlar.server.failover import ResponseSink
+from sglang_kevlar.server.groups import FrontendGroups
 
 #: what `PlainWorld.ask` takes that is no sampling parameter
 _FIELDS = (
@@ -69,8 +69,8 @@ class PlainWorld(ResponseSink):
         self.headers: list[tuple[bytes, bytes]] = []
         plain = ExternalWorkers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
         self.paths = Paths(str(run_dir))
-        self.groups = WorkerGroups(plan(args), self.paths, self._on_event, None, plain)
-        self.actor = Failover(
+        self.groups = FrontendGroups(plan(args), self.paths, self._on_event, None, plain)
+        self.actor = make_failover(
             clients=self, groups=self.groups, plan=plan(args), paths=self.paths,
             incarnation="i", events=self.events, metrics=metrics,
         )  # fmt: skip
@@ -118,7 +118,7 @@ class PlainWorld(ResponseSink):
         return self.clients[rid].text
 
     async def prepare_group(self, channel: Any) -> str | None:
-        channel.lifecycle.weights = self.actor.requests.journal.weights
+        channel.lifecycle.weights = self.actor.journal.weights
         return None
 
     def group_lost(self, group: int, epoch: int) -> None: ...
@@ -172,7 +172,7 @@ def play(
             await script(world, servers)
             if running.done():
                 running.result()
-            check_books(world.actor.requests.journal)
+            check_books(world.actor.journal)
         finally:
             running.cancel()
             world.actor.close()

@@ -40,7 +40,7 @@ def costs_of(requests: int, groups: int = 2) -> dict[str, int]:
         with Steps() as costs_of_abort:
             world.actor.abort(AbortReq(rid="1"))
         with Steps() as costs_of_look:
-            world.actor.requests.expire()
+            world.actor.dispatcher.expire()
         with Steps() as costs_of_end:
             await world.output(group, (world.wire("0"), [5], "x", LENGTH))
         costs.update(
@@ -92,13 +92,13 @@ def test_a_message_beside_suspects_does_not_look_at_all_streams_for_each() -> No
             rows = [(world.wire(str(number)), [5], "x", None) for number in range(1000)]
             await world.output(0, *rows)
             for number in range(1000, 1000 + suspects):
-                world.actor.requests.in_flight[str(number)].entry.started = True
+                world.actor.dispatcher.in_flight[str(number)].entry.started = True
             await world.ready(1, capacity=ROOM)
             world.lose(0)
             await asyncio.sleep(0.1)
             rows = [(world.wire(str(number)), [5], "x", None) for number in range(1000)]
             await world.output(1, *rows)
-            assert len(world.actor.requests.trials) == suspects - 1, "one of them is tried"
+            assert len(world.actor.dispatcher.trials) == suspects - 1, "one of them is tried"
             with Steps() as one:
                 await world.output(1, (world.wire("0"), [5], "x", None))
             costs.append(one.count)
@@ -117,11 +117,11 @@ def test_a_message_beside_held_requests_does_not_look_at_all_of_them() -> None:
 
         async def script(world: World) -> None:
             await world.ready(0, 1, capacity=1000)
-            journal = world.actor.requests.journal
+            journal = world.actor.journal
             journal.other_weights = world.actor.groups.channels[1].lifecycle.weights = WeightsName("new")
             for number in range(held):
                 world.submit(str(number), prompt=400)
-            assert len(world.actor.requests.hold) > held - 3
+            assert len(world.actor.dispatcher.hold) > held - 3
             with Steps() as one:
                 await world.output(0, (world.wire("0"), [5], "x", None))
                 world.submit("one more")

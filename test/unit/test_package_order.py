@@ -15,7 +15,7 @@ import sglang_kevlar
 
 ROOT = Path(sglang_kevlar.__file__).parent
 BASE = ["version", "core", "upstream", "config", "observability", "runtime", "worker", "server"]
-FEATURES = ["cluster", "kv", "weights", "streams", "router", "reform"]
+FEATURES = ["kv", "weights", "cluster", "streams", "router", "reform"]
 #: Each package imports only those before it. Commands, tools and public aliases come last, in any order.
 ORDER = [*BASE, *FEATURES]
 #: Imports that still point the wrong way, as ``importer -> imported``. The list may only shrink.

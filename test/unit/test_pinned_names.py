@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 from sglang.srt.managers.io_struct import BaseReq
 
+from sglang_kevlar.features.messages import wire_types
 from sglang_kevlar.observability import events
 from sglang_kevlar.worker.messages import tag_of
 
@@ -40,6 +41,7 @@ def subclasses(kind: type) -> Iterator[type]:
 
 
 def test_messages_keep_their_wire_tags():
+    wire_types()  # imports the messages of features
     ours = [kind for kind in subclasses(BaseReq) if kind.__module__.startswith("sglang_kevlar.")]
     assert {tag_of(kind) for kind in ours} == WIRE_TAGS
 

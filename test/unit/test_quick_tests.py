@@ -24,8 +24,8 @@ def test_the_quick_tier_collects_without_sglang() -> None:
 
 
 def test_a_word_chooses_files() -> None:
-    done = quick("kv_ways", "--collect-only")
-    assert done.returncode == 0 and "test_kv_ways.py" in done.stdout, done.stderr
+    done = quick("transfer_paths", "--collect-only")
+    assert done.returncode == 0 and "test_transfer_paths.py" in done.stdout, done.stderr
     files = {line.partition("::")[0] for line in done.stdout.splitlines() if "::" in line}
     assert files == {"test/unit/kv/test_transfer_paths.py"}
 

@@ -15,9 +15,10 @@ from sglang_kevlar.upstream import patches
 patches.install()  # before anything imports what they change
 
 from sglang_cpu import torchvision_shim  # noqa: E402
-from sglang_kevlar.core.failover import routing_key  # noqa: E402
-from sglang_kevlar.core.outcome import Failure, RequestOutcome, outcome_of  # noqa: E402
+from sglang_kevlar.core.failure import Failure  # noqa: E402
 from sglang_kevlar.server import middleware  # noqa: E402
+from sglang_kevlar.server.outcome import RequestOutcome, outcome_of  # noqa: E402
+from sglang_kevlar.server.routing_hints import routing_key  # noqa: E402
 from sglang_kevlar.streams.resumable import endpoints as kept_endpoints  # noqa: E402
 from sglang_kevlar.streams.resumable.registry import ResumableStreams  # noqa: E402
 

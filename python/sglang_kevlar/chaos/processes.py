@@ -19,7 +19,7 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths, member_record
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, open_pidfd
 
-_SUPERVISOR = "sglang_kevlar.runtime.supervisor.main"
+_SUPERVISOR = "sglang_kevlar.entrypoints.supervisor"
 
 
 class NotLocalError(Exception):

@@ -9,8 +9,7 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_source import CannotSendError, QueuedChannel
-from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.core.group_source import CannotSendError, Place, QueuedChannel
 
 #: How many outputs may wait for the frontend. If there are more, it cannot keep up, and gives the group up.
 MAX_WAITING = 65_536

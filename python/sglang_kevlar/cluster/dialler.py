@@ -9,11 +9,11 @@ from collections.abc import Callable
 import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.protocol import BadFrameError, GroupState, decode, encode, to_group
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Misshapen
+from sglang_kevlar.config.keys import ClusterKey
 
 logger = logging.getLogger(__name__)
 

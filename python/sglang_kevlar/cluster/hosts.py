@@ -7,8 +7,8 @@ from ipaddress import ip_address
 
 import msgspec
 
-from sglang_kevlar.cluster.keys import is_loopback
 from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs
 
 

@@ -12,7 +12,7 @@ from importlib.metadata import version
 import msgspec
 import zmq
 
-from sglang_kevlar.cluster import hosts, join_config, keys, lookup, query
+from sglang_kevlar.cluster import hosts, join_config, lookup, query
 from sglang_kevlar.cluster.protocol import (
     GROUPS,
     UPSTREAM,
@@ -26,7 +26,7 @@ from sglang_kevlar.cluster.protocol import (
     to_group,
 )
 from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
-from sglang_kevlar.config import flag_errors, given_flags
+from sglang_kevlar.config import flag_errors, given_flags, keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals

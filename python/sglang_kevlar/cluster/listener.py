@@ -9,12 +9,12 @@ from collections.abc import Callable
 import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.protocol import BadFrameError, RefusedMessage, decode, encode, from_group, version_of
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, Joined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Frame
+from sglang_kevlar.config.keys import ClusterKey
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ class Listener(SessionDriver):
         on_event: Callable[[Event], object],
         tick: float = TICK,
     ) -> None:
-        """Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        """Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         super().__init__(on_event, logger, tick)
         self.sessions = sessions
         self._router = SocketRouter(address, key)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Sequence
 from ipaddress import ip_address
 from typing import Any
 
-from sglang_kevlar.cluster.driver import RareLog
 from sglang_kevlar.cluster.sessions.found_addresses import LOOK_UP_INTERVAL, FoundAddresses
 from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.observability.rare_log import RareLog
 
 logger = logging.getLogger(__name__)
 

@@ -7,9 +7,9 @@ import time
 
 import zmq
 
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, encode
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
+from sglang_kevlar.config.keys import ClusterKey
 
 #: seconds within which a connection and an answer have to come
 ANSWER_TIME = 5.0
@@ -30,7 +30,7 @@ def ask(
     key: ClusterKey | None,
     message: AskMessage | AskWeightsMessage,
 ) -> bytes:
-    """The frame with the answer. Raises NoReplyError, and KeyProblem without a key that the address needs."""
+    """The frame with the answer. Raises NoReplyError, and ClusterKeyError without a key that the address needs."""
     try:
         dealer = Dealer(context, address, key)
     except zmq.ZMQError as error:

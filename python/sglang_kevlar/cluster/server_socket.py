@@ -18,7 +18,6 @@ from dataclasses import dataclass
 
 import zmq
 
-from sglang_kevlar.cluster.keys import ClusterKey, KeyProblem, admit_only, is_loopback, limit_frames, secure_server
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
 from sglang_kevlar.cluster.sockets import (
     BYTES_AT_ONCE,
@@ -35,6 +34,8 @@ from sglang_kevlar.cluster.sockets import (
     receive,
     split_address,
 )
+from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, admit_only, limit_frames, secure_server
 
 #: Most connections in whatever state. When there are more, the oldest one without a session is closed.
 MAX_CONNECTIONS = 512
@@ -65,14 +66,14 @@ class SocketRouter(WatchedSocket):
 
     def __init__(self, address: str, key: ClusterKey | None) -> None:
         """``address``: HOST:PORT, or the path of a Unix socket behind `UNIX`. With port 0 the system chooses one.
-        Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         host, endpoint = "", address
         if not address.startswith(UNIX):
             name, port = split_address(address)
             host = _interface(name)
             endpoint = f"tcp://{host}:{port or '*'}"
             if key is None and not is_loopback(host):
-                raise KeyProblem(f"without a cluster key only a loopback address can be listened on, not {name}")
+                raise ClusterKeyError(f"without a cluster key only a loopback address can be listened on, not {name}")
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._admission = admit_only(self._context, key)
         self._socket = self._context.socket(zmq.ROUTER)

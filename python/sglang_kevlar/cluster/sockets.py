@@ -13,9 +13,10 @@ from dataclasses import dataclass
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from sglang_kevlar.cluster.keys import ClusterKey, KeyProblem, is_loopback, limit_frames, secure_client
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
 from sglang_kevlar.cluster.sessions.link import MAX_UNSEEN
+from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, limit_frames, secure_client
 from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
 
 #: How many messages ZMQ keeps for one peer, and how many of one peer. The first is more than a session leaves unread.
@@ -146,13 +147,13 @@ class Dealer(WatchedSocket):
     """The connection of a group to a frontend. It is made once; after its end there has to be a new object."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: str, key: ClusterKey | None) -> None:
-        """Raises KeyProblem, ValueError, or zmq.ZMQError if the address is wrong."""
+        """Raises ClusterKeyError, ValueError, or zmq.ZMQError if the address is wrong."""
         host, endpoint = "", address
         if not address.startswith(UNIX):
             host, port = split_address(address)
             endpoint = f"tcp://{host}:{port}"
             if key is None and not is_loopback(host):
-                raise KeyProblem(f"without a cluster key only a loopback address can be joined, not {host}")
+                raise ClusterKeyError(f"without a cluster key only a loopback address can be joined, not {host}")
         self._keyed = key is not None
         self._connected = self._closed = False
         self._socket = context.socket(zmq.DEALER)

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
-from sglang_kevlar.cluster import keys, wire
+from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.channel import SessionChannel
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import MAX_WHOLE_BYTES, Identity, OutputsMessage, Setup, StateMessage
@@ -25,14 +25,13 @@ from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, Suspect, Trusted
 from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
 from sglang_kevlar.cluster.sessions.table import JoinedGroup, JoinedGroups
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
 from sglang_kevlar.core.group_messages import FOR_PROMPTS, KillGroupMessage
-from sglang_kevlar.core.group_source import CannotSendError, GroupSource, processes
+from sglang_kevlar.core.group_source import CannotSendError, GroupSource, Place, processes
 from sglang_kevlar.core.membership import Event, GroupReady
-from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.kv.replication.status import summary
-from sglang_kevlar.router.external.table import LEAVES
 from sglang_kevlar.streams.peers.links import PeerLinks
 
 logger = logging.getLogger(__name__)
@@ -90,7 +89,7 @@ class InPieces:
 def listener_of(
     plan: LaunchPlan, on_event: Callable[[SessionEvent], None], identity: Identity | None = None
 ) -> Listener:
-    """Listens for groups that join. Raises KeyProblem, or zmq.ZMQError.
+    """Listens for groups that join. Raises ClusterKeyError, or zmq.ZMQError.
 
     ``identity`` is this frontend's, and is given when it has peers, which dial the same address.
     """
@@ -181,11 +180,10 @@ class GroupSessions(GroupSource):
             if g.session is not None and (load := _load(g, g.lifecycle)) is not None:
                 yield g.id, g.name, load
 
-    def let_go(self, group: int) -> None:
-        """See `WorkerGroups.let_go`."""
+    def release(self, group: int) -> None:
         g = self.table.groups.get(group)
         if g is not None and g.session is not None:
-            g.withheld = LEAVES
+            g.withheld = REMOVED
             self.listener.end(g.session, "it leaves, and has no request of this frontend any more")
 
     def describe(self, group: JoinedGroup) -> dict[str, Any]:
@@ -233,7 +231,7 @@ class GroupSessions(GroupSource):
         if g is None:
             return
         logger.info("the session with worker group %d (%s) ended: %s: %s", g.id, g.name, event.kind, event.reason)
-        kind: Any = "left" if event.kind == "left" or g.withheld == LEAVES else "network"
+        kind: Any = "left" if event.kind == "left" or g.withheld == REMOVED else "network"
         self.act(self.table.ended(event.session, kind, f"{event.kind}: {event.reason}", event.since, now))
 
     def _outputs(self, event: OutputsMessage) -> None:

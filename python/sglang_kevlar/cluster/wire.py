@@ -17,6 +17,7 @@ import torch
 from sglang.srt.managers import io_struct
 from sglang.srt.utils.msgpack_utils import dec_hook, enc_hook, ext_hook
 
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights.messages import (
     FetchWeightsReq,
@@ -24,16 +25,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.worker.messages import (
-    CopiedKvOutput,
-    CopyKvEarlyReq,
-    RefusedReqOutput,
-    ResumedGenerateReqInput,
-    ShadowPlanReq,
-    StartedReqOutput,
-    TransferKvReq,
-    tag_of,
-)
+from sglang_kevlar.worker.messages import RefusedReqOutput, ResumedGenerateReqInput, StartedReqOutput, tag_of
 
 #: Control requests that only read, so that any frontend may send them; each with the type of its answer.
 READS: dict[type, type] = {

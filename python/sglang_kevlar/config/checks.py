@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.install_engine import driver, host
 from sglang_kevlar.kv import transport
@@ -34,7 +34,7 @@ def shadow(kevlar: KevlarArgs) -> None:
         key = keys.load(kevlar.cluster_key_file)
     except transport.TransportError as error:
         raise LaunchRefusedError(f"--shadow-transport {kevlar.shadow_transport}: {error}") from error
-    except keys.KeyProblem as error:
+    except keys.ClusterKeyError as error:
         raise LaunchRefusedError(str(error)) from error
     if kevlar.advertise is not None and key is None and not keys.is_loopback(kevlar.advertise):
         raise LaunchRefusedError(

@@ -246,11 +246,11 @@ def _problem(args: KevlarArgs) -> str | None:
 
 def key_problem(key_file: str | None, flag: str, at: str) -> str | None:
     """Why the address ``at`` needs a cluster key, or why the key cannot be used; None if all is well."""
-    from sglang_kevlar.cluster import keys
+    from sglang_kevlar.config import keys
 
     try:
         key = keys.load(key_file)
-    except keys.KeyProblem as problem:
+    except keys.ClusterKeyError as problem:
         return f"argument --cluster-key-file: {problem}"
     if key is None and not keys.is_loopback(address_flags.address(at)[0]):
         return (

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.cluster.protocol import Configuration
+from sglang_kevlar.core.settings import Policy
 
 PROTOCOL_VERSION = 1
 
@@ -32,9 +33,6 @@ LAST_ANSWERS = 5.0
 #: How many seconds requests wait for the only group, if --hold-timeout is not given. They can go nowhere else, and a
 #: large model takes minutes to start again. OpenAI's clients wait for as long.
 HOLD_FOR_ONLY_GROUP = 600.0
-
-
-Policy = Literal["cache_aware", "manual", "power_of_two", "random", "round_robin"]
 
 
 class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):

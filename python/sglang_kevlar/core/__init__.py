@@ -1,6 +1,7 @@
-"""The decisions of the server, as state machines without sockets, threads or clocks.
+"""The failover core: journal, admission, routing, membership, failure detection, drain and retry.
 
-Callers do the I/O and pass the time in, so the simulations in `test/sim` run the same classes as the server. Start with
-`journal` (what each client has been given), `membership` (which groups serve) and `life_cycle` (how a group restarts).
-This package imports only `protocol`; nearly every other package uses it.
+It imports neither SGLang nor torch, and opens no socket. Messages are opaque here: `server.failover` adapts the core to
+SGLang's, and features join through `interfaces.RequestHooks` and `group_source.GroupSource`.
+
+Read `journal` first, then the main loop in `failover`, then `dispatcher`.
 """

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from operator import attrgetter
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.settings import FailoverSettings
 
 
 @dataclass(frozen=True)
@@ -27,12 +27,12 @@ class HoldQueue:
     only the first one is looked at.
     """
 
-    def __init__(self, args: KevlarArgs, likeness: Callable[[str], Hashable] = lambda rid: None) -> None:
-        """``likeness``: what a request has in common with others that may leave whenever it may."""
+    def __init__(self, args: FailoverSettings, queue_key: Callable[[str], Hashable] = lambda rid: None) -> None:
+        """``queue_key``: what a request has in common with others that may leave whenever it may."""
         self._args = args
-        self._likeness = likeness
+        self._queue_key = queue_key
         self._count = 0
-        #: by whether they are new, and by likeness
+        #: by whether they are new, and by queue_key
         self._queues: dict[Hashable, OrderedDict[str, Held]] = {}
         #: the queue of each request
         self._names: dict[str, Hashable] = {}
@@ -58,11 +58,11 @@ class HoldQueue:
         return True
 
     def _put(self, held: Held) -> Hashable:
-        name = self._names[held.rid] = held.place[0], self._likeness(held.rid)
+        name = self._names[held.rid] = held.place[0], self._queue_key(held.rid)
         self._queues.setdefault(name, OrderedDict())[held.rid] = held
         return name
 
-    def likeness_changed(self, rids: Iterable[str]) -> None:
+    def queue_key_changed(self, rids: Iterable[str]) -> None:
         """To be called when these requests have other things in common than before, if they are held."""
         changed = [held for rid in rids if (held := self.remove(rid)) is not None]
         for name in {self._put(held) for held in changed}:

@@ -1,8 +1,7 @@
-"""Where each request is: on one worker group, or in the hold queue. The journal records which.
+"""Knows where each request is: on one worker group, or in the hold queue. The journal records which.
 
-A request enters by `Dispatcher.open` and `Dispatcher.place`, and leaves when `Dispatcher.close` is called for it: after
-its last output, its abort or its refusal. No method here waits. `core.failover` calls them when a group is lost or
-joins, and `core.output_processor` when a group sends something.
+A request enters by `Dispatcher.open_entry`, `add` and `place`. It leaves by `Dispatcher.close`, after its last output,
+its abort or its refusal. No method here waits.
 """
 
 from __future__ import annotations
@@ -11,30 +10,25 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
-from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
-
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import CannotSendError, Channel
-from sglang_kevlar.core.in_flight import Call, InFlight, TokenizedRequest
+from sglang_kevlar.core.in_flight import Call, InFlight
+from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerTickLimiter
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
 from sglang_kevlar.core.poison_cache import PoisonCache
-from sglang_kevlar.core.response_sink import ResponseSink
-from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
+from sglang_kevlar.core.routing import role_for
+from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import WeightsName
-from sglang_kevlar.kv.disaggregation.roles import role_for
-from sglang_kevlar.observability.events import FailoverEvents
-from sglang_kevlar.router.external import continuation
-from sglang_kevlar.server.client_sessions import ClientSessions
-from sglang_kevlar.upstream import state
+
+RequestT = TypeVar("RequestT", bound=InFlight)
 
 logger = logging.getLogger(__name__)
 
@@ -53,84 +47,86 @@ MAX_MESSAGE_LENGTH = 500
 NOT_SERVED = "the weights that it began with are no longer served"
 
 
-class Dispatcher:
-    """Accepts requests, holds those that no group can take, gives them to groups, and ends them."""
+class Dispatcher(Generic[RequestT]):
+    """Admits requests, holds those that no group can take, sends them to groups, migrates them, and ends them."""
 
     def __init__(
         self,
-        clients: ResponseSink,
+        settings: FailoverSettings,
+        journal: Journal,
         groups: ConnectedGroups,
-        args: KevlarArgs,
-        incarnation: str,
-        events: FailoverEvents,
+        clients: Clients,
+        events: RequestEvents,
+        hooks: Sequence[RequestHooks],
+        make_abort: MakeAbort,
         spawn: Callable[[Coroutine[Any, Any, None]], None],
-        mark: str = "",
     ) -> None:
-        """``spawn`` runs a coroutine as a task whose errors end this frontend. ``mark``: see `Journal`."""
-        self._args = args
-        self._clients = clients
+        """See `Failover`, whose `Failover.spawn` is ``spawn``."""
+        self._args = settings
+        self.journal = journal
         self._groups = groups
+        self._clients = clients
         self._events = events
+        self._hooks = hooks
+        self._make_abort = make_abort
         self._spawn = spawn
-        self.journal = Journal(args, incarnation, mark)
-        self.in_flight: dict[str, InFlight] = {}
-        self.hold = HoldQueue(args, self._likeness)
+        #: has the same keys as the journal
+        self.in_flight: dict[str, RequestT] = {}
+        self.hold = HoldQueue(settings, self._queue_key)
         self.trials = SuspectTrials()
-        self.culprits = PoisonCache()
-        self.sessions = ClientSessions(groups)
-        self.model = ModelFacts()
-        #: ids of requests in flight that were moved; `KevlarTokenizerManager` says so in their answers
+        self.poison_cache: PoisonCache[RequestT] = PoisonCache(lambda request: request.digest())
+        #: ids of the requests in flight that have migrated
         self.redirected: set[str] = set()
         #: calls that have not ended, and of which at least one request was opened
         self.calls: set[Call] = set()
         #: whether `_pump_rest` is running
         self._pumping = False
-        #: the way of requests that end together: those that are held, and the parts of a batch
+        #: paces requests that end together: those that are held, and the sub-requests of a batch
         self._endings = PerTickLimiter(ABORTED_AT_ONCE)
 
-    # ---- requests come -------------------------------------------------------------------------------------------
+    # ---- new requests --------------------------------------------------------------------------------------------
 
-    def open(
-        self, message: TokenizedRequest, outcome: RequestOutcome | None, pinned_group: int | None, call: Call | None
-    ) -> InFlight:
-        """Begin the journal of a request. `place` then gives it to a group."""
-        bound_to = self.sessions.group_of(message)
-        generates = isinstance(message, TokenizedGenerateReqInput)
-        namesake = self.in_flight.get(message.rid)
+    def open_entry(
+        self,
+        rid: str,
+        *,
+        prompt_tokens: int,
+        max_new_tokens: int,
+        non_resumable_reason: str | None,
+        bound_to: int | None,
+        pinned_group: int | None,
+        call: Call | None,
+    ) -> Entry:
+        """Open the journal entry of a request (see `Entry`), with the weights of its ``call``."""
+        namesake = self.in_flight.get(rid)
         if namesake is not None and namesake.ended:
             self.close(namesake.entry)
         if call is not None and call.weights is None:
             pinned = None if pinned_group is None else self._groups.router.groups.get(pinned_group)
             call.weights = self.journal.weights if pinned is None else pinned.lifecycle.weights
             self.calls.add(call)
-        entry = self.journal.open(
-            message.rid,
-            prompt_tokens=len(message.input_ids or ()),
-            max_new_tokens=message.sampling_params.max_new_tokens or 0,
-            not_continuable=self._why_not_resumable(message) if generates else None,
-            weights=None if call is None else call.weights,
-        )
-        request = InFlight(entry, message, outcome, self._args.journal_interval)
-        request.call = call
-        entry.bound_to = bound_to
-        if pinned_group is None:
+        weights = None if call is None else call.weights
+        return self.journal.open(rid, prompt_tokens, max_new_tokens, non_resumable_reason, weights, bound_to)
+
+    def add(self, request: RequestT, is_probe: bool) -> None:
+        """Track the request of an entry that was just opened."""
+        if not is_probe:
             request.waits_since = time.monotonic()
-        self.in_flight[entry.rid] = request
-        if outcome is not None:
-            outcome.rids[entry.rid] = None
-        return request
+        self.in_flight[request.entry.rid] = request
+        if request.outcome is not None:
+            request.outcome.rids[request.entry.rid] = None
 
-    def _why_not_resumable(self, message: TokenizedGenerateReqInput) -> str | None:
-        if new := state.unlisted_fields_in_use(message):
-            return f"it uses {', '.join(new)}, which is new in this SGLang release and not known to survive a failover"
-        return non_resumable_reason(message, self.model)
+    def find(self, wire_rid: str, channel: Channel) -> RequestT | None:
+        """The request that a message on this channel is about; None if that attempt has ended."""
+        entry = self.journal.accept(wire_rid, channel.group, channel.epoch)
+        return None if entry is None else self.in_flight[entry.rid]
 
-    def place(self, request: InFlight, pinned_group: int | None = None) -> None:
+    def place(self, request: RequestT, pinned_group: int | None = None) -> None:
         """Give a new request to a group, hold it, or refuse it."""
         entry, call = request.entry, request.call
         if call is not None and call.refused:
             self._refuse_soon(request, Failure(500, f"request {entry.rid}: {NOT_SERVED}", "weights"))
-        elif (told := self.culprits.find(request.message, time.monotonic())) is not None:
+        elif (told := self.poison_cache.find(request, time.monotonic())) is not None:
             again = f"request {entry.rid} is not tried, because an equal one ended a worker group. {told}"
             self._refuse_soon(request, Failure(500, again, "poison"))
         elif entry.bound_to is not None:
@@ -147,7 +143,7 @@ class Dispatcher:
         else:
             self._events.held(entry.rid)
 
-    def place_first(self, request: InFlight) -> None:
+    def place_first(self, request: RequestT) -> None:
         """Give a request to a group before all new ones: another frontend had accepted it, and was lost."""
         self.hold.hold(request.entry.rid, time.monotonic(), redirected=True)
         self.pump()
@@ -168,7 +164,7 @@ class Dispatcher:
         for rid in rids:
             self.move(self.in_flight[rid], preferred_group)
 
-    def move(self, request: InFlight, preferred_group: int | None) -> None:
+    def move(self, request: RequestT, preferred_group: int | None) -> None:
         """Queue a request that was taken off its group before all new ones, or end it if it must not run again.
 
         ``heir`` is the group that has the shadow of its KV.
@@ -176,7 +172,7 @@ class Dispatcher:
         entry = request.entry
         request.preferred_group = preferred_group
         if request.abort_requested:
-            self.end_aborted(request, AbortReq(rid=entry.rid))
+            self.end_aborted(request, self._make_abort(rid=entry.rid))
             return
         # While a group serves, `_pump_some` asks for refusals instead: asking takes time, which is cut into portions.
         refusal = None if self.is_served(entry) else self.journal.refusal(entry)
@@ -194,7 +190,7 @@ class Dispatcher:
         attempts = (request.entry.attempt for request in self.in_flight.values())
         return Counter(attempt.group for attempt in attempts if attempt is not None)
 
-    def may_move(self, request: InFlight) -> bool:
+    def may_move(self, request: RequestT) -> bool:
         """Whether a request that runs may be moved now: somebody waits for it, and it can go on elsewhere."""
         wanted = not request.ended and not request.abort_requested
         return wanted and self.journal.is_migratable(request.entry)
@@ -210,7 +206,7 @@ class Dispatcher:
         return bool(self._groups.router.having(self.weights_for(entry)))
 
     def _is_degraded(self, entry: Entry) -> bool:
-        return self._groups.are_too_few(self.weights_for(entry))
+        return self._groups.is_degraded(self.weights_for(entry))
 
     def _has_room(self, entry: Entry) -> bool:
         return self._groups.router.has_room(entry.reserved_tokens, self.weights_for(entry), role_for(entry))
@@ -222,17 +218,17 @@ class Dispatcher:
             call, entry = request.call, request.entry
             if entry.attempt is None and not entry.delivered and (call is None or not call.begun):
                 changed.append(entry.rid)
-                entry.weights = weights
+                self.journal.change_weights(entry, weights)
                 if call is not None:
                     call.weights = weights
-        self.hold.likeness_changed(changed)
+        self.hold.queue_key_changed(changed)
 
     def call_ended(self, call: Call) -> None:
         self.calls.discard(call)
 
     # ---- the hold queue ------------------------------------------------------------------------------------------
 
-    def _likeness(self, rid: str) -> Hashable:
+    def _queue_key(self, rid: str) -> Hashable:
         """Held requests may go with others that need the same weights. Each suspect has its own time (`_pump_some`)."""
         entry = self.in_flight[rid].entry
         return entry.weights, rid if entry.suspect else None
@@ -330,11 +326,11 @@ class Dispatcher:
 
     # ---- to a group ----------------------------------------------------------------------------------------------
 
-    def _choose(self, request: InFlight, spread: bool = False) -> int:
+    def _choose(self, request: RequestT, spread: bool = False) -> int:
         weights = self.weights_for(request.entry)
         router = self._groups.router
         preferred_group = router.having(weights).get(-1 if request.preferred_group is None else request.preferred_group)
-        asked = request.doubt is not None  # its first group has room, and has failed it
+        asked = request.retry is not None  # its first group has room, and has failed it
         if preferred_group is not None and (
             asked or preferred_group.requests == 0 or preferred_group.fits(request.entry.reserved_tokens)
         ):
@@ -343,12 +339,12 @@ class Dispatcher:
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
         # An answer that has begun goes on in any group that has room. Prompts wait for the groups that compute them.
         anywhere = role == "decode" and not router.has_room(tokens, weights, role)
-        exact = not continuation.resumes_exactly(request.message)
+        exact = any(hook.needs_exact_group(request) for hook in self._hooks)
         group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
         assert group is not None, "asked only while a group serves"
         return group
 
-    def hand_over(self, request: InFlight, group: int) -> None:
+    def hand_over(self, request: RequestT, group: int) -> None:
         """Let another group go on with a request, because its own one has computed the prompt."""
         attempt = request.entry.attempt
         assert attempt is not None
@@ -356,10 +352,12 @@ class Dispatcher:
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
         self.journal.hand_over(request.entry)
         self._dispatch(request, group)
+        request.is_handed_off = True
 
-    def _dispatch(self, request: InFlight, group: int) -> None:
+    def _dispatch(self, request: RequestT, group: int) -> None:
         entry = request.entry
         channel = self._groups.channels[group]
+        request.is_handed_off = False
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, time.monotonic(), channel.lifecycle.weights)
@@ -372,7 +370,8 @@ class Dispatcher:
             self._events.dispatched(entry.rid)
         try:
             message = request.for_attempt(attempt, channel.remote)
-            self.sessions.address(message, entry.rid)
+            for hook in self._hooks:
+                hook.on_dispatch(request, message)
             self._groups.send(channel, message)
         except CannotSendError as reason:
             why = f"request {entry.rid}: {reason}"
@@ -383,7 +382,7 @@ class Dispatcher:
 
     # ---- requests end --------------------------------------------------------------------------------------------
 
-    def abort(self, abort: AbortReq) -> None:
+    def abort(self, abort: Abort) -> None:
         """Abort one request, or all. A request that is on no group ends here, the others when their group says so."""
         if abort.abort_all:
             for channel in [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]:
@@ -400,16 +399,18 @@ class Dispatcher:
                 end = partial(self._end_held, request, abort)
                 asyncio.get_running_loop().call_soon(self._endings.enter, end)
             elif not abort.abort_all:
-                wire = AbortReq(
+                wire = self._make_abort(
                     rid=attempt.wire_rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message
                 )
                 self._groups.send(self._groups.channels[attempt.group], wire)
 
-    def abort_of_all(self, abort: AbortReq) -> AbortReq:
+    def abort_of_all(self, abort: Abort) -> Abort:
         """What ends all requests of this frontend in a group, also those of its earlier lives, and no other's."""
         if not self.journal.mark:
             return abort
-        return AbortReq(rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
+        return self._make_abort(
+            rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message
+        )
 
     def take_away(self, entry: Entry) -> None:
         """End a request's attempt on a group that lives. The request goes on elsewhere."""
@@ -418,31 +419,33 @@ class Dispatcher:
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
         self.journal.take_away(entry)
 
-    def abort_attempt(self, request: InFlight) -> None:
+    def abort_attempt(self, request: RequestT) -> None:
         """Tell the group that runs a request to stop. What the group still sends of it comes under an id that is
         unknown by then."""
         attempt = request.entry.attempt
         assert attempt is not None
-        self._groups.send(self._groups.channels[attempt.group], AbortReq(rid=attempt.wire_rid))
+        self._groups.send(self._groups.channels[attempt.group], self._make_abort(rid=attempt.wire_rid))
 
-    def _end_held(self, request: InFlight, abort: AbortReq) -> None:
+    def _end_held(self, request: RequestT, abort: Abort) -> None:
         self.end_aborted(request, abort)
         self.pump()  # others may have waited for this request
 
-    def end_aborted(self, request: InFlight, abort: AbortReq) -> None:
+    def end_aborted(self, request: RequestT, abort: Abort) -> None:
         """End a request that is on no group, as its client asked."""
         if self.in_flight.get(request.entry.rid) is not request:
             return
         self._clients.finish_aborted(
-            AbortReq(rid=request.entry.rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
+            self._make_abort(
+                rid=request.entry.rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message
+            )
         )
         self.close(request.entry)
 
-    def _refuse_soon(self, request: InFlight, failure: Failure) -> None:
+    def _refuse_soon(self, request: RequestT, failure: Failure) -> None:
         """Refuse a request after this step of the event loop, since upstream still looks the request up in it."""
         asyncio.get_running_loop().call_soon(self.refuse, request, failure)
 
-    def refuse(self, request: InFlight, failure: Failure) -> None:
+    def refuse(self, request: RequestT, failure: Failure) -> None:
         """End a request with an error that names it. Its client never gets a silently different answer."""
         rid = request.entry.rid
         if self.in_flight.get(rid) is not request:
@@ -452,9 +455,9 @@ class Dispatcher:
         if request.outcome is not None and request.outcome.fail(failure):
             # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and nobody needs the others.
             for sibling in list(request.outcome.rids):
-                self._endings.enter(partial(self.abort, AbortReq(rid=sibling)))
+                self._endings.enter(partial(self.abort, self._make_abort(rid=sibling)))
         reason = {"type": "abort", "status_code": failure.status, "message": failure.message, "err_type": failure.kind}
-        self._clients.finish_aborted(AbortReq(rid=rid, finished_reason=reason))
+        self._clients.finish_aborted(self._make_abort(rid=rid, finished_reason=reason))
 
     def fail(self, rid: str, error: Exception) -> None:
         """End a request because handling its output has raised ``error`` in this process."""
@@ -476,8 +479,7 @@ class Dispatcher:
         self.journal.close(entry.rid)
         self._release(entry.rid)
         request = self.in_flight.pop(entry.rid)
-        if request.direct is not None:
-            request.direct.close()
+        request.close()
         if request.outcome is not None:
             request.outcome.rids.pop(entry.rid, None)
         self.redirected.discard(entry.rid)

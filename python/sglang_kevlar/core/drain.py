@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import Any
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.router.external.table import LEAVES
 
 #: seconds between two tries to move requests that stayed, because no other group served or could continue them
 RETRY = 1.0
@@ -23,20 +23,20 @@ class Drainer:
         self,
         worker_groups: WorkerGroups,
         groups: ConnectedGroups,
-        requests: Dispatcher,
-        turn: asyncio.Lock,
+        dispatcher: Dispatcher[Any],
+        lock: asyncio.Lock,
         hang_timeout: float,
     ) -> None:
-        """``turn``: see `core.failover`."""
+        """``lock``: see `core.failover`."""
         self._worker_groups = worker_groups
         self._groups = groups
-        self._requests = requests
-        self._turn = turn
+        self._dispatcher = dispatcher
+        self._lock = lock
         self._hang_timeout = hang_timeout
         #: these groups: when moving was last tried, how many messages had come, and when the last one did
         self._tried: dict[Channel, tuple[float, int, float]] = {}
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Let what runs on groups that should get empty go on elsewhere, now or as soon as another group serves."""
         before, self._tried = self._tried, {}
         for channel in list(self._groups.channels.values()):
@@ -54,7 +54,7 @@ class Drainer:
             hangs = channel.lifecycle.held_up and now - heard_at > self._hang_timeout
             left = await self.move_away(channel.group, as_lost=hangs)
             if channel.lifecycle.leaves and not left and channel.lifecycle.is_ready:
-                self._worker_groups.let_go(channel.group)
+                self._worker_groups.release(channel.group)
 
     async def move_away(self, group: int, *, as_lost: bool = False) -> int:
         """Move the requests of a group that should get empty to other groups. Returns how many stay.
@@ -62,35 +62,35 @@ class Drainer:
         A request that cannot be continued elsewhere stays and ends there, or is refused ``as_lost``. While no other
         group serves, all stay.
         """
-        async with self._turn:
+        async with self._lock:
             channel = self._groups.channels.get(group)
             if channel is None or not (cause := _why_emptied(channel.lifecycle)):
                 return 0
-            requests = self._requests
-            entries = requests.journal.running_on(group, channel.epoch)
+            dispatcher = self._dispatcher
+            entries = dispatcher.journal.running_on(group, channel.epoch)
             if channel.lifecycle.serves:
                 return len(entries)  # no other group serves, so they would come back
             going = [
                 entry
                 for entry in entries
-                if requests.is_served(entry) and (as_lost or self._continues_elsewhere(entry))
+                if dispatcher.is_served(entry) and (as_lost or self._continues_elsewhere(entry))
             ]
             if not going:
                 return len(entries)
             # The longest go first, as after a loss.
             going.sort(key=lambda entry: entry.context_tokens, reverse=True)
             for entry in going:
-                requests.abort_attempt(requests.in_flight[entry.rid])
-                requests.take_away(entry)
+                dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
+                dispatcher.take_away(entry)
             kind: LossKind = "left" if channel.lifecycle.leaves else "operator"
-            requests.migrate_all(channel, going, self._groups.shadow_holder(group), cause, kind)
-            requests.pump()
+            dispatcher.migrate_all(channel, going, self._groups.replica_holder(group), cause, kind)
+            dispatcher.pump()
             return len(entries) - len(going)
 
     def _continues_elsewhere(self, entry: Entry) -> bool:
         # Such a request may report nothing before its end, and would begin from nothing elsewhere.
         begins_anew = entry.started and entry.not_continuable is not None
-        return not begins_anew and self._requests.may_move(self._requests.in_flight[entry.rid])
+        return not begins_anew and self._dispatcher.may_move(self._dispatcher.in_flight[entry.rid])
 
 
 def _why_emptied(lifecycle: GroupLifecycle) -> str:
@@ -101,6 +101,6 @@ def _why_emptied(lifecycle: GroupLifecycle) -> str:
         return "it leaves" if lifecycle.leaves else "a debugger or a CPU limiter holds it up"
     if lifecycle.taken:
         return "emptied for a weight update"
-    if lifecycle.known.withheld == LEAVES:
-        return LEAVES
+    if lifecycle.known.withheld == REMOVED:
+        return REMOVED
     return "drained by an operator" if lifecycle.known.moves_in(time.monotonic()) == 0 else ""

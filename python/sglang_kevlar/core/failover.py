@@ -1,256 +1,214 @@
-"""Acts when a worker group joins or is lost: on one event after the other, all in one place.
+"""The main loop of failover: one actor that handles outputs and membership changes in one order.
 
-Four classes share the work. `core.connected_groups` knows the groups and which of them get requests,
-`core.dispatcher` knows where each request is, `core.output_processor` gives clients what the groups send, and
-`core.drain` moves what runs on groups that should get empty. `Failover` puts what they do into one order.
-All of it runs on the event loop's thread. Whatever has to wait in the middle holds the *turn*, a lock: so no request is
-moved while a batch of outputs is half delivered.
+A request is accepted (`Failover.accept`), gets an entry in the `journal`, and the `dispatcher` sends it to a group or
+holds it. The group's outputs come through `Failover._receive`, and go into the journal before they go to the client.
+When a group crashes, `Failover._fail_over` takes what has arrived, fences the group, and queues its requests ahead of
+new ones. The next group resumes each of them after the last token in the journal.
+
+All of this runs on the event loop's thread. Whatever awaits in the middle of a step holds `Failover.lock`, so no
+request migrates while a batch of outputs is half delivered.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import dataclasses
 import logging
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, Generic
 
-import zmq
-from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
-
-from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.dispatcher import Dispatcher, RequestT
 from sglang_kevlar.core.drain import Drainer
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.group_source import Channel, TokenSink
 from sglang_kevlar.core.groups import WorkerGroups
-from sglang_kevlar.core.in_flight import Call, TokenizedRequest
-from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.interfaces import Abort, Clients, GroupMetrics, MakeAbort, RequestEvents, RequestHooks
+from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
-from sglang_kevlar.core.output_processor import OutputProcessor
-from sglang_kevlar.core.response_sink import ResponseSink
+from sglang_kevlar.core.outages import Outages
 from sglang_kevlar.core.retry import Retries
+from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.ticks import until_next
-from sglang_kevlar.kv.disaggregation.handoff import Handoffs
-from sglang_kevlar.observability.events import FailoverEvents, HandoffRecord, StallRecord
-from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.observability.outages import Outages
-from sglang_kevlar.router.external.table import LEAVES
 
 logger = logging.getLogger(__name__)
 
-#: seconds that a control request waits for the first group, when this process has just started and knows none yet
-FIRST_GROUP_TIMEOUT = 10.0
-#: seconds between two looks at the deadlines of held requests
-EXPIRY_TICK = 0.25
-#: Each turn of the event loop acts on so many messages of groups. Hundreds of groups may send tokens at once, and each
+#: how long a control request waits for the first group of a frontend that has just started
+FIRST_GROUP_TIMEOUT_S = 10.0
+#: how often deadlines are checked when no event comes
+POLL_INTERVAL_S = 0.25
+#: Messages of groups that one iteration of the event loop handles. Hundreds of groups may send tokens at once, and each
 #: aborted request is a message.
-MESSAGES_AT_ONCE = 32
-
-#: What a client sends in X-SMG-Routing-Key. Upstream reads it only in some of its endpoints.
-routing_key: contextvars.ContextVar[str | None] = contextvars.ContextVar("routing_key", default=None)
-#: the group that was chosen for a request before the request was parsed
-chosen_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("chosen_group", default=None)
+MESSAGES_PER_ITERATION = 32
 
 
-class Failover:
-    """Acts on the events of the group monitor, one at a time."""
+class Failover(ABC, Generic[RequestT]):
+    """A subclass adapts the actor to the messages of an engine (`server.failover`)."""
 
     def __init__(
         self,
-        clients: ResponseSink,
+        settings: FailoverSettings,
+        journal: Journal,
         groups: WorkerGroups,
-        plan: LaunchPlan,
-        paths: Paths,
-        incarnation: str,
-        events: FailoverEvents,
-        metrics: NoMetrics,
-        mark: str = "",
+        clients: Clients,
+        events: RequestEvents,
+        metrics: GroupMetrics,
+        make_abort: MakeAbort,
+        dp_ranks: int = 1,
     ) -> None:
-        """``mark``: see `Journal`."""
+        """
+        Args:
+            settings: the flags.
+            journal: an empty journal.
+            groups: all worker groups. Their sources report each change to `on_event`.
+            clients: is told of requests that end without an output, and brings new groups up to date.
+            events: records failovers.
+            metrics: records the state of groups.
+            make_abort: constructs the engine's abort message.
+            dp_ranks: attention DP ranks of each group.
+        """
+        self.journal = journal
+        self.worker_groups = groups
         self._clients = clients
-        self._worker_groups = groups
-        self.events = events
-        self._turn = asyncio.Lock()
-        self._messages = PerTickLimiter(MESSAGES_AT_ONCE)
-        #: None: only look whether there is something to do
+        self._events = events
+        self._make_abort = make_abort
+        #: held while outputs are delivered, and while requests are taken off a group
+        self.lock = asyncio.Lock()
+        #: the hooks of features; complete before `run` is called
+        self.hooks: list[RequestHooks] = []
+        #: None only wakes the loop
         self._inbox: asyncio.Queue[Event | BaseException | None] = asyncio.Queue()
+        self._message_budget = PerTickLimiter(MESSAGES_PER_ITERATION)
         self._first_serves = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.outages = Outages()
-        self.stalls = StallRecord()
-        self.groups = ConnectedGroups(groups, plan, paths, metrics)
-        self.requests = Dispatcher(clients, self.groups, plan.kevlar, incarnation, events, self.spawn, mark)
-        self.emptied = Drainer(groups, self.groups, self.requests, self._turn, plan.kevlar.hang_timeout)
-        # Where a group has several parts, only the request itself says which one it goes to.
-        early = plan.attention_parts == 1
-        self.hand_overs = Handoffs(self.requests, self.groups, HandoffRecord(metrics), early)
+        self.groups = ConnectedGroups(groups, settings, dp_ranks, metrics, self.hooks)
+        self.dispatcher: Dispatcher[RequestT] = Dispatcher(
+            settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
+        )
+        self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
         discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
-        opinions = Retries(groups, self.groups.router, self.requests, discards)
-        self.outputs = OutputProcessor(clients, opinions, self.requests, self.hand_overs, events, self._turn)
+        self.retries = Retries(groups, self.groups.router, self.dispatcher, discards)
 
-    # ---- requests ------------------------------------------------------------------------------------------------
+    # ---- the engine's part ---------------------------------------------------------------------------------------
 
-    def submit(
-        self,
-        message: TokenizedRequest,
-        outcome: RequestOutcome | None,
-        pinned_group: int | None = None,
-        call: Call | None = None,
-    ) -> None:
-        """Accept a request. This never waits; a refusal reaches the client as the request's own error.
+    @abstractmethod
+    async def handle_message(self, channel: Channel, message: Any) -> None:
+        """Journal and deliver one message of a group. The lock is held."""
 
-        ``pinned_group`` is given for a health probe: the probe goes to that group if the group serves. ``call`` is what
-        the request is a part of, such as a batch: all parts are answered with the same weights.
-        """
-        request = self.requests.open(message, outcome, pinned_group, call)
-        key = message.routing_key if isinstance(message, TokenizedGenerateReqInput) else None
-        chosen = chosen_group.get()
-        request.preferred_group = self.groups.router.of_key(key or routing_key.get()) if chosen is None else chosen
-        kept = None if outcome is None else outcome.kept
-        if kept is not None:
-            kept.made_a_request()
-        recorded = None if kept is None else kept.recorded
-        if recorded is None:
-            self.requests.place(request, pinned_group)
-        elif recorded.outputs or recorded.ended:
-            self.spawn(self.outputs.replay(request, recorded))
-        else:
-            self.requests.place_first(request)
+    @abstractmethod
+    def token_sink(self, channel: Channel, wire_rid: str) -> TokenSink | None:
+        """The fast path for the tokens of an attempt, if it has one."""
 
-    def abort(self, abort: AbortReq) -> None:
-        self.requests.abort(abort)
-
-    async def refuse_running(self, which: Callable[[Entry], bool], failure: Failure) -> None:
-        """End the requests that ``which`` selects with an error, wherever they are. Its text gets their names."""
-        async with self._turn:
-            for request in [r for r in self.requests.in_flight.values() if which(r.entry) and not r.ended]:
-                if request.entry.attempt is not None:
-                    self.requests.abort_attempt(request)
-                named = dataclasses.replace(failure, message=f"request {request.entry.rid}: {failure.message}")
-                self.requests.refuse(request, named)
-
-    # ---- events --------------------------------------------------------------------------------------------------
-
-    async def first_group(self) -> None:
-        """Wait until the first group serves, for a few seconds at most: this process may have just started."""
-        if self._first_serves.is_set():
-            return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_GROUP_TIMEOUT):
-                await self._first_serves.wait()
+    # ---- the main loop -------------------------------------------------------------------------------------------
 
     def on_event(self, event: Event) -> None:
-        """The monitor calls this on the event loop. `run` acts on the events in order, each in a turn of its own."""
+        """Queue a membership change for `run`. A lost group gets no more requests from this moment on."""
         channel = self.groups.channels.get(event.group)
         if isinstance(event, GroupLost) and channel is not None and channel.epoch == event.epoch:
             self.groups.lost(channel)
         self._inbox.put_nowait(event)
 
     async def run(self) -> None:
-        """Act on events and on deadlines until cancelled. Raises the error of any task that `spawn` began."""
+        """Handle events and deadlines until cancelled. Raises the error of any task that `spawn` started."""
         while True:
-            event: Event | BaseException | None = None
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(until_next(time.monotonic(), EXPIRY_TICK)):
-                    event = await self._inbox.get()
-            if isinstance(event, BaseException):
-                raise event
-            if event is not None:
-                async with self._turn:
+            if (event := await self._next_event()) is not None:
+                async with self.lock:
                     await self._apply(event)
-                # Hundreds of groups may be suspected at once, and each event takes some ms.
-                await asyncio.sleep(0)
-            await self.emptied.look()
-            self.requests.expire()
-            if len(self.requests.hold) and not self.groups.router.any_serves():
-                self._worker_groups.skip_backoff()
-            now = time.monotonic()
-            for stall in self.outputs.stalls.over(now):
-                load = self.groups.router.groups.get(stall.lifecycle.group)
-                self.stalls.add(stall, now, 0 if load is None else load.requests)
-            if self.groups.router.roles:
-                async with self._turn:
-                    self.hand_overs.look()
+                await asyncio.sleep(0)  # hundreds of groups may become suspect at once, and each takes some ms
+            await self.drainer.poll()
+            self.dispatcher.expire()
+            if len(self.dispatcher.hold) and not self.groups.router.any_serves():
+                self.worker_groups.skip_backoff()
+            for hook in self.hooks:
+                await hook.poll()
+
+    async def _next_event(self) -> Event | None:
+        event = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(until_next(time.monotonic(), POLL_INTERVAL_S)):
+                event = await self._inbox.get()
+        if isinstance(event, BaseException):
+            raise event
+        return event
 
     async def _apply(self, event: Event) -> None:
-        group, epoch = event.group, event.epoch
-        channel = self.groups.channels.get(group)
-        current = channel if channel is not None and channel.epoch == epoch else None
-        if isinstance(event, GroupReady) and event.lifecycle.is_over:
-            self.outages.lost(group, time.monotonic())
-            logger.error("%s was lost before it served: %s", event.lifecycle, event.lifecycle.cause)
-        elif isinstance(event, GroupReady):
-            self.outages.ready(group, time.monotonic(), event.formed_s, event.init_info)
-            try:
-                opened = self.groups.open(event)
-            except (OSError, zmq.ZMQError) as error:  # clients have taken all descriptors of this process
-                self._worker_groups.kill(group, epoch, f"the frontend has no room for a connection to it: {error}")
-                return
-            self.spawn(self._attach(opened))
-        elif current is None or isinstance(event, KillGroupMessage):
-            pass  # that epoch is over here, or its source ends it
+        channel = self.groups.channels.get(event.group)
+        if isinstance(event, GroupReady):
+            self._connect(event)
+        elif channel is None or channel.epoch != event.epoch or isinstance(event, KillGroupMessage):
+            pass  # that epoch is fenced already, or its source ends it
         elif isinstance(event, GroupLost):
-            await self._lost(current, event)
+            await self._fail_over(channel, event)
         else:
             if isinstance(event, GroupSuspect):
-                logger.warning("%s is suspect: %s; others are preferred", current.lifecycle, event.why)
+                logger.warning("%s is suspect: %s; others are preferred", channel.lifecycle, event.why)
             elif isinstance(event, GroupTrusted):
-                logger.info("%s is trusted again", current.lifecycle)
+                logger.info("%s is trusted again", channel.lifecycle)
             self.route()
 
     def route(self) -> None:
-        """Decide anew which groups get requests, and give them what is held."""
+        """Decide again which groups get requests, and dispatch what is held."""
         self.groups.choose_serving()
-        self.groups.plan_shadows()
-        self.requests.pump()
+        self.dispatcher.pump()
         if self._inbox.empty():
             self._inbox.put_nowait(None)
 
-    # ---- a group joins -------------------------------------------------------------------------------------------
+    # ---- a group joins, and sends outputs ------------------------------------------------------------------------
+
+    def _connect(self, ready: GroupReady) -> None:
+        if ready.lifecycle.is_over:
+            self.outages.lost(ready.group, time.monotonic())
+            logger.error("%s was lost before it served: %s", ready.lifecycle, ready.lifecycle.cause)
+            return
+        self.outages.ready(ready.group, time.monotonic(), ready.formed_s, ready.init_info)
+        try:
+            channel = self.groups.open(ready)
+        except OSError as error:  # clients have taken all file descriptors of this process
+            self.worker_groups.kill(ready.group, ready.epoch, f"the frontend cannot open a connection to it: {error}")
+            return
+        self.spawn(self._attach(channel))
 
     async def _attach(self, channel: Channel) -> None:
-        """Connect to a group that is ready, bring it up to date, and let it serve."""
-        group, epoch = channel.group, channel.epoch
         if not await channel.connected():
-            self._worker_groups.kill(group, epoch, "did not connect to the frontend after it became ready")
+            cause = "did not connect to the frontend after it became ready"
+            self.worker_groups.kill(channel.group, channel.epoch, cause)
             return
         if channel.closed:
             return
-        channel.token_sink = partial(self.outputs.token_sink, channel)
+        channel.token_sink = partial(self.token_sink, channel)
         self.spawn(self._receive(channel))
-        # The group may still run requests of a frontend that died. Their clients are gone.
-        self.groups.send(channel, self.requests.abort_of_all(AbortReq(abort_all=True)))
+        # The group may still run requests of a frontend that crashed. Their clients are gone.
+        self.groups.send(channel, self.dispatcher.abort_of_all(self._make_abort(abort_all=True)))
         await self._let_serve(channel)
 
     def check_again(self, channel: Channel) -> None:
-        """Take a group out of service until the clients' side has found that it has all changes."""
+        """Take a group out of service until `Clients.prepare_group` has brought it up to date again."""
         channel.lifecycle.leave()
         self.route()
         self.spawn(self._let_serve(channel))
 
     async def _let_serve(self, channel: Channel) -> None:
-        group, epoch = channel.group, channel.epoch
         reason = await self._clients.prepare_group(channel)
         if channel.lifecycle.is_over:
             return
         if reason is not None:
-            self._worker_groups.kill(group, epoch, reason)
+            self.worker_groups.kill(channel.group, channel.epoch, reason)
             return
-        if (outage := self.outages.serves(group, time.monotonic())) is not None:
-            logger.info("worker group %d was gone for %s", group, outage)
-        # Set before the turn, because a change that is broadcast until then must reach this group, too.
+        if (outage := self.outages.serves(channel.group, time.monotonic())) is not None:
+            logger.info("worker group %d was gone for %s", channel.group, outage)
+        # Before the lock is taken, because an update that is broadcast meanwhile must reach this group too.
         channel.lifecycle.join()
         self._first_serves.set()
-        async with self._turn:
+        async with self.lock:
             if channel.closed:
                 return
             self.route()
@@ -260,44 +218,75 @@ class Failover:
     async def _receive(self, channel: Channel) -> None:
         while not channel.closed:
             await channel.arrival()
-            await self._messages.passed()  # not with the lock, or each turn of the loop would act on one message only
-            async with self._turn:
+            await self._message_budget.passed()  # under the lock, a loop iteration would handle one message only
+            async with self.lock:
                 if not channel.closed:
-                    await self.outputs.handle(channel, channel.take())
-                    self.requests.pump()
+                    await self.handle_message(channel, channel.take())
+                    self.dispatcher.pump()
 
     # ---- a group is lost -----------------------------------------------------------------------------------------
 
-    async def _lost(self, channel: Channel, event: GroupLost) -> None:
-        """Fence the group, then move everything that it was running."""
-        if removed := channel.lifecycle.known.withheld == LEAVES:
-            self.outages.forget(event.group)  # another server may get its id
+    async def _fail_over(self, channel: Channel, event: GroupLost) -> None:
+        """Deliver what has arrived, fence the group, and migrate its requests."""
+        lifecycle = channel.lifecycle
+        if removed := lifecycle.known.withheld == REMOVED:
+            self.outages.forget(event.group)  # another worker may get its id
         else:
             self.outages.lost(event.group, time.monotonic() - event.detect_s)
         for message in channel.drain():
-            await self.outputs.handle(channel, message)
+            await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
         self._clients.group_lost(event.group, event.epoch)
-        self.requests.sessions.group_lost(event.group, event.epoch)
+        for hook in self.hooks:
+            hook.on_group_lost(event.group, event.epoch)
         crashed_at = time.monotonic() if event.kind in ("exit", "report") else None
-        # No request is to blame when an operator ended the group, when a host or its network failed, or when the group
-        # has said which one it was.
+        # No request is suspected if an operator ended the group, if a host or its network failed, or if the group has
+        # identified the poison request itself.
         on_purpose = event.kind in ("operator", "left")
-        innocent = on_purpose or event.kind == "network" or channel.lifecycle.poison_found
-        entries = self.requests.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
-        if entries or (channel.lifecycle.has_joined and not removed):
-            self.requests.migrate_all(
-                channel, entries, channel.lifecycle.preferred_group, event.cause, event.kind, event.detect_s
-            )
-        elif not removed:
-            # The group never served, so this was no failover.
-            logger.error("%s was lost before it served: %s", channel.lifecycle, event.cause)
+        innocent = on_purpose or event.kind == "network" or lifecycle.poison_found
+        entries = self.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
+        if entries or (lifecycle.has_joined and not removed):
+            preferred = lifecycle.preferred_group
+            self.dispatcher.migrate_all(channel, entries, preferred, event.cause, event.kind, event.detect_s)
+        elif not removed:  # the group never served, so this is no failover
+            logger.error("%s was lost before it served: %s", lifecycle, event.cause)
         self.route()
+
+    # ---- calls from the clients' side ----------------------------------------------------------------------------
+
+    def accept(self, request: RequestT, pinned_group: int | None) -> None:
+        """Dispatch, hold or refuse a new request. This never waits; a refusal reaches the client as an error.
+
+        ``pinned_group``: the group that a health probe asks about. The probe goes there if that group serves.
+        """
+        self.dispatcher.add(request, is_probe=pinned_group is not None)
+        if not any(hook.place(request) for hook in self.hooks):
+            self.dispatcher.place(request, pinned_group)
+
+    def abort(self, abort: Abort) -> None:
+        self.dispatcher.abort(abort)
+
+    async def refuse_running(self, which: Callable[[Entry], bool], failure: Failure) -> None:
+        """End the requests that ``which`` selects with an error, whether they run or are held."""
+        async with self.lock:
+            for request in [r for r in self.dispatcher.in_flight.values() if which(r.entry) and not r.ended]:
+                if request.entry.attempt is not None:
+                    self.dispatcher.abort_attempt(request)
+                named = dataclasses.replace(failure, message=f"request {request.entry.rid}: {failure.message}")
+                self.dispatcher.refuse(request, named)
+
+    async def first_group(self) -> None:
+        """Wait until a first group serves, but only briefly: the frontend may have just started."""
+        if self._first_serves.is_set():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_GROUP_TIMEOUT_S):
+                await self._first_serves.wait()
 
     # ---- tasks ---------------------------------------------------------------------------------------------------
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine beside this one. If it fails, `run` raises its error."""
+        """Run a coroutine as a task. If the task fails, `run` raises its error."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self.task_done)
@@ -305,13 +294,13 @@ class Failover:
     def task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            # The task may have changed half of the state. So this frontend ends, and the launcher starts another one,
-            # which finds its groups running.
+            # The task may have left the state half changed. So this frontend exits, and the launcher starts another
+            # one, which finds the groups still running.
             self._inbox.put_nowait(error)
 
     def close(self) -> None:
         """To be called at shutdown, when no request is in flight any more."""
-        self.events.close()
+        self._events.close()
         for task in self._tasks:
             task.cancel()
         for channel in self.groups.channels.values():

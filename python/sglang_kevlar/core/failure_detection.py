@@ -8,14 +8,14 @@ for ``MAX_TICK`` at most. Nothing here reads a clock.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 
 import msgspec
 
-from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.activity_log import ActivityLog
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL, LossKind
-from sglang_kevlar.observability.stalls import ActivityLog
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
+from sglang_kevlar.core.settings import FailoverSettings
 
 #: seconds between two observations while a group is suspect; the monitor tries to keep to this
 OBSERVE_INTERVAL = 0.05
@@ -58,29 +58,6 @@ SUPERVISOR = "supervisor"
 _BUSY = (Phase.FORWARD, Phase.CONTROL)
 
 
-class CpuTime(msgspec.Struct, frozen=True):
-    """Seconds in which a process used a CPU, and in which its threads were ready but had none; since its start."""
-
-    run: float
-    wait: float
-
-
-class Observation(msgspec.Struct, frozen=True):
-    """One look at all processes of an epoch."""
-
-    beats: Mapping[str, Heartbeat]
-    #: names of stopped processes (/proc state T)
-    stopped: frozenset[str] = frozenset()
-    #: new samples, for processes that have been in one phase for long
-    cpu: Mapping[str, CpuTime] = {}
-    #: names of processes that a debugger has stopped (/proc state t)
-    traced: frozenset[str] = frozenset()
-    #: for stopped processes, a number that stays the same until the process runs again
-    runs: Mapping[str, int] = {}
-    #: whether a process of the launch runs a compiler; only known once a phase `nears_deadline`
-    compiling: bool = False
-
-
 class Loss(msgspec.Struct, frozen=True):
     kind: LossKind
     cause: str
@@ -120,7 +97,7 @@ class PhaseWatch:
         self.age += tick / PROGRESS_STRETCH if self._running else tick
 
 
-def deadline(beat: Heartbeat, args: KevlarArgs) -> float | None:
+def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
     """Seconds that the phase of a process may last, or within which a loop with nothing to do must turn.
 
     None for phases without a deadline. The supervisor limits how long a start may take.
@@ -135,13 +112,13 @@ def deadline(beat: Heartbeat, args: KevlarArgs) -> float | None:
     return None
 
 
-def lasts_long(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
+def lasts_long(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
     """Whether a process has been in its phase so long that it may hang, and that others may wait for it."""
     limit = deadline(beat, args)
     return limit is not None and now - beat.since_ns / 1e9 > min(LONG, limit / 4)
 
 
-def nears_deadline(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
+def nears_deadline(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
     """Whether a process has used up half of the time for its phase."""
     limit = deadline(beat, args)
     return limit is not None and now - beat.since_ns / 1e9 > limit / 2
@@ -150,7 +127,7 @@ def nears_deadline(beat: Heartbeat, args: KevlarArgs, now: float) -> bool:
 class EpochWatch:
     """All evidence about one epoch of a group. ``suspicions`` names what looks wrong but does not prove a loss yet."""
 
-    def __init__(self, args: KevlarArgs, now: float, max_tick: float = MAX_TICK) -> None:
+    def __init__(self, args: FailoverSettings, now: float, max_tick: float = MAX_TICK) -> None:
         """``max_tick``: how many seconds the interval between two observations counts at most."""
         self._args = args
         self._at = now
@@ -164,7 +141,7 @@ class EpochWatch:
         self._kept: dict[str, float] = {}
         self._held_up: set[str] = set()
         self._phases: dict[str, PhaseWatch] = {}
-        #: times of errors, each with the likeness of its request
+        #: times of errors, each with the fingerprint of its request
         self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
         self.suspicions: tuple[str, ...] = ()
         self.doings = ActivityLog()
@@ -181,15 +158,15 @@ class EpochWatch:
         """A suspicion for each process of this host that is held up."""
         return [f"{name} {HELD_UP}" for name in sorted(self._held_up)]
 
-    def on_internal_error(self, now: float, likeness: frozenset[Hashable] = frozenset()) -> Loss | None:
+    def on_internal_error(self, now: float, fingerprint: frozenset[Hashable] = frozenset()) -> Loss | None:
         """Count a request that this group failed with an internal error, and that another group answered.
 
-        A sick group fails requests that have nothing in common. So those that share something of their ``likeness``,
+        A sick group fails requests that have nothing in common. So those that share something of their ``fingerprint``,
         such as their call or their prompt, count once. Returns a loss when too many came within the window.
         """
-        if any(now - at <= self._args.error_window and likeness & other for at, other in self._errors):
+        if any(now - at <= self._args.error_window and fingerprint & other for at, other in self._errors):
             return None
-        self._errors.append((now, likeness))
+        self._errors.append((now, fingerprint))
         first = self._errors[0][0]
         if len(self._errors) < self._args.error_budget or now - first > self._args.error_window:
             return None

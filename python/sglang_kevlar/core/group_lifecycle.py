@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END, EpochWatch
 from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING
 
 if TYPE_CHECKING:
@@ -25,6 +25,8 @@ State = Literal["starting", "joining", "resting", "serving", "over"]
 Half = Literal["", "prefill", "decode"]
 #: what users see in /kevlar/status
 Shown = Literal["starting", "ready", "suspect", "down", "draining"]
+#: `KnownGroup.withheld` of a group that leaves for good
+REMOVED = "it was removed"
 
 
 class GroupLifecycle:
@@ -160,7 +162,7 @@ class KnownGroup:
     #: whether it goes on exactly with all that can go on at all
     exact = True
 
-    def __init__(self, group: int, role: Role, args: KevlarArgs) -> None:
+    def __init__(self, group: int, role: Role, args: FailoverSettings) -> None:
         self.id = group
         self.role: Role = role
         #: If an operator drains it: when what it still runs moves to other groups (monotonic time).

@@ -19,16 +19,12 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
-from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd
-from sglang_kevlar.kv.replication.partners import Place
-
-if TYPE_CHECKING:
-    from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 logger = logging.getLogger(__name__)
 
@@ -41,11 +37,29 @@ class CannotSendError(Exception):
     """This message cannot be sent to this kind of group. The text says why."""
 
 
+@dataclass(frozen=True)
+class Place:
+    """Where a group runs and how other groups reach it."""
+
+    name: str
+    #: label of the host; groups with the same label may be lost together
+    host: str = ""
+    #: whether the group belongs to the frontend's own launch, whose ranks reach each other through files
+    local: bool = True
+    standby: bool = False
+    #: whether the group computes prompts for others
+    for_prompts: bool = False
+    #: version of SGLang-Kevlar that the group runs; KV is copied only within one version
+    version: str = ""
+    #: by rank: the address at which ranks of other hosts reach its shadow store; empty if they cannot
+    endpoints: tuple[str, ...] = ()
+
+
 class TokenSink(Protocol):
     """The short way of a request's tokens to its client."""
 
-    def give(self, text: str, tokens: Sequence[int], behind: int) -> bool:
-        """Give the client what comes behind so many tokens, in this step. False: it has to come as a message."""
+    def write(self, text: str, tokens: Sequence[int], offset: int) -> bool:
+        """Deliver the output after ``offset`` tokens, at once. False: the output has to come as a message instead."""
 
 
 class Channel:
@@ -59,8 +73,6 @@ class Channel:
         self.group = lifecycle.group
         self.epoch = lifecycle.epoch
         self.place = place
-        #: what the group can do with KV of other groups
-        self.kv = KvEnd(launch="")
         #: how many messages were handled
         self.received = 0
         self.closed = False
@@ -96,8 +108,8 @@ class Channel:
         """Return all messages that have arrived. So tokens that a group made before it died are not lost."""
         raise NotImplementedError
 
-    def load(self) -> LoadSnapshot | None:
-        """How busy the group is, as far as it says."""
+    def load(self) -> Any:
+        """The engine's snapshot of how busy the group is; None if the group reports none."""
         return None
 
     def close(self) -> None:
@@ -166,7 +178,7 @@ class GroupSource:
         raise NotImplementedError
 
     def open(self, ready: GroupReady) -> Channel:
-        """The channel to a group that has become ready."""
+        """The channel to a group that has become ready. Raises OSError."""
         raise NotImplementedError
 
     def end(self, order: KillGroupMessage) -> None:
@@ -176,6 +188,12 @@ class GroupSource:
     def describe(self, group: Any) -> dict[str, Any]:
         """What /kevlar/status shows of a group of the table, beside what `snapshot` knows."""
         raise NotImplementedError
+
+    def skip_backoff(self) -> None:
+        """Requests are held and no group serves: restart crashed groups at once, if this source restarts groups."""
+
+    def release(self, group: int) -> None:
+        """Tell a group that is leaving that it has no request of this frontend any more."""
 
     # ---- what all have -------------------------------------------------------------------------------------------
 
@@ -187,9 +205,9 @@ class GroupSource:
         kind: LossKind = "operator" if planned else "unfit"
         self.act(self.table.declare_lost(group, epoch, cause, time.monotonic(), kind=kind, planned=planned))
 
-    def on_internal_error(self, group: int, epoch: int, likeness: frozenset[Hashable] = frozenset()) -> None:
+    def on_internal_error(self, group: int, epoch: int, fingerprint: frozenset[Hashable] = frozenset()) -> None:
         """Count a request that the group failed, and another group answered. Too many of them make the group lost."""
-        self.act(self.table.on_internal_error(group, epoch, time.monotonic(), likeness))
+        self.act(self.table.on_internal_error(group, epoch, time.monotonic(), fingerprint))
 
     def snapshot(self) -> list[dict[str, Any]]:
         """For each group, its part of /kevlar/status."""

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.resumability import RecoveryMode
 from sglang_kevlar.core.resume_state import MOVED, ResumeState
+from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 #: separates the request id from the attempt in a wire id.
@@ -146,7 +146,7 @@ class Journal:
     this frontend.
     """
 
-    def __init__(self, args: KevlarArgs, incarnation: str, mark: str = "") -> None:
+    def __init__(self, args: FailoverSettings, incarnation: str, mark: str = "") -> None:
         """``mark``: what all wire ids begin with (`mark_of`)."""
         self._args = args
         self._incarnation = incarnation
@@ -175,11 +175,12 @@ class Journal:
         max_new_tokens: int,
         not_continuable: str | None = None,
         weights: WeightsName | None = None,
+        bound_to: int | None = None,
     ) -> Entry:
         """``weights``: those of the call that this request is a part of, if other parts have begun."""
         assert rid not in self._entries, f"request {rid} is already open"
         begins_with = self.weights if weights is None else weights
-        entry = Entry(rid, prompt_tokens, max_new_tokens, weights=begins_with, not_continuable=not_continuable)
+        entry = Entry(rid, prompt_tokens, max_new_tokens, begins_with, not_continuable, bound_to)
         self._entries[rid] = entry
         return entry
 
@@ -235,15 +236,35 @@ class Journal:
             entry.suspect = False
             entry.had_token = True
 
-    def take_over(self, entry: Entry, tokens: list[int] | array[int], cached_tokens: int) -> None:
+    def mark_started(self, entry: Entry, recomputed_tokens: int) -> None:
+        """The group has scheduled the current attempt, and recomputes so many tokens that an earlier group had."""
+        entry.started = True
+        entry.recomputed_tokens += recomputed_tokens
+
+    def note_reported(self, entry: Entry, cached_tokens: int, correct_drafts: list[int] | None) -> None:
+        """Record what an output reported beside its tokens, so that a resumed attempt reports the same."""
+        entry.cached_tokens = cached_tokens
+        entry.input_logprobs_sent = True
+        if correct_drafts is not None:
+            entry.correct_drafts = correct_drafts
+
+    def mark_approximate(self, entry: Entry, why: str) -> None:
+        entry.approximate = why
+
+    def change_weights(self, entry: Entry, weights: WeightsName) -> None:
+        """Let a request that has not begun run on other weights."""
+        assert entry.attempt is None and not entry.delivered, f"request {entry.rid} has begun"
+        entry.weights = weights
+
+    def take_over(
+        self, entry: Entry, tokens: Sequence[int], cached_tokens: int, correct_drafts: list[int] | None = None
+    ) -> None:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
-        if not entry.delivered:
-            entry.cached_tokens = cached_tokens
+        self.note_reported(entry, entry.cached_tokens if entry.delivered else cached_tokens, correct_drafts)
         self.deliver(entry, tokens, recorded=True)
-        entry.input_logprobs_sent = True
 
-    def go_on(self, entry: Entry) -> None:
+    def end_takeover(self, entry: Entry) -> None:
         """All tokens of the other frontend are taken over. From now on this request counts as moved."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         entry.redirects += bool(entry.delivered)
@@ -321,6 +342,10 @@ class Journal:
             entry.suspect = bool(entry.deaths_without_progress) or len(entry.intake_deaths) > 1
         lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
         return lost
+
+    def confirm_only_suspect(self, entry: Entry) -> None:
+        """The other frontends of this launch had no suspect in the group that crashed under this request."""
+        entry.alone = entry.only_suspect = True
 
     def refusal(self, entry: Entry) -> Refusal | None:
         """Why a request that has just lost its group must not run again; None if it may."""

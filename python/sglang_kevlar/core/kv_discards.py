@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.core.interfaces import GroupMetrics
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class KvDiscards:
         self,
         discard: Callable[[], Awaitable[str | None]],
         spawn: Callable[[Coroutine[Any, Any, None]], None],
-        metrics: NoMetrics,
+        metrics: GroupMetrics,
     ) -> None:
         """``discard`` does the work, and returns why it failed or None. ``spawn`` runs a coroutine as a task."""
         self._discard = discard

@@ -14,10 +14,11 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_HANGS, EpochWatch, Loss, Observation
+from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_HANGS, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
+from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.settings import FailoverSettings
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,7 @@ G = TypeVar("G", bound=KnownGroup)
 class GroupTable(Generic[G]):
     """What can happen to a group, wherever it runs."""
 
-    def __init__(self, args: KevlarArgs) -> None:
+    def __init__(self, args: FailoverSettings) -> None:
         self._args = args
         #: all groups that are known, also those that are lost and may come back
         self.groups: dict[int, G] = {}
@@ -104,13 +105,13 @@ class GroupTable(Generic[G]):
         return self._lose(g, loss, now, kill=False) if g.epoch == epoch and g.lifecycle.is_ready else []
 
     def on_internal_error(
-        self, group: int, epoch: int, now: float, likeness: frozenset[Hashable] = frozenset()
+        self, group: int, epoch: int, now: float, fingerprint: frozenset[Hashable] = frozenset()
     ) -> list[Event]:
         """The group failed a request that another group answered (see `EpochWatch.on_internal_error`)."""
         g = self.groups.get(group)
         if g is None or epoch != g.epoch or not g.lifecycle.is_ready:
             return []
-        loss = g.lifecycle.watch.on_internal_error(now, likeness)
+        loss = g.lifecycle.watch.on_internal_error(now, fingerprint)
         return [] if loss is None else self._lose(g, loss, now)
 
     def declare_lost(
@@ -172,7 +173,7 @@ class Group(KnownGroup):
 class GroupMembership(GroupTable[Group]):
     """All groups of this host, ``0 .. worker_groups - 1``; the last ``standby_groups`` of them are standbys."""
 
-    def __init__(self, args: KevlarArgs) -> None:
+    def __init__(self, args: FailoverSettings) -> None:
         super().__init__(args)
         active = args.worker_groups - args.standby_groups
         for group in range(args.worker_groups):

@@ -14,61 +14,39 @@ from __future__ import annotations
 import logging
 import time
 from array import array
-from dataclasses import dataclass
 from http import HTTPStatus
-
-from sglang.srt.managers.io_struct import BatchEmbeddingOutput
+from typing import Any
 
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.groups import WorkerGroups
-from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.in_flight import InFlight, PendingRetry
 from sglang_kevlar.core.kv_discards import KvDiscards
-from sglang_kevlar.core.response_sink import BatchOutput
 from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.upstream.adapter import outputs_api
 
 logger = logging.getLogger(__name__)
 
 
-@dataclass
-class PendingRetry:
-    """A failure whose cause is not known yet."""
-
-    group: int
-    epoch: int
-    #: what the group said
-    reason: Reason
-    #: whether the group failed before it had made a token
-    at_once: bool
-    #: monotonic time
-    failed_at: float
-    #: all output tokens before the failed position, also those that the client has not got
-    output_ids: array[int]
-    #: whether the retry has shown that the request was not the cause
-    settled: bool = False
-
-
 class Retries:
-    def __init__(self, groups: WorkerGroups, router: RequestRouter, requests: Dispatcher, discards: KvDiscards) -> None:
+    def __init__(
+        self, groups: WorkerGroups, router: RequestRouter, dispatcher: Dispatcher[Any], discards: KvDiscards
+    ) -> None:
         self._groups = groups
         self._router = router
-        self._requests = requests
+        self._dispatcher = dispatcher
         self._discards = discards
 
-    def asks_another(self, request: InFlight, batch: BatchOutput, i: int) -> bool:
-        """Look at output ``i`` of a batch. Returns True if it is a failure after which the request is retried, so that
-        the client does not get it."""
-        reason = batch.finished_reasons[i]
-        tokens = array("q") if isinstance(batch, BatchEmbeddingOutput) else array("q", outputs_api.tokens(batch, i))
-        doubt = request.doubt
-        if doubt is not None and not doubt.settled:
-            self._judge(request, doubt, tokens, reason)
+    def intercept(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
+        """Inspect an output. Returns True if it is a failure after which the request is retried, so that the client
+        must not get it."""
+        pending = request.retry
+        if pending is not None and not pending.settled:
+            self._judge(request, pending, tokens, reason)
         if not is_non_finite(reason):
-            return doubt is None and is_internal_error(reason) and self._retry(request, tokens, reason)
+            return pending is None and is_internal_error(reason) and self._retry(request, tokens, reason)
         assert reason is not None
         # A retry that has got past the last NaN may meet corruption that came later.
-        has_failed_afresh = doubt is not None and is_non_finite(doubt.reason) and not doubt.settled
+        has_failed_afresh = pending is not None and is_non_finite(pending.reason) and not pending.settled
         if not has_failed_afresh:
             if self._retry(request, tokens, dict(reason)):
                 return True
@@ -80,20 +58,19 @@ class Retries:
     def avoid_full_group(self, request: InFlight, group: int) -> None:
         """Migrate a request for which the queue of ``group`` is full. It tries each group once, then waits."""
         request.full_groups |= {group}
-        serving = self._router.having(self._requests.weights_for(request.entry))
+        serving = self._router.having(self._dispatcher.weights_for(request.entry))
         others = serving.keys() - request.full_groups
-        if others and request.waits_since is not None and self._requests.may_move(request):
-            self._requests.abort_attempt(request)
-            self._requests.take_away(request.entry)
-            self._requests.move(request, min(others, key=lambda other: (serving[other].tokens, other)))
+        if others and not request.is_probe and self._dispatcher.may_move(request):
+            self._dispatcher.abort_attempt(request)
+            self._dispatcher.take_away(request.entry)
+            self._dispatcher.move(request, min(others, key=lambda other: (serving[other].tokens, other)))
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
-        # The latency of a health probe is not measured. It asks about its own group.
-        if request.waits_since is None or not self._requests.journal.is_migratable(entry):
+        if request.is_probe or not self._dispatcher.journal.is_migratable(entry):
             return False
-        serving = self._router.having(self._requests.weights_for(entry))
+        serving = self._router.having(self._dispatcher.weights_for(entry))
         others = [group for group in serving if group != attempt.group]
         if not others and not is_non_finite(reason):
             return False
@@ -105,31 +82,35 @@ class Retries:
         said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
         logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
         at_once = not (entry.had_token or tokens)
-        request.doubt = PendingRetry(
+        request.retry = PendingRetry(
             attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens
         )
-        self._requests.take_away(entry)
-        self._requests.move(request, target)
+        self._dispatcher.take_away(entry)
+        self._dispatcher.move(request, target)
         return True
 
-    def _judge(self, request: InFlight, doubt: PendingRetry, tokens: array[int], reason: Reason) -> None:
-        if is_non_finite(doubt.reason):
-            self._judge_kv(request, doubt, tokens)
+    def _judge(self, request: InFlight, pending: PendingRetry, tokens: array[int], reason: Reason) -> None:
+        if is_non_finite(pending.reason):
+            self._judge_kv(request, pending, tokens)
             return
         ended_well = reason is not None and reason.get("type") != "abort"
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
-        if ended_well or (doubt.at_once and tokens):
-            doubt.settled = True
-            self._groups.on_internal_error(doubt.group, doubt.epoch, request.likeness)
+        if ended_well or (pending.at_once and tokens):
+            pending.settled = True
+            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
 
-    def _judge_kv(self, request: InFlight, doubt: PendingRetry, tokens: array[int]) -> None:
-        entry, position = request.entry, len(doubt.output_ids)
+    def _judge_kv(self, request: InFlight, pending: PendingRetry, tokens: array[int]) -> None:
+        entry, position = request.entry, len(pending.output_ids)
         if len(entry.delivered) + len(tokens) <= position:
             return
-        doubt.settled = True
-        if (entry.delivered + tokens)[:position] != doubt.output_ids:
+        pending.settled = True
+        if (entry.delivered + tokens)[:position] != pending.output_ids:
             return  # the retry sampled other tokens, so it proves nothing; a client could flush caches this way
-        if self._discards.recurs(doubt.failed_at) and entry.attempt is not None and entry.attempt.group != doubt.group:
-            self._groups.on_internal_error(doubt.group, doubt.epoch, request.likeness)
-        evidence = f"Request {entry.rid!r} got NaN logits on worker group {doubt.group}, and none without cached KV"
-        self._discards.request(doubt.failed_at, evidence)
+        if (
+            self._discards.recurs(pending.failed_at)
+            and entry.attempt is not None
+            and entry.attempt.group != pending.group
+        ):
+            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+        evidence = f"Request {entry.rid!r} got NaN logits on worker group {pending.group}, and none without cached KV"
+        self._discards.request(pending.failed_at, evidence)

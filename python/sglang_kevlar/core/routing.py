@@ -5,16 +5,16 @@ or much busier than another.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import Literal
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
-from sglang_kevlar.kv.disaggregation.roles import Role, fit_for
-from sglang_kevlar.worker.dp_rank_choice import much_busier
 
 #: for how many routing keys it is remembered where their requests go
 MOST_KEYS = 1 << 18
@@ -22,7 +22,11 @@ MOST_KEYS = 1 << 18
 ROUTER_CACHE_THRESHOLD = 0.3
 
 
-_USUAL = KevlarArgs()
+#: A request that may generate fewer tokens than this ends where its prompt was computed.
+MIN_DECODE_TOKENS = 16
+
+#: What a group prefers to do under PD disaggregation. Every group can do both.
+PdRole = Literal["prefill", "decode"]
 
 
 @dataclass
@@ -56,7 +60,7 @@ class GroupLoad:
 class RequestRouter:
     """Chooses among the groups that serve. The caller adds a group when it is ready, and removes it when it is gone."""
 
-    def __init__(self, args: KevlarArgs = _USUAL, draw: Random | None = None, for_prompts: bool = False) -> None:
+    def __init__(self, args: FailoverSettings, draw: Random | None = None, for_prompts: bool = False) -> None:
         """``draw`` decides what is left to chance. ``for_prompts``: whether it chooses among the servers that only
         compute prompts (`group_life.Half`), and not among all others."""
         self._args = args
@@ -71,7 +75,7 @@ class RequestRouter:
         #: the group of each routing key; the one used last comes last
         self._keys: OrderedDict[str, int] = OrderedDict()
         #: see `kv.disaggregation.roles`; a group without a role does both
-        self.roles: dict[int, Role] = {}
+        self.roles: dict[int, PdRole] = {}
 
     @property
     def groups(self) -> dict[int, GroupLoad]:
@@ -97,7 +101,7 @@ class RequestRouter:
         if (inherits := self.having(lost.lifecycle.weights).get(preferred_group)) is not None:
             inherits.prompts.remember(lost.prompts.blocks)
 
-    def having(self, weights: WeightsName, role: Role | None = None) -> dict[int, GroupLoad]:
+    def having(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
         """The groups that serve ``weights``, and do the work of ``role`` if one is given.
         The first are all of them, except during a rolling update (`weights.rolling_plan`)."""
         loads = self._loads.items()
@@ -112,7 +116,7 @@ class RequestRouter:
         tokens: int = 0,
         spread: bool = False,
         weights: WeightsName = CHANGING,
-        role: Role | None = None,
+        role: PdRole | None = None,
         exact: bool = False,
         among: Collection[GroupLifecycle] | None = None,
     ) -> int | None:
@@ -205,7 +209,7 @@ class RequestRouter:
         """The group gets other weights, so its cache is empty."""
         self._loads[group].prompts.blocks.clear()
 
-    def has_room(self, tokens: int, weights: WeightsName = CHANGING, role: Role | None = None) -> bool:
+    def has_room(self, tokens: int, weights: WeightsName = CHANGING, role: PdRole | None = None) -> bool:
         """Whether a group with ``weights`` can hold ``tokens`` more without evicting KV that it uses."""
         return any(load.takes(tokens) for load in self.having(weights, role).values())
 
@@ -218,3 +222,25 @@ class RequestRouter:
 
     def _much_busier(self, group: int, least: int) -> bool:
         return much_busier(self._loads[group].all_requests, self._loads[least].all_requests, self._args)
+
+
+def much_busier(busy: int, idle: int, args: FailoverSettings) -> bool:
+    """Whether one place has so many more requests than another one that cached prompts do not count."""
+    return busy - idle > args.balance_abs_threshold and busy > args.balance_rel_threshold * idle
+
+
+def fit_for(role: PdRole, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole]) -> dict[int, GroupLoad]:
+    """The groups that do this kind of work. These are all groups if none has this role, or no role at all."""
+    fit = {group: load for group, load in groups.items() if roles.get(group, role) == role}
+    return fit or dict(groups)
+
+
+def role_for(entry: Entry) -> PdRole:
+    """What a request that is on no group needs next."""
+    return "decode" if entry.delivered and is_worth_handoff(entry) else "prefill"
+
+
+def is_worth_handoff(entry: Entry) -> bool:
+    """Whether the answer may be long enough for a hand-over to be worth its while."""
+    # 0: the request has no limit of its own.
+    return not entry.max_new_tokens or entry.max_new_tokens - len(entry.delivered) >= MIN_DECODE_TOKENS

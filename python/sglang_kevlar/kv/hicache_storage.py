@@ -28,10 +28,10 @@ from sglang.srt.managers.mm_utils import tensor_hash
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolTransfer
 from sglang.srt.runtime_context import get_memory, get_parallel
 
+from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq
-from sglang_kevlar.worker.messages import ShadowPlanReq
 from sglang_kevlar.worker.pipeline_stages import StageScheduler
 
 logger = logging.getLogger(__name__)

@@ -17,7 +17,9 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import Any, Literal, get_args
 
+from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
+from sglang_kevlar.core.interfaces import DiscardOutcome
 
 #: files of gauges that only count while their process lives; upstream uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
@@ -28,20 +30,6 @@ DETECTION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1,
 STALL_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 120)
 
-#: why a request was refused or ended; this is the label `kind` of sglang_kevlar_refused_requests_total
-FailureKind = Literal[
-    "invalid",
-    "no_group",
-    "queue_full",
-    "redirect_limit",
-    "poison",
-    "not_continuable",
-    "weights",
-    "shutdown",
-    "timeout",
-    "internal",
-]
-DiscardOutcome = Literal["done", "failed"]
 #: Why an answer of a plain server would not go on elsewhere: what the frontend lacks to read the request.
 Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "refused"]
 #: upper bounds in seconds for a copy of weights from one group to another

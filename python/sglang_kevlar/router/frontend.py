@@ -13,14 +13,15 @@ from sglang.srt.runtime_context import get_serving
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.core.dispatcher import RETRY_AFTER
 from sglang_kevlar.core.drain import RETRY
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event
-from sglang_kevlar.core.outcome import Failure
 from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import LEAVES, ExternalWorker, WorkerAddress, named_by_flags
+from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress, named_by_flags
 from sglang_kevlar.router.relay.targets import RelayTargets
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]
 
     def original(wire_rid: str) -> ClientRequest:
         """The client's request behind an attempt."""
-        requests = manager.failover.requests
+        requests = manager.failover.dispatcher
         entry = requests.journal.running(wire_rid)
         if entry is None or (state := manager.rid_to_state.get(entry.rid)) is None:
             return ClientRequest()
@@ -94,8 +95,8 @@ class FrontendWorkerRegistry(WorkerRegistry):
 
     async def _empty(self, server: ExternalWorker) -> None:
         """What cannot go on elsewhere ends there."""
-        while self.plain.table.groups.get(server.id) is server and server.withheld == LEAVES:
-            if not await self._manager.failover.emptied.move_away(server.id) and not self._relayed.running(server):
+        while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
+            if not await self._manager.failover.drainer.move_away(server.id) and not self._relayed.running(server):
                 self.plain.forget(server)
                 return
             await asyncio.sleep(RETRY)

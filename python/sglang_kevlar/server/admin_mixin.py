@@ -17,11 +17,13 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.runtime_context import get_lora
 
-from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
-from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.kv.disaggregation.handoff import Handoffs
+from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_answer
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.groups import FrontendGroups
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.version import __version__
@@ -36,8 +38,8 @@ probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probe
 class AdminMixin(frontend_api.TokenizerManager):
     """The part of `KevlarTokenizerManager` that clients do not need."""
 
-    groups: WorkerGroups
-    failover: Failover
+    groups: FrontendGroups
+    failover: SglangFailover
     others: SiblingFrontends | None
     rolling: RollingState
 
@@ -48,7 +50,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     def kevlar_status(self) -> dict[str, Any]:
         """The JSON of GET /kevlar/status."""
         groups = self.groups.snapshot()
-        running = self.failover.requests.running()
+        running = self.failover.dispatcher.running()
         for group in groups:
             known = self.groups.known(group["id"])
             assert known is not None
@@ -64,7 +66,7 @@ class AdminMixin(frontend_api.TokenizerManager):
             "version": __version__,
             "upstream": self.plan.upstream,
             "uptime_s": round(time.monotonic() - self.started_at, 3),
-            "held": len(self.failover.requests.hold),
+            "held": len(self.failover.dispatcher.hold),
             "groups": groups,
             "full_disks": full_disks.find(self.paths.run_dir),
             "weights": self.rolling.status(),
@@ -72,9 +74,11 @@ class AdminMixin(frontend_api.TokenizerManager):
             "kept": self.kept.status(),
             "frontends": [] if self.peers is None else self.peers.records.status(),
             "failovers": self.failover.events.history(),
-            "standstills": self.failover.stalls.status(),
+            "standstills": self.failover.outputs.stalls.record.status(),
             "unprotected": None if self.plain is None else self.plain.status(),
-            "hand_overs": self.failover.hand_overs.record.status() if self.failover.groups.have_roles else None,
+            "hand_overs": self.failover.hook(Handoffs).record.status()
+            if self.failover.hook(PdRoles).is_configured
+            else None,
         }
 
     def _weight_version(self, lifecycle: GroupLifecycle) -> Any:

@@ -13,7 +13,8 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import SCOPE_KEY, RefusedError
+from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.server.outcome import SCOPE_KEY
 from sglang_kevlar.streams.peers.forward import pieces
 
 #: most bytes of one body, unless --max-payload-size says otherwise

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.lora.lora_registry import LoRARegistry
 
-from sglang_kevlar.core.in_flight import Call, InFlight
+from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.server.in_flight import SglangRequest
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
@@ -28,7 +29,7 @@ class ActiveCalls:
     Upstream does not need that: it tokenizes on the event loop, so no abort can come between the text and the request.
     """
 
-    def __init__(self, in_flight: Mapping[str, InFlight]) -> None:
+    def __init__(self, in_flight: Mapping[str, SglangRequest]) -> None:
         self._in_flight = in_flight
         self._calls: set[Call] = set()
         #: by each id that a client gave: one for a whole call, or one for each text of it

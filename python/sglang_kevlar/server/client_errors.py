@@ -21,7 +21,8 @@ from jinja2 import TemplateError
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.server.outcome import RequestOutcome
 
 #: what upstream's code raises at a value that it does not expect. (ImportError: for the value it needs a library.)
 MISREAD = (TypeError, AttributeError, LookupError, ArithmeticError, AssertionError, RecursionError, ImportError)

@@ -15,6 +15,8 @@ from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqIn
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
@@ -38,7 +40,7 @@ class _Home:
     wire_rids: dict[str, str] = field(default_factory=dict)
 
 
-class ClientSessions:
+class ClientSessions(RequestHooks):
     def __init__(self, groups: ConnectedGroups) -> None:
         self._groups = groups
         #: in the order of their last use
@@ -78,7 +80,7 @@ class ClientSessions:
         home = self._homes.get(session_id) if isinstance(session_id, str) else None
         return home is not None and home.streaming
 
-    def group_lost(self, group: int, epoch: int) -> None:
+    def on_group_lost(self, group: int, epoch: int) -> None:
         """Forget the requests of its sessions. The sessions stay, for the error of their next request."""
         for home in self._homes.values():
             if (home.group, home.epoch) == (group, epoch):
@@ -108,14 +110,14 @@ class ClientSessions:
             )
         return home.group
 
-    def address(self, message: Any, rid: str) -> None:
-        """Replace the client's id of an earlier request by the one that the group knows. ``rid`` is this request's."""
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        """Replace the client's id of an earlier request by the one that the group knows."""
         params = messages_api.session_params(message)
         if params is not None and (home := self._homes.pop(params.id, None)) is not None:
             self._homes[params.id] = home
             earlier = home.wire_rids.get(params.rid, params.rid)
             message.session_params = msgspec.structs.replace(params, rid=earlier)
-            home.wire_rids[rid] = message.rid
+            home.wire_rids[request.entry.rid] = message.rid
 
     def _channel(self, home: _Home) -> Channel | None:
         channel = self._groups.channels.get(home.group)

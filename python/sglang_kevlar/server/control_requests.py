@@ -33,10 +33,10 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.fan_out import DpRankReplies, GroupCommunicator, GroupEpoch
+from sglang_kevlar.server.groups import FrontendGroups
 from sglang_kevlar.server.message_validation import InvalidRequestError, check_message
 from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT, needs_idle_groups, wait_until_idle
 from sglang_kevlar.weights.peer_copy import WeightTransfers
@@ -45,7 +45,7 @@ from sglang_kevlar.weights.update_split import UpdateGroups
 from sglang_kevlar.worker.messages import RefusedReqOutput, tag_of
 
 if TYPE_CHECKING:
-    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.weights.rolling_update import RollingWeights
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import messages_api
@@ -99,8 +99,8 @@ class ControlRequests:
 
     def __init__(
         self,
-        failover: Failover,
-        groups: WorkerGroups,
+        failover: SglangFailover,
+        groups: FrontendGroups,
         changes: UpdateLog,
         tp_size: int,
         timeout: float,
@@ -268,7 +268,7 @@ class ControlRequests:
         """Flush what groups have left that do not serve: their KV outlives them."""
         # A group that has just become up to date takes over KV when it gets its first plan. So it gets that before the
         # flush.
-        self._groups.plan_shadows()
+        self._groups.notify_hooks()
         self._worker_groups.forget_kv({group for group, _ in self._up_to_date()})
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
@@ -543,7 +543,7 @@ class ControlRequests:
 
     def _serve_weights(self, channels: Iterable[Channel]) -> None:
         """Note that requests begin with the current weights, and that these groups have them."""
-        self._failover.requests.journal.weights = self._changes.content
+        self._failover.journal.weights = self._changes.content
         self._groups.set_weights(channels, self._changes.content)
 
     @staticmethod

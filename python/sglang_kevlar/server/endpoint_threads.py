@@ -25,9 +25,9 @@ from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingDetokeni
 from sglang.srt.observability.req_time_stats import monotonic_time
 from starlette.responses import Response
 
-from sglang_kevlar.core.outcome import outcome_of
 from sglang_kevlar.server.large_batches import PORTION, asked_for
 from sglang_kevlar.server.long_prompts import LongPrompts, refusals_told_to
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.server.tokenizer_threads import LONG, finished
 from sglang_kevlar.upstream.adapter import messages_api
 

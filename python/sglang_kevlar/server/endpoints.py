@@ -17,7 +17,7 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 
 from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
-from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.upstream.adapter import http_api

@@ -16,7 +16,7 @@ from typing import Any
 
 from starlette.responses import JSONResponse, Response
 
-from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.failure import Failure
 
 #: the most characters of a text in an error response, of which the rest repeats the request
 _LONG = 10_000

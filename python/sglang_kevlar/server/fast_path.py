@@ -199,17 +199,17 @@ class FastPathWriter:
         self._request, self._entry, self._attempt = request, request.entry, request.entry.attempt
         self._journal, self._stream, self._latency, self._count = journal, stream, latency, count
 
-    def give(self, text: str, tokens: Sequence[int], behind: int, now: float | None = None) -> bool:
+    def write(self, text: str, tokens: Sequence[int], offset: int, now: float | None = None) -> bool:
         """Give the client further tokens. Returns whether it did.
 
-        ``behind``: how many tokens come before them. ``now``: given by whoever handles a message of a group.
+        ``offset``: how many tokens come before them. ``now``: given by whoever handles a message of a group.
         """
         request, stream, entry = self._request, self._stream, self._entry
         since, new, delivered = request.waits_since, len(tokens), entry.delivered
         if (
             stream.ends is None
             or entry.attempt is not self._attempt
-            or len(delivered) != behind  # others are on their way as a message
+            or len(delivered) != offset  # others are on their way as a message
             or not new
             or since is None
         ):

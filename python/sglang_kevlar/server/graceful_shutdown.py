@@ -11,12 +11,13 @@ from collections.abc import Callable, Sequence
 from sglang.srt.managers.io_struct import AbortReq
 
 from sglang_kevlar.config.plan import LAST_ANSWERS
-from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import connections
+from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.middleware import end_unanswered
 from sglang_kevlar.server.midstream_errors import RelayedResponses
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import Run
 
@@ -50,7 +51,7 @@ class GracefulShutdown:
 
     def __init__(
         self,
-        failover: Failover,
+        failover: SglangFailover,
         kept: ResumableStreams,
         passed: Sequence[RelayedResponses],
         generating: Callable[[], int],

@@ -15,7 +15,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal

@@ -13,7 +13,8 @@ from typing import Any
 
 import fastapi
 
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.tokenizer_threads import LONG, TokenizerBusyError, TokenizerThreads
 from sglang_kevlar.upstream.adapter import frontend_api
 

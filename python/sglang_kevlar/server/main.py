@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.server.main``: the frontend process, which answers clients.
+"""The frontend process, which answers clients.
 
 It runs upstream's HTTP application, and keeps the client connections and the journal. It uses no GPU and has no model.
 The launcher starts it beside the worker groups: so clients stay connected when a group dies, and when the frontend
@@ -6,11 +6,6 @@ dies, the next one finds its groups running.
 """
 
 from __future__ import annotations
-
-from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
-
-if __name__ == "__main__":
-    die_with_parent()
 
 import argparse
 import asyncio
@@ -292,8 +287,3 @@ class _EndsThread:
 
     def __getattr__(self, name: str) -> Any:
         raise SystemExit
-
-
-if __name__ == "__main__":
-    main()
-    end_process()

@@ -29,8 +29,9 @@ import torch
 from sglang.srt.environ import envs
 from sglang.srt.managers.mm_utils import ShmPointerMMData
 
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.adapter import flags_api
 
 DIRECTORY = "/dev/shm"

@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import OFFSET_KEY, SCOPE_KEY, Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import client_errors
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
@@ -39,6 +39,7 @@ from sglang_kevlar.server.error_formats import (
     with_openai_error,
 )
 from sglang_kevlar.server.midstream_errors import StartedResponse, is_stream
+from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from starlette.types import Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.error_formats import error_event, framing_of, refusal
 

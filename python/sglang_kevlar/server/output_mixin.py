@@ -14,10 +14,10 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, Genera
 from sglang.srt.managers.tokenizer_manager import ReqState
 from sglang.srt.runtime_context import get_observability
 
-from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.output_processor import FENCED_RID
-from sglang_kevlar.core.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.observability.events import Redirect
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.output_processor import SKIPPED_RID
+from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.server.tracing import redirect_span
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.upstream.state import unlisted_attributes
@@ -71,7 +71,7 @@ def _log_skipped(step: str, error: Exception) -> None:
 class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
     """The part of `KevlarTokenizerManager` that `core.output_processor` and `core.dispatcher` call for each request."""
 
-    failover: Failover
+    failover: SglangFailover
     rolling: RollingState
     #: None without external workers
     plain: WorkerCompatibility | None = None
@@ -84,7 +84,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
-        marked = self.failover.requests.redirected or self.rolling.under_way or self.plain is not None
+        marked = self.failover.dispatcher.redirected or self.rolling.under_way or self.plain is not None
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
             # Upstream calls `update_request_meta_info`, where we add to the answers, only if there is such a value.
             batch.customized_info = {}
@@ -103,8 +103,8 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
                         state.event.set()
                 if (state := states[failed]) is not None:
                     self.rid_to_state.setdefault(rids[failed], state)  # SGLang forgets a request at its last output
-                self.failover.requests.fail(rids[failed], error)
-                rids = [FENCED_RID] * (failed + 1) + rids[failed + 1 :]
+                self.failover.dispatcher.fail(rids[failed], error)
+                rids = [SKIPPED_RID] * (failed + 1) + rids[failed + 1 :]
 
     # ---- observability, which SGLang runs inside that loop, and whose failure no client should notice
 
@@ -144,9 +144,9 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             self.collect_token_metrics(state, _GoesOn([tokens]))
 
     def finish_aborted(self, abort: AbortReq) -> None:
-        state, request = self.rid_to_state.get(abort.rid), self.failover.requests.in_flight.get(abort.rid)
-        if request is not None and request.direct is not None:
-            request.direct.close()
+        state, request = self.rid_to_state.get(abort.rid), self.failover.dispatcher.in_flight.get(abort.rid)
+        if request is not None and request.fast_path is not None:
+            request.fast_path.close()
         try:
             self._handle_abort_req(abort)
         except Exception:
@@ -156,7 +156,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             return
         if state is None:
             return
-        entry = self.failover.requests.journal.get(abort.rid)
+        entry = self.failover.journal.get(abort.rid)
         if entry is not None and entry.delivered:
             # Upstream expects such an abort only before the first token, and reports no token counts.
             meta_info = state.out_list[-1]["meta_info"]
@@ -189,11 +189,11 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         self, meta_info: Json, state: ReqState, customized_info: Json, index: int, finish_reason: Json | None
     ) -> None:
         super().update_request_meta_info(meta_info, state, customized_info, index, finish_reason)
-        entry = self.failover.requests.journal.get(meta_info["id"])
+        entry = self.failover.journal.get(meta_info["id"])
         if entry is not None and (version := self.rolling.version_of(entry.weights)) is not None:
             # Upstream has put in the version that new requests begin with. This request may have begun with another.
             meta_info["weight_version"] = version
-        request = self.failover.requests.in_flight.get(meta_info["id"])
+        request = self.failover.dispatcher.in_flight.get(meta_info["id"])
         if request is not None and request.worker_meta is not None:
             request.worker_meta.add_to(meta_info)
         if entry is not None and entry.redirects:

@@ -12,7 +12,7 @@ from fastapi import FastAPI, Request, Response
 from fastapi.routing import APIRoute
 from sglang.srt.utils.auth import AuthLevel
 
-from sglang_kevlar.core.outcome import Failure
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import http_api

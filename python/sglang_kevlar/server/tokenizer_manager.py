@@ -39,15 +39,14 @@ from sglang.srt.runtime_context import get_lora
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
-from sglang_kevlar.core.journal import mark_of
+from sglang_kevlar.core.journal import Journal, mark_of
 from sglang_kevlar.core.membership import Event
-from sglang_kevlar.core.outcome import Failure, RequestOutcome, outcome_of
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.features.frontend import request_hooks
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes
@@ -60,12 +59,15 @@ from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, WorkersAdap
 from sglang_kevlar.server.client_errors import MISREAD, misread
 from sglang_kevlar.server.client_sessions import OPEN_AGAIN, OPEN_TIMEOUT
 from sglang_kevlar.server.control_requests import ControlRequests
+from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_while_ending
+from sglang_kevlar.server.groups import FrontendGroups
 from sglang_kevlar.server.large_batches import LargeBatches, endings, refuse_too_many_answers
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
 from sglang_kevlar.server.message_validation import InvalidRequestError, check_request
+from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
@@ -128,19 +130,21 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.peers: PeerTakeover | None = None
         #: the other frontends of this launch, or None if there is only one
         self.others = SiblingFrontends(self, plan, paths) if plan.frontends > 1 else None
-        register_wire_types()
+        from sglang_kevlar.features.messages import wire_types
+
+        register_wire_types(*wire_types())
         super().__init__(server_args, port_args)
         if self.changes.content != AT_START:
             # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for them.
             self.initial_weights_loaded = True
         self.long_prompts = LongPrompts(self)
-        self.calls = ActiveCalls(self.failover.requests.in_flight)
+        self.calls = ActiveCalls(self.failover.dispatcher.in_flight)
         registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
         self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, self.others)
-        in_flight = self.failover.requests.in_flight
+        in_flight = self.failover.dispatcher.in_flight
         self.model_update_lock = UpdateLock(_current_call.get, in_flight, self._control.weights_are_lost)
         transport = server_args.mm_feature_transport
-        self.failover.requests.model = ModelFacts(
+        self.failover.model = ModelFacts(
             is_diffusion=server_args.dllm_algorithm is not None, has_encoder=self.model_config.is_encoder_decoder
         )
         owner = "" if self.others is None else f"{paths.frontend}."
@@ -178,18 +182,12 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.metrics = metrics
         self.identity = peers.identity_of(self.plan, self.server_args)
         servers = frontend.source_of(self, self._on_membership)
-        self.groups = WorkerGroups(self.plan, self.paths, self._on_membership, self.identity, servers)
-        self.failover = Failover(
-            clients=self,
-            groups=self.groups,
-            plan=self.plan,
-            paths=self.paths,
-            # It must differ from that of every other frontend, because groups tell the frontends' requests apart by it.
-            incarnation=f"{os.getpid():x}{uuid.uuid4().hex[:8]}",
-            events=FailoverEvents(metrics),
-            metrics=metrics,
-            mark="" if self.others is None else mark_of(self.paths.frontend),
-        )
+        self.groups = FrontendGroups(self.plan, self.paths, self._on_membership, self.identity, servers)
+        # It must differ from that of every other frontend, because groups tell the frontends' requests apart by it.
+        incarnation = f"{os.getpid():x}{uuid.uuid4().hex[:8]}"
+        journal = Journal(self.plan.kevlar, incarnation, "" if self.others is None else mark_of(self.paths.frontend))
+        events, hooks = FailoverEvents(metrics), request_hooks(self.paths)
+        self.failover = SglangFailover(self, self.groups, self.plan, journal, events, metrics, hooks)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels)
 
@@ -208,7 +206,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.plan.attention_parts,
             self.plan.pp_size,
         )
-        self.failover.requests.journal.weights = self.changes.content
+        self.failover.journal.weights = self.changes.content
         if self.others is not None and not self.others.is_first:
             self.rolling = Follower(self, self.others.first.calls)
         else:
@@ -263,7 +261,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             if request is not None:  # a program may ask its own Engine for as much as it likes
                 refuse_too_many_answers(obj)
             control_guards.refuse_while_released(self.changes)
-            check_call(obj, self.failover.requests.sessions, self.lora_registry if self.enable_lora else None)
+            check_call(obj, self.failover.sessions, self.lora_registry if self.enable_lora else None)
         except Exception:
             if outcome is not None:
                 outcome.is_unsafe = True
@@ -285,7 +283,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             stream = outcome.kept.watch(stream)
         elif outcome is not None and outcome.direct is not None and wish is None and not self.crash_dump_folder:
             repeats = not self.incremental_streaming_output
-            journal = self.failover.requests.journal
+            journal = self.failover.journal
             stream = outcome.direct.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
         if outcome is None or outcome.kept is None:
             self._generating[id(call)] = None if obj.background else outcome
@@ -306,7 +304,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             raise _refused(InvalidRequestError(misread(error))) from error
         finally:
             self._generating.pop(id(call), None)
-            self.failover.requests.call_ended(call)
+            self.failover.dispatcher.call_ended(call)
             self.calls.ended(call)
             await stream.aclose()
 
@@ -331,7 +329,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         if isinstance(obj, TokenizedGenerateReqInput | TokenizedEmbeddingReqInput):
             self._check([obj])
             try:
-                self.failover.requests.sessions.group_of(obj)
+                self.failover.sessions.group_of(obj)
             except InvalidRequestError as error:
                 raise _refused(error) from None
             self._submit(obj, probed_group.get())
@@ -347,11 +345,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             try:
                 if self.others is not None:
                     Path(self.paths.sessions).touch()
-                self.failover.requests.sessions.open(obj)
+                self.failover.sessions.open(obj)
             except OSError as error:  # raised here, it would let upstream take the session for one that is being opened
                 self.session_futures[obj.session_id].set_exception(error)
         elif isinstance(obj, CloseSessionReqInput):
-            self.failover.requests.sessions.close(obj)
+            self.failover.sessions.close(obj)
         elif isinstance(obj, ShutdownReq):
             pass  # the launcher ends the groups, when this process has ended
         elif isinstance(obj, _FROM_ANY):
@@ -438,7 +436,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     def group_lost(self, group: int, epoch: int) -> None:
         self._control.group_lost((group, epoch))
         for session, opening in self.session_futures.items():
-            if self.failover.requests.sessions.is_in(session, group, epoch) and not opening.done():
+            if self.failover.sessions.is_in(session, group, epoch) and not opening.done():
                 opening.set_exception(ConnectionError("its worker group was lost"))
         if self.others is not None:
             self.failover.spawn(self.others.judge(group, epoch))  # it runs when the loss has been dealt with

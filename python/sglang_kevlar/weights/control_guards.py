@@ -44,7 +44,7 @@ from sglang_kevlar.weights.pulled import INDEX, newest
 from sglang_kevlar.weights.update_log import FOR_TRAINER, UpdateLog, changes_weights
 
 if TYPE_CHECKING:
-    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
 #: methods of upstream whose calls are allowed while a weight update goes from group to group
@@ -302,7 +302,7 @@ def needs_idle_groups(request: Any) -> bool:
     return messages_api.flushes_cache(request) or isinstance(request, ReleaseMemoryOccupationReqInput)
 
 
-async def wait_until_idle(name: str, request: Any, failover: Failover, changes: UpdateLog, flush: Any) -> None:
+async def wait_until_idle(name: str, request: Any, failover: SglangFailover, changes: UpdateLog, flush: Any) -> None:
     """Raise RefusedCallError if the groups do not get idle in time. Nothing was changed then.
 
     ``flush`` is the `GroupCommunicator` for flushes.
@@ -325,11 +325,11 @@ async def wait_until_idle(name: str, request: Any, failover: Failover, changes: 
     raise RefusedCallError(name, f"requests still run{paused}; nothing was changed")
 
 
-async def _are_running(failover: Failover, deadline: float) -> bool:
+async def _are_running(failover: SglangFailover, deadline: float) -> bool:
     while _running(failover) and time.monotonic() < deadline:
         await asyncio.sleep(IDLE_LOOK)
     return _running(failover)
 
 
-def _running(failover: Failover) -> bool:
-    return any(not request.ended for request in failover.requests.in_flight.values())
+def _running(failover: SglangFailover) -> bool:
+    return any(not request.ended for request in failover.dispatcher.in_flight.values())

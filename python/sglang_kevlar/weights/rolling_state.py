@@ -12,25 +12,25 @@ from typing import TYPE_CHECKING, Any
 from fastapi import HTTPException
 
 from sglang_kevlar.core.dispatcher import NOT_SERVED
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.outcome import Failure
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.server.control_requests import ROLLING
 
 if TYPE_CHECKING:
-    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.weights.rolling_plan import Progress
 
 
 class RollingState:
     """What requests notice of an update. Call its methods on the event loop's thread only."""
 
-    def __init__(self, failover: Failover, name_weights: Callable[[], None]) -> None:
+    def __init__(self, failover: SglangFailover, name_weights: Callable[[], None]) -> None:
         """``name_weights`` is called when requests begin with other weights."""
         self._failover = failover
         self._connected = failover.groups
-        self._requests = failover.requests
+        self._requests = failover.dispatcher
         self._name_weights = name_weights
         self.under_way = False
         #: name of the weights that the last update replaces

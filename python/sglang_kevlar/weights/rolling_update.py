@@ -19,9 +19,9 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.server.control_requests import NO_ANSWER, ControlRequests, spoiled
+from sglang_kevlar.server.groups import FrontendGroups
 from sglang_kevlar.weights.rolling_plan import (
     Done,
     InUse,
@@ -37,7 +37,7 @@ from sglang_kevlar.weights.rolling_state import RollingState
 from sglang_kevlar.weights.update_log import UpdateLog
 
 if TYPE_CHECKING:
-    from sglang_kevlar.core.failover import Failover
+    from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 
 logger = logging.getLogger(__name__)
@@ -57,8 +57,8 @@ class RollingWeights(RollingState):
 
     def __init__(
         self,
-        failover: Failover,
-        groups: WorkerGroups,
+        failover: SglangFailover,
+        groups: FrontendGroups,
         control: ControlRequests,
         changes: UpdateLog,
         timeout: float,
@@ -279,7 +279,7 @@ class RollingWeights(RollingState):
         member = channel.group, channel.epoch
         deadline = time.monotonic() + self._grace
         await self._keep_in_step()
-        await self._failover.emptied.move_away(channel.group)  # whatever the grace is
+        await self._failover.drainer.move_away(channel.group)  # whatever the grace is
         while True:
             await self._keep_in_step()
             if channel.lifecycle.is_over:

@@ -1,11 +1,6 @@
-"""``python -m sglang_kevlar.worker.detokenizer``: the detokenizer of one epoch of a worker group."""
+"""The detokenizer of one epoch of a worker group."""
 
 from __future__ import annotations
-
-from sglang_kevlar.runtime.processes.process import die_with_parent
-
-if __name__ == "__main__":
-    die_with_parent()
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -46,11 +41,12 @@ def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
     """A detokenizer that writes a heartbeat when it begins to work on a batch, and while it waits for the next one."""
     from sglang.srt.managers.io_struct import BaseBatchReq
 
+    from sglang_kevlar.features.messages import wire_types
     from sglang_kevlar.streams.shared_port.output_demux import ToOwners, further_frontends
     from sglang_kevlar.worker.messages import register_wire_types
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
-    register_wire_types()
+    register_wire_types(*wire_types())
     heartbeat = incarnation.heartbeat
     further = further_frontends(incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch)
 
@@ -97,7 +93,3 @@ def _run(membership: GroupMember) -> bool:
 def main() -> None:
     membership = GroupMember(argument_parser().parse_args(), "detokenizer", "detokenizer")
     run_member(membership, lambda: _run(membership))
-
-
-if __name__ == "__main__":
-    main()

@@ -16,8 +16,9 @@ from sglang.srt.managers.load_snapshot import ShmLoadSnapshotReader, shm_path_fo
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.utils import broadcast_pyobj
 
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.runtime.monitor.loads import of_parts
-from sglang_kevlar.worker.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.worker.messages import REQUESTS
 
 logger = logging.getLogger(__name__)
@@ -30,7 +31,7 @@ class DpAttentionRouter:
         """``instance_id``: upstream's name for the group, under which schedulers publish their loads."""
         parallel = get_parallel()
         self._parts = int(parallel.attn_dp_size)
-        self._choice = DpRankChoice(self._parts)
+        self._choice = DpRankChoice(self._parts, KevlarArgs())
         self._loads_file = shm_path_for(instance_id)
         self._loads: ShmLoadSnapshotReader | None = None
 

@@ -1,15 +1,10 @@
-"""``python -m sglang_kevlar.worker.rank``: one rank of a worker group, which computes.
+"""One rank of a worker group, which computes.
 
 This is SGLang's scheduler process with our `KevlarScheduler` in it. It imports SGLang. When the supervisor orders it to
 join an epoch, it creates communicators and a scheduler, which loads this rank's shard of the weights, and serves.
 """
 
 from __future__ import annotations
-
-from sglang_kevlar.runtime.processes.process import die_with_parent
-
-if __name__ == "__main__":
-    die_with_parent()
 
 import gc
 import os
@@ -136,7 +131,3 @@ def main() -> None:
     args = parser.parse_args()
     membership = GroupMember(args, "rank", f"rank{args.rank}")
     run_member(membership, Rank(membership, args.rank, args.in_place).run)
-
-
-if __name__ == "__main__":
-    main()

@@ -20,6 +20,7 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.server_args import PortArgs
 
 from sglang_kevlar.core.group_messages import COPIES_KV, SHADOW_ENDPOINT
+from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.prefetch import LOOK
@@ -41,7 +42,6 @@ from sglang_kevlar.worker.messages import (
     REQUESTS,
     CloseSessionsReq,
     ResumedGenerateReqInput,
-    ShadowPlanReq,
     StartedReqOutput,
     register_wire_types,
 )
@@ -100,7 +100,9 @@ class KevlarScheduler(ResumingScheduler):
     _next_messages: Sequence[Any] = ()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        register_wire_types()
+        from sglang_kevlar.features.messages import wire_types
+
+        register_wire_types(*wire_types())
         self.shadow: RankShadow | None = None
         self._promoter: Promoter | None = None
         #: what copies KV to the shadow, if this process does that

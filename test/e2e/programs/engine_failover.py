@@ -24,7 +24,7 @@ if __name__ == "__main__":
         def kill():
             while True:
                 # A request in the middle of its answer, so that its group's death moves it however slow the machine is.
-                for request in list(manager.failover.requests.in_flight.values()):
+                for request in list(manager.failover.dispatcher.in_flight.values()):
                     attempt = request.entry.attempt
                     if attempt is not None and 10 <= len(request.entry.delivered) < 150:
                         group = manager.kevlar_status()["groups"][attempt.group]

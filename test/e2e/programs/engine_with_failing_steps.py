@@ -42,7 +42,7 @@ def steps(manager):
     """(class, method, whether a call's arguments are those of the faulty request)"""
     from sglang.srt.managers.tokenizer_manager import ReqState, TokenizerManager
 
-    from sglang_kevlar.core.output_processor import OutputProcessor
+    from sglang_kevlar.server.output_processor import OutputProcessor
 
     def has_its_state(*args):
         return any(isinstance(each, ReqState) and each.obj.rid == "faulty" for each in args)
@@ -70,7 +70,7 @@ if __name__ == "__main__":
                 with raising_for_faulty(owner, name, is_faulty):
                     report[name] = engine.loop.run_until_complete(outcomes(engine))
             manager.dump_requests_folder = manager.crash_dump_folder = ""
-        report["left"] = [*manager.rid_to_state, *manager.failover.requests.in_flight]
+        report["left"] = [*manager.rid_to_state, *manager.failover.dispatcher.in_flight]
         print(json.dumps(report))
     finally:
         engine.shutdown()

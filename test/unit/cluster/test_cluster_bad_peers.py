@@ -17,9 +17,8 @@ from cluster_world import LEASE, PATIENCE, READY, SAME, Heard, dialling, listeni
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.cluster import keys, server_socket, sockets
+from sglang_kevlar.cluster import server_socket, sockets
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import (
     CLUSTER_VERSION,
@@ -40,6 +39,8 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
 from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.config import keys
+from sglang_kevlar.config.keys import ClusterKey
 
 
 class World:

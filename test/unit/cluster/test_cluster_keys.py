@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 
 WAIT = 3_000
 
@@ -102,12 +102,12 @@ def test_what_is_no_key_is_refused_by_name_and_not_repeated(tmp_path: Path) -> N
     for text in ("", "too short", "x" * 41, "\x00" * 40):
         file.write_text(text)
         file.chmod(0o600)
-        with pytest.raises(keys.KeyProblem, match="is no cluster key"):
+        with pytest.raises(keys.ClusterKeyError, match="is no cluster key"):
             keys.load(str(file))
     file.chmod(0o640)
-    with pytest.raises(keys.KeyProblem, match="chmod 600"):
+    with pytest.raises(keys.ClusterKeyError, match="chmod 600"):
         keys.load(str(file))
-    with pytest.raises(keys.KeyProblem, match="cannot read"):
+    with pytest.raises(keys.ClusterKeyError, match="cannot read"):
         keys.load(str(tmp_path / "missing"))
 
 
@@ -143,5 +143,5 @@ def test_a_file_that_is_no_text_says_so(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_bytes(b"\x80" * 40)
-    with pytest.raises(keys.KeyProblem, match="key: it is not text in UTF-8"):
+    with pytest.raises(keys.ClusterKeyError, match="key: it is not text in UTF-8"):
         keys.load(str(file))

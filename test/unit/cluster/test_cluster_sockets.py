@@ -16,7 +16,6 @@ import pytest
 from cluster_world import LEASE, SAME, Heard, dialling, eventually, listening, made_key, sessions, turn
 
 from sglang_kevlar.cluster import server_socket as router_module
-from sglang_kevlar.cluster.keys import ClusterKey, KeyProblem
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import (
     GroupState,
@@ -29,6 +28,7 @@ from sglang_kevlar.cluster.protocol import (
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
 from sglang_kevlar.cluster.sockets import UNIX, split_address
+from sglang_kevlar.config.keys import ClusterKey, KeyProblem
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 PEER = PROGRAMS / "cluster_dialler.py"

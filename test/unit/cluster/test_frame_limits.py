@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import zmq
 
-from sglang_kevlar.cluster import keys, server_socket, sockets
+from sglang_kevlar.cluster import server_socket, sockets
+from sglang_kevlar.config import keys
 from sglang_kevlar.kv.replication import sockets as shadow_sockets
 from sglang_kevlar.weights.rank import sockets as weight_sockets
 

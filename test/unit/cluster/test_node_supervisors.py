@@ -20,8 +20,8 @@ from sglang_kevlar.cluster.protocol import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from waiting import eventually
 
 PROGRAMS = Path(__file__).parent.with_name("programs")

@@ -12,8 +12,7 @@ from lives import lifecycle
 from sglang_kevlar.cluster import channel as session_channel
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.channel import SessionChannel
-from sglang_kevlar.core.group_source import CannotSendError
-from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.core.group_source import CannotSendError, Place
 
 # isort: split
 from sglang.srt.managers.io_struct import FlushCacheReqInput, GetInternalStateReq, UpdateWeightsFromIPCReqInput

@@ -28,7 +28,8 @@ from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
-from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, StartedReqOutput, TransferKvReq
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
+from sglang_kevlar.worker.messages import StartedReqOutput
 
 # isort: split
 from sglang.srt.managers.io_struct import (

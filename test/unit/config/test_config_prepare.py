@@ -11,8 +11,7 @@ import msgspec
 import pytest
 import warm
 
-from sglang_kevlar.cluster import keys
-from sglang_kevlar.config import checks
+from sglang_kevlar.config import checks, keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream import saved_args

@@ -22,14 +22,14 @@ def test_holding_twice_is_an_error_and_removing_twice_is_not():
 
 
 def test_the_first_of_those_that_are_alike_speaks_for_all():
-    likeness = {"a": 1, "b": 2, "c": 1, "d": 2}
-    queue = HoldQueue(KevlarArgs(hold_queue=9), likeness.__getitem__)
-    for now, rid in enumerate(likeness):
+    queue_key = {"a": 1, "b": 2, "c": 1, "d": 2}
+    queue = HoldQueue(KevlarArgs(hold_queue=9), queue_key.__getitem__)
+    for now, rid in enumerate(queue_key):
         queue.hold(rid, float(now), redirected=rid == "d")
     asked = []
     assert queue.first(lambda rid: asked.append(rid)) is None and asked == ["d", "a", "b"]
-    likeness |= {"a": 2, "c": 2}
-    queue.likeness_changed(["c", "a", "x"])
+    queue_key |= {"a": 2, "c": 2}
+    queue.queue_key_changed(["c", "a", "x"])
     left = [held.rid for _ in range(4) if (held := queue.first()) is not None and queue.remove(held.rid)]
     assert left == ["d", "a", "b", "c"] and not len(queue)
 

@@ -23,13 +23,13 @@ def test_moved_requests_go_on_behind_their_last_token_and_the_old_group_is_not_l
         await world.output(old.group, (old.wire_rid, [5], "x", None))
         world.drain(old.group, moves_at=0)
         world.actor.route()
-        assert await world.actor.emptied.move_away(old.group) == 0
+        assert await world.actor.drainer.move_away(old.group) == 0
         new = world.attempt()
         assert new.group == 1 - old.group
         assert [m.rid for m in world.inputs[old.group] if isinstance(m, AbortReq) and m.rid] == [old.wire_rid]
         await world.output(old.group, (old.wire_rid, [6], "WRONG", None), (old.wire_rid, [], "", {"type": "abort"}))
         await world.output(new.group, (new.wire_rid, [6], "xy", None), (new.wire_rid, [7], "z", LENGTH))
-        assert world.text["a"] == "xyz" and not world.actor.requests.in_flight
+        assert world.text["a"] == "xyz" and not world.actor.dispatcher.in_flight
         assert world.actor.events.history()[-1]["cause"] == "drained by an operator"
 
     play(script)
@@ -42,9 +42,9 @@ def test_with_nobody_to_take_them_they_end_where_they_are() -> None:
         wire = world.wire()
         world.drain(0, moves_at=0)
         world.actor.route()
-        assert await world.actor.emptied.move_away(0) == 1
+        assert await world.actor.drainer.move_away(0) == 1
         await world.output(0, (wire, [5], "x", LENGTH))
-        assert world.text["a"] == "x" and not world.actor.requests.in_flight
+        assert world.text["a"] == "x" and not world.actor.dispatcher.in_flight
 
     play(script)
 
@@ -62,14 +62,14 @@ def test_what_cannot_be_continued_stays_and_the_others_go() -> None:
         world.drain()
         world.actor.route()
         await world.output(group, *((world.wire(r), [5], "x", None) for r in ("c", "fixed") if _on(world, r, group)))
-        world.actor.requests.in_flight["fixed"].entry.not_continuable = "it has no way to"
+        world.actor.dispatcher.in_flight["fixed"].entry.not_continuable = "it has no way to"
         world.drain(group, moves_at=0)
         world.actor.route()
-        assert await world.actor.emptied.move_away(group) == 1 and _on(world, "fixed", group)
+        assert await world.actor.drainer.move_away(group) == 1 and _on(world, "fixed", group)
         assert all(world.attempt(rid).group != group for rid in ("a", "b", "c"))
         # It no longer drains: nothing is taken away, and nobody has to look again.
         world.drain()
-        assert await world.actor.emptied.move_away(1 - group) == 0
+        assert await world.actor.drainer.move_away(1 - group) == 0
         assert all(_on(world, rid, 1 - group) for rid in ("a", "b", "c"))
 
     play(script)
@@ -80,13 +80,13 @@ def test_what_reports_nothing_before_its_end_is_not_begun_anew_elsewhere() -> No
         await world.ready(0, 1)
         world.submit("a")
         old = world.attempt()
-        entry = world.actor.requests.in_flight["a"].entry
+        entry = world.actor.dispatcher.in_flight["a"].entry
         entry.not_continuable, entry.started = "it has no way to", True
         world.drain(old.group, moves_at=0)
         world.actor.route()
-        assert await world.actor.emptied.move_away(old.group) == 1 and _on(world, "a", old.group)
+        assert await world.actor.drainer.move_away(old.group) == 1 and _on(world, "a", old.group)
         entry.started = False  # it only waits there
-        assert await world.actor.emptied.move_away(old.group) == 0 and _on(world, "a", 1 - old.group)
+        assert await world.actor.drainer.move_away(old.group) == 0 and _on(world, "a", 1 - old.group)
 
     play(script)
 
@@ -97,7 +97,7 @@ def test_requests_leave_a_group_that_a_debugger_holds_up_and_it_serves_again_whe
         for rid in ("a", "fixed"):
             world.submit(rid)
         await world.output(0, (world.wire("a"), [5], "x", None), (world.wire("fixed"), [5], "x", None))
-        world.actor.requests.in_flight["fixed"].entry.not_continuable = "it has no way to"
+        world.actor.dispatcher.in_flight["fixed"].entry.not_continuable = "it has no way to"
         world.suspect(0, f"rank0 {HELD_UP}")
         await asyncio.sleep(10)
         assert _on(world, "a", 0) and _on(world, "fixed", 0), "no other group serves"
@@ -187,7 +187,7 @@ def test_a_drain_moves_at_its_deadline_and_tries_again_as_long_as_something_is_l
 def test_an_error_while_moving_ends_the_frontend() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
-        w.actor.emptied.move_away = None  # type: ignore[assignment, method-assign]
+        w.actor.drainer.move_away = None  # type: ignore[assignment, method-assign]
         w.known[0].moves_at = 0.0
         await asyncio.sleep(1)
 

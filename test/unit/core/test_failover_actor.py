@@ -8,7 +8,6 @@ from array import array
 from typing import Any
 
 import pytest
-import zmq
 from actor_world import ARGS, LENGTH, World, play
 
 from frontend_fakes import (
@@ -22,12 +21,13 @@ from frontend_fakes import (
 )
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core import in_flight as in_flight_module
-from sglang_kevlar.core.in_flight import InFlight, TextMismatchError
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupReady
-from sglang_kevlar.core.outcome import RequestOutcome
-from sglang_kevlar.core.output_processor import FENCED_RID
+from sglang_kevlar.server import in_flight as in_flight_module
+from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
+from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.server.output_processor import SKIPPED_RID
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
 
@@ -42,7 +42,7 @@ def test_outputs_reach_the_client_under_its_id():
         await w.output(0, (w.wire(), [5, 6], "xy", None))
         assert w.batches[0].rids == ["a"] and outcome.first_token
         await w.output(0, (w.wire(), [7], "z", LENGTH))
-        assert w.text == {"a": "xyz"} and not w.actor.requests.in_flight and w.actor.requests.journal.get("a") is None
+        assert w.text == {"a": "xyz"} and not w.actor.dispatcher.in_flight and w.actor.journal.get("a") is None
         assert w.actor.groups.router.groups[0].requests == 0
 
     play(script)
@@ -58,16 +58,16 @@ def test_what_is_not_of_a_current_attempt_is_blanked():
         await w.output(
             other, (old, [1], "stolen", None), (w.wire("b"), [2], "mine", None), ("x~i.9", [3], "no", LENGTH)
         )
-        assert w.batches[0].rids == [FENCED_RID, "b", FENCED_RID]
+        assert w.batches[0].rids == [SKIPPED_RID, "b", SKIPPED_RID]
         w.lose(group)
         await asyncio.sleep(0.01)
         await w.output(other, (old, [1], "late", LENGTH))
-        assert w.batches[1].rids == [FENCED_RID]
-        assert w.actor.requests.journal.get("a").delivered.tolist() == []
+        assert w.batches[1].rids == [SKIPPED_RID]
+        assert w.actor.journal.get("a").delivered.tolist() == []
         w.actor.groups.channels[other].put(AbortReq(rid=old))
         w.actor.groups.channels[other].put(StartedReqOutput(rid=old, recomputed_tokens=9))
         await asyncio.sleep(0.01)
-        assert not w.aborted and w.actor.requests.journal.get("a").recomputed_tokens == 0
+        assert not w.aborted and w.actor.journal.get("a").recomputed_tokens == 0
 
     play(script)
 
@@ -122,7 +122,7 @@ def test_a_stream_does_not_stand_still_while_its_text_may_become_a_stop_string(s
         w.actor.groups.channels[1 - group].put(StartedReqOutput(rid=w.wire(), recomputed_tokens=1))
         await asyncio.sleep(0.01)
         # Five tokens come within nine seconds, and their text with the last one.
-        w.actor.requests.in_flight["a"].begun_at -= 9
+        w.actor.dispatcher.in_flight["a"].begun_at -= 9
         w.actor.events._history[max(w.actor.events._history)].lost_at -= 9
         await w.output(1 - group, (w.wire(), [6, 7, 8, 9, 10], "xyz", LENGTH))
         (record,) = w.actor.events.history()
@@ -150,7 +150,7 @@ def test_what_is_computed_again_before_the_first_token_counts_as_that():
         records = w.actor.events.history()
         assert sum(record["recomputed_tokens"] for record in records) == 6
         assert sum(record["restored_tokens"] for record in records) == 4
-        assert w.actor.requests.journal.get("a").recomputed_tokens == 6
+        assert w.actor.journal.get("a").recomputed_tokens == 6
 
     play(script)
 
@@ -182,7 +182,7 @@ def test_a_request_that_came_between_the_loss_and_its_turn_goes_to_a_survivor():
         w.submit("b")
         assert w.requests(0) == [] and len(w.requests(1)) == 2
         await asyncio.sleep(0.01)
-        assert w.actor.requests.journal.get("a").redirects == 0
+        assert w.actor.journal.get("a").redirects == 0
 
     play(script)
 
@@ -200,7 +200,7 @@ def test_what_must_not_run_again_is_refused_by_name():
         assert w.refusals() == {"special": "not_continuable"}
         assert outcome.failure.kind == "not_continuable" and outcome.failure.status == 500
         assert "special" in w.aborted[0].finished_reason["message"]
-        sibling = w.actor.requests.in_flight.get("sibling")
+        sibling = w.actor.dispatcher.in_flight.get("sibling")
         assert sibling is None or sibling.abort_requested
 
     play(script)
@@ -213,7 +213,7 @@ def test_weights_that_change_while_a_request_waits_end_it():
         await w.output(0, (w.wire(), [1], "x", None))
         w.lose(0)
         await asyncio.sleep(0.01)
-        w.actor.requests.journal.weights = "other"
+        w.actor.journal.weights = "other"
         await w.ready(1)
         assert w.refusals() == {"a": "weights"} and w.requests(1) == []
 
@@ -253,7 +253,7 @@ def test_a_frontend_with_too_many_clients_for_another_socket_goes_on(monkeypatch
     """Each client takes a descriptor. A group that comes back then must not cost them their answers."""
 
     def full(*_: object) -> None:
-        raise zmq.ZMQError(errno.EMFILE)
+        raise OSError(errno.EMFILE, "Too many open files")
 
     async def script(w: World) -> None:
         await w.ready(0)
@@ -273,13 +273,13 @@ def test_a_frontend_with_too_many_clients_for_another_socket_goes_on(monkeypatch
 def test_a_group_is_told_of_changes_from_the_moment_it_was_brought_up_to_date():
     async def script(w: World) -> None:
         w.actor.on_event(GroupReady(begin(w.known[0], 1), {}))
-        await w.actor._turn.acquire()  # for instance a long batch of another group
-        w.actor._turn.release()
+        await w.actor.lock.acquire()  # for instance a long batch of another group
+        w.actor.lock.release()
         await asyncio.sleep(0.15)
-        await w.actor._turn.acquire()
+        await w.actor.lock.acquire()
         await asyncio.sleep(0.2)
         assert w.actor.groups.channels[0].lifecycle.is_up_to_date and not w.actor.groups.router.groups
-        w.actor._turn.release()
+        w.actor.lock.release()
         await asyncio.sleep(0.01)
         assert set(w.actor.groups.router.groups) == {0}
 
@@ -376,7 +376,7 @@ def test_an_exception_in_any_task_ends_the_actor():
 def test_what_keeps_radix_trees_apart_keeps_prefixes_apart():
     def blocks(**fields: Any) -> array[int]:
         message = tokenized("a", [1] * 200, **fields)
-        return InFlight(Journal(ARGS, "i").open("a", 200, 10), message, None, 4).blocks
+        return SglangRequest(Journal(ARGS, "i").open("a", 200, 10), message, None, 4).blocks
 
     named = [blocks(**{name: "x"}) for name in ("lora_id", "extra_key", "cache_salt")]
     assert len({each.tobytes() for each in [blocks(), *named]}) == 4 and blocks() == blocks()
@@ -394,7 +394,7 @@ def test_a_prompt_is_hashed_once_however_often_it_moves(monkeypatch):
             group = w.attempt().group
             w.lose(group, epoch=w.attempt().epoch)
             await w.ready(group, epoch=epoch + 1)
-        assert w.actor.requests.journal.get("a").redirects == 3 and len(hashed) == 1
+        assert w.actor.journal.get("a").redirects == 3 and len(hashed) == 1
 
     play(script)
 
@@ -405,7 +405,7 @@ def test_a_prompt_is_hashed_once_however_often_it_moves(monkeypatch):
 def in_flight() -> InFlight:
     journal = Journal(ARGS, "i")
     entry = journal.open("a", 3, 10)
-    request = InFlight(entry, tokenized("a", [1]), None, 4)
+    request = SglangRequest(entry, tokenized("a", [1]), None, 4)
     journal.begin_attempt(entry, 0, 1)
     journal.deliver(entry, [1, 2])
     journal.fence(0, 1)
@@ -448,9 +448,9 @@ def test_a_mismatch_ends_the_request_by_name_and_on_the_group():
         await asyncio.sleep(0.01)
         wire = w.wire()
         await w.output(1 - group, (wire, [2], "jello", None))
-        assert w.text["a"] == "hello" and w.batches[-1].rids == [FENCED_RID]
+        assert w.text["a"] == "hello" and w.batches[-1].rids == [SKIPPED_RID]
         assert w.refusals() == {"a": "not_continuable"} and "request a" in w.aborted[0].finished_reason["message"]
-        assert w.inputs[1 - group][-1].rid == wire and not w.actor.requests.in_flight
+        assert w.inputs[1 - group][-1].rid == wire and not w.actor.dispatcher.in_flight
 
     play(script)
 

@@ -14,9 +14,10 @@ from frontend_fakes import (
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import ABORTED_AT_ONCE, RETRY_AFTER
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupReady, GroupTrusted
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.server.outcome import RequestOutcome
 
 # ---- holding
 
@@ -31,7 +32,7 @@ def test_a_full_hold_queue_refuses_after_the_call():
         await asyncio.sleep(0)
         assert w.refusals() == {"c": "queue_full"}
         assert (outcome.failure.status, outcome.failure.retry_after) == (503, RETRY_AFTER)
-        assert "c" in outcome.failure.message and len(w.actor.requests.hold) == 2
+        assert "c" in outcome.failure.message and len(w.actor.dispatcher.hold) == 2
 
     play(script)
 
@@ -43,7 +44,7 @@ def test_a_batch_that_was_let_in_finds_room_for_all_its_prompts():
             w.actor.submit(tokenized(rid, [1]), RequestOutcome(), None, call)
             call.requests.append(rid)
         await asyncio.sleep(0.01)
-        assert w.refusals() == {"d": "queue_full"} and len(w.actor.requests.hold) == 3
+        assert w.refusals() == {"d": "queue_full"} and len(w.actor.dispatcher.hold) == 3
 
     play(script)
 
@@ -59,7 +60,7 @@ def test_a_held_request_ends_after_its_time(noise):
                 w.actor.on_event(GroupTrusted(1, 7))
             await asyncio.sleep(0.11)
         assert w.refusals() == {"a": "no_group"}
-        assert outcome.failure.status == 503 and outcome.failure.retry_after and not len(w.actor.requests.hold)
+        assert outcome.failure.status == 503 and outcome.failure.retry_after and not len(w.actor.dispatcher.hold)
 
     play(script)
 
@@ -69,9 +70,9 @@ def test_after_a_loss_new_requests_wait_for_room_behind_redirected_ones():
         await w.ready(0, capacity=60)
         w.submit("a", prompt=30, max_new_tokens=10)
         w.submit("b", prompt=30, max_new_tokens=10)  # degraded: one of two groups
-        assert w.requests(0) == [w.wire("a")] and "b" in w.actor.requests.hold
+        assert w.requests(0) == [w.wire("a")] and "b" in w.actor.dispatcher.hold
         w.submit("small", prompt=1, max_new_tokens=1)  # there is room, but b waits
-        assert "small" in w.actor.requests.hold
+        assert "small" in w.actor.dispatcher.hold
         await w.output(0, (w.wire("a"), [1], "x", LENGTH))
         assert [rid.split("~")[0] for rid in w.requests(0)] == ["a", "b", "small"]
 
@@ -95,7 +96,7 @@ def test_whatever_frees_room_lets_others_in():
         w.actor.abort(AbortReq(rid="b"))  # the one in the way leaves
         await asyncio.sleep(0.01)
         w.submit("d", prompt=30, max_new_tokens=10)
-        assert [rid.split("~")[0] for rid in w.requests(0)] == ["a"] and "c" in w.actor.requests.hold
+        assert [rid.split("~")[0] for rid in w.requests(0)] == ["a"] and "c" in w.actor.dispatcher.hold
         w.actor.groups.channels[0].put(AbortReq(rid=w.wire("a")))  # aborted in the group's own queue: no output
         await asyncio.sleep(0.01)
         assert [rid.split("~")[0] for rid in w.requests(0)] == ["a", "c", "d"]
@@ -117,11 +118,11 @@ def test_a_refusal_takes_its_siblings_with_it_and_nobody_else():
         w.lose(group)
         await asyncio.sleep(0.01)
         assert w.refusals() == {"a": "not_continuable"}
-        asked = {rid for rid, request in w.actor.requests.in_flight.items() if request.abort_requested}
+        asked = {rid for rid, request in w.actor.dispatcher.in_flight.items() if request.abort_requested}
         assert asked | {abort.rid for abort in w.aborted} == {"a", "c"}
-        for rid in list(w.actor.requests.in_flight):
+        for rid in list(w.actor.dispatcher.in_flight):
             await w.output(w.attempt(rid).group, (w.wire(rid), [1], "x", LENGTH))
-        assert not w.actor.requests.in_flight and not batch.rids and not others.rids
+        assert not w.actor.dispatcher.in_flight and not batch.rids and not others.rids
 
     play(script)
 
@@ -134,7 +135,7 @@ def test_a_refusal_of_a_large_batch_gives_way():
             w.submit(str(number), outcome=outcome)
         aborts = w.inputs[0]
         del aborts[:]
-        w.actor.requests.refuse(w.actor.requests.in_flight["5"], Failure(500, "no", "poison"))
+        w.actor.dispatcher.refuse(w.actor.dispatcher.in_flight["5"], Failure(500, "no", "poison"))
         seen = 0
         while len(aborts) < 999:
             assert len(aborts) - seen <= ABORTED_AT_ONCE
@@ -150,7 +151,7 @@ def test_abort_of_a_held_request():
         w.actor.abort(AbortReq(rid="a", abort_message="bye"))
         await w.ready(0)
         assert [(abort.rid, abort.abort_message) for abort in w.aborted] == [("a", "bye")]
-        assert w.requests(0) == [] and not w.actor.requests.in_flight
+        assert w.requests(0) == [] and not w.actor.dispatcher.in_flight
         w.actor.abort(AbortReq(rid="a"))
         w.actor.abort(AbortReq(rid="unknown"))
 
@@ -160,14 +161,14 @@ def test_abort_of_a_held_request():
 @pytest.mark.parametrize("aborted", [True, False])
 def test_no_turn_ends_all_that_are_held(aborted):
     async def script(w: World) -> None:
-        held = w.actor.requests.in_flight
+        held = w.actor.dispatcher.in_flight
         for number in range(1000):
             w.submit(str(number))
         if aborted:
             w.actor.abort(AbortReq(abort_all=True))
         else:
             asyncio.get_running_loop().now += 10
-            w.actor.requests.expire()
+            w.actor.dispatcher.expire()
         left = 1000
         while left:
             assert left - len(held) <= ABORTED_AT_ONCE
@@ -195,7 +196,7 @@ def test_abort_all_reaches_groups_that_serve_and_the_hold_queue():
         await w.ready(0, capacity=20)
         w.submit("a")
         w.submit("b")
-        assert "b" in w.actor.requests.hold
+        assert "b" in w.actor.dispatcher.hold
         w.actor.on_event(GroupReady(begin(w.known[1], 1), {}))
         await asyncio.sleep(0.05)
         w.actor.groups.channels[1].full = True  # nobody has connected yet: nothing can be sent

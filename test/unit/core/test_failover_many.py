@@ -10,7 +10,7 @@ from actor_world import World, play
 from frontend_fakes import AbortReq, str_batch, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import GIVEN_AT_ONCE, REQUEST_COST
-from sglang_kevlar.core.failover import MESSAGES_AT_ONCE
+from sglang_kevlar.core.failover import MESSAGES_PER_ITERATION
 
 MANY = 3 * GIVEN_AT_ONCE // REQUEST_COST
 #: two that serve and a standby: after a loss as many serve as before
@@ -36,11 +36,13 @@ async def begun(w: World) -> None:
     w.lose(0)
     while not moved(w):
         await asyncio.sleep(0)
-    assert 0 < len(moved(w)) < MANY and len(w.actor.requests.hold) == MANY - len(moved(w))
+    assert 0 < len(moved(w)) < MANY and len(w.actor.dispatcher.hold) == MANY - len(moved(w))
 
 
 def moved(w: World) -> list[str]:
-    return [rid for rid in RIDS if (r := w.actor.requests.in_flight.get(rid)) and r.entry.redirects and r.entry.attempt]
+    return [
+        rid for rid in RIDS if (r := w.actor.dispatcher.in_flight.get(rid)) and r.entry.redirects and r.entry.attempt
+    ]
 
 
 def test_tokens_of_other_groups_pass_between_two_goes():
@@ -52,10 +54,10 @@ def test_tokens_of_other_groups_pass_between_two_goes():
             await asyncio.sleep(0)
         assert len(moved(w)) < MANY
         await asyncio.sleep(0.01)
-        assert moved(w) == RIDS and not len(w.actor.requests.hold)
+        assert moved(w) == RIDS and not len(w.actor.dispatcher.hold)
         # The longest first, as they were fenced.
         sent = [rid.split("~")[0] for group in (1, 2) for rid in w.requests(group) if rid[0] == "r"]
-        assert sorted(sent) == RIDS and all(w.actor.requests.journal.get(rid).redirects == 1 for rid in RIDS)
+        assert sorted(sent) == RIDS and all(w.actor.journal.get(rid).redirects == 1 for rid in RIDS)
         for group in (1, 2):
             order = [rid for rid in w.requests(group) if rid[0] == "r"]
             assert order == sorted(order)
@@ -84,7 +86,7 @@ def test_a_new_request_waits_behind_those_that_are_being_moved():
         await begun(w)
         assert len(w.actor.groups.router.groups) == 2  # the standby serves: no capacity is lost
         w.submit("new")
-        assert "new" in w.actor.requests.hold
+        assert "new" in w.actor.dispatcher.hold
         await asyncio.sleep(0.01)
         everything = [*w.requests(1), *w.requests(2)]
         assert [rid.split("~")[0] for rid in everything].count("new") == 1
@@ -101,10 +103,10 @@ def test_groups_that_are_lost_between_two_goes():
         w.lose(1)
         w.lose(2)
         await asyncio.sleep(0.01)
-        assert not moved(w) and len(w.actor.requests.hold) == MANY + 1
+        assert not moved(w) and len(w.actor.dispatcher.hold) == MANY + 1
         await w.ready(0, epoch=2, capacity=1_000_000)
         assert moved(w) == RIDS and {w.attempt(rid).group for rid in RIDS} == {0}
-        assert all(w.actor.requests.journal.get(rid).redirects == (2 if rid in first else 1) for rid in RIDS)
+        assert all(w.actor.journal.get(rid).redirects == (2 if rid in first else 1) for rid in RIDS)
         # Those that had not been moved yet are no later than before.
         assert [rid.split("~")[0] for rid in w.requests(0)][: MANY - len(first)] == RIDS[len(first) :]
 
@@ -123,7 +125,7 @@ def test_many_that_must_not_run_again_are_refused_in_goes_and_none_goes_on():
         assert len(w.aborted) < MANY
         await asyncio.sleep(0.01)
         assert w.refusals() == dict.fromkeys(RIDS, "not_continuable")
-        assert not w.actor.requests.in_flight and not w.requests(1) and not w.requests(2)
+        assert not w.actor.dispatcher.in_flight and not w.requests(1) and not w.requests(2)
 
     play(script, ARGS)
 
@@ -152,7 +154,7 @@ def test_each_turn_of_the_loop_acts_on_some_messages_and_not_on_all():
         while handled < end:
             await asyncio.sleep(0)
             turns, before, handled = turns + 1, handled, sum(channel.received for channel in channels)
-            assert handled - before <= 2 * MESSAGES_AT_ONCE  # some were let in one turn earlier
+            assert handled - before <= 2 * MESSAGES_PER_ITERATION  # some were let in one turn earlier
         assert turns < 100
 
     play(script, KevlarArgs(worker_groups=50))

@@ -31,7 +31,7 @@ def test_it_is_refused_by_name_after_three_deaths():
         attempt = w.attempt()
         w.lose(attempt.group, attempt.epoch)
         await asyncio.sleep(0.01)
-        assert w.refusals() == {"a": "poison"} and not w.actor.requests.in_flight
+        assert w.refusals() == {"a": "poison"} and not w.actor.dispatcher.in_flight
 
     play(script)
 

@@ -7,7 +7,7 @@ import asyncio
 from actor_world import World, play
 
 from frontend_fakes import AbortReq, str_batch
-from sglang_kevlar.observability.stalls import UNKNOWN
+from sglang_kevlar.core.activity_log import UNKNOWN
 
 
 def test_a_stream_that_stands_still_is_told_of():
@@ -21,9 +21,9 @@ def test_a_stream_that_stands_still_is_told_of():
             await asyncio.sleep(0.04)
         await asyncio.sleep(2.0)
         await w.output(0, (w.wire("a"), [2], "x", None), (w.wire("b"), [2], "x", None))
-        assert w.actor.stalls.status() == [], "others may follow"
+        assert w.actor.outputs.stalls.record.status() == [], "others may follow"
         await asyncio.sleep(1.5)
-        (told,) = w.actor.stalls.status()
+        (told,) = w.actor.outputs.stalls.record.status()
         assert (told["group"], told["epoch"], told["streams"], told["of"]) == (0, 1, 2, 3)
         assert 2.0 < told["seconds"] < 2.2 and told["meanwhile"] == UNKNOWN
 
@@ -41,7 +41,7 @@ def test_slow_tokens_and_moves_are_no_standstill():
         await asyncio.sleep(5)
         await w.output(w.attempt().group, (w.wire(), [9], "x" * 9, None))
         await asyncio.sleep(3)
-        assert w.actor.stalls.status() == []
+        assert w.actor.outputs.stalls.record.status() == []
 
     play(script)
 
@@ -55,7 +55,7 @@ def test_a_request_that_was_set_aside_is_told_of():
         await asyncio.sleep(3)
         w.actor.groups.channels[0].put(str_batch((w.wire(), [2], "y", None), retractions=1))
         await asyncio.sleep(2)
-        assert w.actor.stalls.status()[0]["meanwhile"].startswith("it had no room for their KV; ")
+        assert w.actor.outputs.stalls.record.status()[0]["meanwhile"].startswith("it had no room for their KV; ")
 
     play(script)
 
@@ -70,6 +70,6 @@ def test_a_client_that_gives_up_leaves_a_trace_too():
         w.actor.abort(AbortReq(rid="a"))
         await w.output(0, (w.wire(), [], "", {"type": "abort"}))
         await asyncio.sleep(2)
-        assert w.actor.stalls.status()[0]["seconds"] > 4.9 and not w.actor.requests.in_flight
+        assert w.actor.outputs.stalls.record.status()[0]["seconds"] > 4.9 and not w.actor.dispatcher.in_flight
 
     play(script)

@@ -5,19 +5,11 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import (
-    HELD_UP,
-    HELD_UP_TIME,
-    MAX_TICK,
-    OBSERVE_INTERVAL,
-    SUPERVISOR_HANGS,
-    CpuTime,
-    Observation,
-)
+from sglang_kevlar.core.failure_detection import HELD_UP, HELD_UP_TIME, MAX_TICK, OBSERVE_INTERVAL, SUPERVISOR_HANGS
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 ARGS = KevlarArgs(worker_groups=2, hang_timeout=3.0, hang_per_ktoken=10.0, control_timeout=5.0)
 SUPERVISOR = ProcessRef("supervisor", 10, 1)

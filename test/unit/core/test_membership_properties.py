@@ -6,10 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import CpuTime, Observation
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTrusted
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 ARGS = KevlarArgs(worker_groups=2, hang_timeout=0.3, stop_grace=0.1, control_timeout=0.3, error_budget=3)
 NAMES = ["supervisor", "rank0", "rank1", "detokenizer"]

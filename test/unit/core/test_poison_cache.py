@@ -14,6 +14,7 @@ from frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, 
 from sglang_kevlar.core import poison_cache
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
+from sglang_kevlar.server.in_flight import digest_of
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 
@@ -21,7 +22,7 @@ async def end_of(w: World, rid: str) -> None:
     """The group of ``rid`` ends, and says that this was the cause."""
     attempt = w.attempt(rid)
     channel: Any = w.actor.groups.channels[attempt.group]
-    for request in w.actor.requests.in_flight.values():
+    for request in w.actor.dispatcher.in_flight.values():
         channel.put(StartedReqOutput(rid=request.entry.attempt.wire_rid, recomputed_tokens=0))
     said = f"Request {attempt.wire_rid} ends the scheduler that computes it: ValueError: x"
     reason = {"type": "abort", "status_code": 500, "message": said, "err_type": POISON_ERR_TYPE}
@@ -39,7 +40,7 @@ def test_the_others_go_on_at_once_and_are_not_suspected() -> None:
         await end_of(w, "culprit")
         assert w.refusals() == {"culprit": "poison"}
         for rid in ("a", "b"):
-            entry = w.actor.requests.in_flight[rid].entry
+            entry = w.actor.dispatcher.in_flight[rid].entry
             assert entry.attempt and entry.attempt.group == 1 and not entry.suspect
             assert not entry.deaths_without_progress
 
@@ -67,7 +68,7 @@ def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None
 
 def test_so_many_are_remembered_and_the_oldest_is_forgotten(monkeypatch: Any) -> None:
     monkeypatch.setattr(poison_cache, "MOST", 3)
-    known = poison_cache.PoisonCache()
+    known = poison_cache.PoisonCache(digest_of)
     for length in range(1, 5):
         known.add(tokenized("r", [1] * length), str(length), 0.0)
     assert [known.find(tokenized("new", [1] * length), 0.0) for length in range(1, 5)] == [None, "2", "3", "4"]
@@ -102,6 +103,6 @@ def test_a_culprit_with_images_is_known_by_them() -> None:
             "r", [1], mm_inputs=SimpleNamespace(mm_items=[SimpleNamespace(pad_values=(image,), f=feature)])
         )
 
-    known = poison_cache.PoisonCache()
+    known = poison_cache.PoisonCache(digest_of)
     known.add(about(5), "told", 0.0)
     assert [known.find(request, 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == ["told", None, None]

@@ -10,7 +10,7 @@ from actor_world import LENGTH, World, play
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
 from sglang_kevlar.core.membership import GroupMembership
-from sglang_kevlar.core.output_processor import FENCED_RID
+from sglang_kevlar.server.output_processor import SKIPPED_RID
 
 INTERNAL = {"type": "abort", "status_code": 500, "message": "Grammar accept_token failed"}
 
@@ -25,7 +25,7 @@ async def fail(world: World, rid: str, tokens: list[int] | None = None) -> int:
 def reasons(world: World) -> list[Any]:
     """Why requests ended, as their clients were told."""
     rows = [row for batch in world.batches for row in zip(batch.rids, batch.finished_reasons, strict=True)]
-    return [reason for rid, reason in rows if reason is not None and rid != FENCED_RID]
+    return [reason for rid, reason in rows if reason is not None and rid != SKIPPED_RID]
 
 
 def test_a_group_is_blamed_for_a_request_that_another_one_answers() -> None:
@@ -53,7 +53,7 @@ def test_no_group_is_blamed_for_a_request_that_two_of_them_fail() -> None:
         assert world.inputs[1 - first][-1].resume.output_ids.tolist() == [5], "the last token may be the cause"
         await world.output(1 - first, (world.wire("a"), [6], "xy", None))
         assert await fail(world, "a", [7]) == 1 - first
-        assert not world.errors and reasons(world) == [INTERNAL] and not world.actor.requests.in_flight
+        assert not world.errors and reasons(world) == [INTERNAL] and not world.actor.dispatcher.in_flight
 
     play(script)
 
@@ -88,7 +88,7 @@ def test_without_another_group_the_client_gets_the_error_at_once(why: str) -> No
         await world.ready(*((0,) if "only" in why else (0, 1)))
         world.submit("a", return_hidden_states="cannot" in why)
         if "probe" in why:
-            world.actor.requests.in_flight["a"].waits_since = None
+            world.actor.dispatcher.in_flight["a"].waits_since = None
         await world.output(world.attempt("a").group, (world.wire("a"), [5], "x", None))
         await fail(world, "a")
         assert reasons(world) == [INTERNAL] and not world.errors
@@ -114,9 +114,9 @@ def test_a_client_that_leaves_meanwhile_gets_its_end() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
-        world.actor.requests.in_flight["a"].abort_requested = True
+        world.actor.dispatcher.in_flight["a"].abort_requested = True
         await fail(world, "a")
-        assert [abort.rid for abort in world.aborted] == ["a"] and not world.actor.requests.in_flight
+        assert [abort.rid for abort in world.aborted] == ["a"] and not world.actor.dispatcher.in_flight
 
     play(script)
 
@@ -129,8 +129,8 @@ def test_a_broken_group_is_given_up_at_its_eighth_error_and_nobody_for_one_clien
             membership.on_report(GroupReportMessage(group=group, epoch=1, phase="ready", **processes), 0.0)
         lost: list[int] = []
 
-        def count(group: int, epoch: int, likeness: frozenset[Any]) -> None:
-            lost.extend(event.group for event in membership.on_internal_error(group, epoch, 1.0, likeness))
+        def count(group: int, epoch: int, fingerprint: frozenset[Any]) -> None:
+            lost.extend(event.group for event in membership.on_internal_error(group, epoch, 1.0, fingerprint))
 
         world.groups.on_internal_error = count  # type: ignore[method-assign]
         await world.ready(0, 1)

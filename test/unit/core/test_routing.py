@@ -39,8 +39,8 @@ def prompt(blocks: int, seed: int = 0, namespace: str = "") -> array[int]:
 
 
 def test_no_group_no_choice():
-    assert RequestRouter().choose([]) is None
-    assert not RequestRouter().has_room(0)
+    assert RequestRouter(KevlarArgs()).choose([]) is None
+    assert not RequestRouter(KevlarArgs()).has_room(0)
 
 
 def test_least_busy_by_tokens_then_requests():
@@ -184,7 +184,7 @@ calls = st.one_of(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(calls, max_size=50), st.booleans(), st.integers(0, 2))
 def test_loads_are_those_of_what_runs(script, spread, seed):
-    r = RequestRouter()
+    r = RequestRouter(KevlarArgs())
     epochs = dict.fromkeys(range(4), 0)
     work: list[tuple[int, int, int]] = []
     for kind, *rest in script:

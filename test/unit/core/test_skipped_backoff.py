@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 from actor_world import World, play
 
-from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 
 
 def asked(world: World) -> list[int]:
-    """The groups to which the real `WorkerGroups` would send an urgent order."""
+    """The groups to which the real `LocalGroups` would send an urgent order."""
     orders = []
     table = SimpleNamespace(groups=dict(enumerate(world.known)))
-    WorkerGroups.skip_backoff(SimpleNamespace(_here=SimpleNamespace(table=table, end=orders.append)))
+    LocalGroups.skip_backoff(SimpleNamespace(table=table, end=orders.append))
     return [order.group for order in orders if order.urgent]
 
 

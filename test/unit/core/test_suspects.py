@@ -17,7 +17,7 @@ POISON = "poison"
 async def step(w: World) -> list[int]:
     """Every group runs one pass over what it has: each request gets a token, unless the poison is among them."""
     running: dict[tuple[int, int], list[InFlight]] = {}
-    for request in list(w.actor.requests.in_flight.values()):
+    for request in list(w.actor.dispatcher.in_flight.values()):
         if (attempt := request.entry.attempt) is not None:
             running.setdefault((attempt.group, attempt.epoch), []).append(request)
     died = []
@@ -50,8 +50,8 @@ def test_only_the_guilty_one_is_refused_and_it_costs_two_groups() -> None:
             w.submit(rid)
         deaths = sum([len(await step(w)) for _ in range(40)])
         assert w.refusals() == {POISON: "poison"} and deaths == 2
-        assert sorted(w.actor.requests.in_flight) == sorted([*streams, *newcomers])
-        assert all(len(request.entry.delivered) > 10 for request in w.actor.requests.in_flight.values())
+        assert sorted(w.actor.dispatcher.in_flight) == sorted([*streams, *newcomers])
+        assert all(len(request.entry.delivered) > 10 for request in w.actor.dispatcher.in_flight.values())
 
     play(script)
 
@@ -90,12 +90,12 @@ def test_however_many_suspects_wait_all_requests_are_looked_at_once_for_each_mes
         await w.ready(0)
         for number in range(40):
             w.submit(f"{number}")
-        for request in w.actor.requests.in_flight.values():
+        for request in w.actor.dispatcher.in_flight.values():
             w.actor.groups.channels[0].put(StartedReqOutput(rid=request.entry.attempt.wire_rid, recomputed_tokens=0))
         await asyncio.sleep(0.01)
         w.lose(0)
         await w.ready(1)
-        requests, looks = w.actor.requests, []
+        requests, looks = w.actor.dispatcher, []
         settled = requests._settled
         requests._settled = lambda: bool(looks.append(0)) or settled()
         assert len(requests.trials) > 30

@@ -10,14 +10,11 @@ from actor_world import LENGTH, World, play
 
 from frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv.disaggregation import handoff
 from sglang_kevlar.kv.disaggregation.handoff import COPY_TIMEOUT, FAILURES, FEW, FOLLOWS, RETRY
-from sglang_kevlar.worker.messages import (
-    CopiedKvOutput,
-    CopyKvEarlyReq,
-    ResumedGenerateReqInput,
-    StartedReqOutput,
-    TransferKvReq,
-)
+from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, TransferKvReq
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
 
 ARGS = KevlarArgs(worker_groups=2, prefill_groups=1)
 PREFILL, DECODE = 0, 1
@@ -60,10 +57,10 @@ def test_the_first_group_goes_on_until_the_second_has_the_kv() -> None:
         await world.output(PREFILL, (old, [7], "WRONG", None))
         world.actor.groups.channels[DECODE].put(StartedReqOutput(rid=new.wire_rid, recomputed_tokens=1))  # type: ignore[attr-defined]
         await world.output(DECODE, (new.wire_rid, [7], "xyz", None), (new.wire_rid, [8], "!", LENGTH))
-        assert world.text["a"] == "xyz!" and not world.actor.requests.in_flight
-        status = world.actor.hand_overs.record.status()
+        assert world.text["a"] == "xyz!" and not world.actor.dispatcher.in_flight
+        status = world.actor.hook(handoff.Handoffs).record.status()
         assert (status["done"], status["recomputed_tokens"]) == (1, 1) and status["pause_ms"]["max"] < 100
-        assert not world.actor.events.history() and not world.actor.requests.redirected
+        assert not world.actor.events.history() and not world.actor.dispatcher.redirected
 
     play(script, ARGS)
 
@@ -90,7 +87,7 @@ def test_it_is_no_move_for_any_limit() -> None:
         await world.ready(0, 1)
         old = await begin(world)
         await copied(world, old)
-        entry = world.actor.requests.in_flight["a"].entry
+        entry = world.actor.dispatcher.in_flight["a"].entry
         assert (entry.redirects, entry.planned_moves, entry.hand_overs) == (0, 0, 1)
         assert entry.recomputed_tokens == 0 and not entry.deaths_without_progress
         world.lose(DECODE)
@@ -179,9 +176,9 @@ def test_many_that_wait_for_room_are_not_all_compared_with_all_groups(monkeypatc
         for number in range(50):
             await begin(world, str(number), prompt=600)
         compared: list[int] = []
-        kv_path = world.actor.groups.kv_path
-        monkeypatch.setattr(world.actor.groups, "kv_path", lambda *ends: compared.append(1) or kv_path(*ends))
-        world.actor.hand_overs.look()
+        kv_path = world.actor.hook(PdRoles).kv_path
+        monkeypatch.setattr(world.actor.hook(PdRoles), "kv_path", lambda *ends: compared.append(1) or kv_path(*ends))
+        world.actor.hook(handoff.Handoffs).look()
         assert len(asked(world)) == 1 and len(compared) == 2, "one request with two groups"
 
     play(script, ARGS)

@@ -28,8 +28,8 @@ from sglang.srt.mem_cache.hicache_storage import (  # noqa: E402
 
 from sglang_kevlar.kv import hicache_storage  # noqa: E402
 from sglang_kevlar.kv.hicache_storage import NamedStorage, StoredKvScheduler  # noqa: E402
+from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
-from sglang_kevlar.worker.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.worker.pipeline_stages import StageScheduler  # noqa: E402
 
 KEYS = ["0a" * 32, "0b" * 32]

@@ -16,12 +16,12 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # noqa: E402
 
+from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq  # noqa: E402
 from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.kv.persistent.page_hashes import hashes_behind  # noqa: E402
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES  # noqa: E402
-from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq  # noqa: E402
 
 PAGE = 4
 #: bytes of a token, so that a piece has 8 pages

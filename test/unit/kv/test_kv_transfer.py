@@ -22,7 +22,7 @@ from sglang_kevlar.kv.disaggregation import incoming, outgoing, rank, startup  #
 from sglang_kevlar.kv.disaggregation.incoming import Incoming  # noqa: E402
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing  # noqa: E402
 from sglang_kevlar.kv.disaggregation.rank import ROWS  # noqa: E402
-from sglang_kevlar.worker.messages import TransferKvReq  # noqa: E402
+from sglang_kevlar.kv.messages import TransferKvReq  # noqa: E402
 
 PAGE = 4
 POOL = 200

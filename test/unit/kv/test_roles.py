@@ -10,8 +10,8 @@ import pytest
 from lives import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.kv.disaggregation.roles import LEAST_LEFT, Role, role_for, roles_of, successor, without_unreached
+from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, RequestRouter, role_for
+from sglang_kevlar.kv.disaggregation.roles import Role, roles_of, successor, without_unreached
 
 P, D = "prefill", "decode"
 
@@ -55,7 +55,7 @@ def test_a_group_without_anybody_to_work_with_does_both(ways: set[tuple[int, int
 
 
 def router(*capacities: int) -> RequestRouter:
-    made = RequestRouter()
+    made = RequestRouter(KevlarArgs())
     for group, capacity in enumerate(capacities):
         made.add(lifecycle(group, 1, "serving"), capacity)
     made.roles = given(range(len(capacities)), 1, len(capacities))
@@ -96,7 +96,7 @@ def test_an_answer_goes_on_in_the_least_busy_group_that_has_room() -> None:
     made.finished(2, 1, 900)
     assert to(entry(new_tokens=5000)) == 2, "an idle group takes any"
     assert to(entry(group=1)) is None, "it is there already"
-    for stays in (entry(delivered=0), entry(delivered=100 - LEAST_LEFT + 1), entry(new_tokens=1)):
+    for stays in (entry(delivered=0), entry(delivered=100 - MIN_DECODE_TOKENS + 1), entry(new_tokens=1)):
         assert to(stays) is None and role_for(stays) == P
     assert to(entry(new_tokens=0)) == 2, "it has no limit of its own"
     fixed = entry()

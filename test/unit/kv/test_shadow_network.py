@@ -17,7 +17,7 @@ from shadow_line import World, make_world
 from shadow_world import LAYOUT, content, sequence
 
 from forged import with_the_same_crc
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport as transports
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import sockets as sockets_module

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.kv.replication.partners import Place, partners
+from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.kv.replication.partners import partners
 from steps import exponent
 
 

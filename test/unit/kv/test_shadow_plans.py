@@ -11,8 +11,9 @@ import pytest
 
 from frontend_fakes import plan  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.connected_groups import ShadowPlans
-from sglang_kevlar.kv.replication.partners import Place, partners
+from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.kv.replication.partners import partners
+from sglang_kevlar.kv.replication.plans import ShadowPlans
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 ACTIVE = 3

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import frontend_fakes  # noqa: F401  (before sglang)
+from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent import prefetch
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, rank
@@ -20,7 +21,6 @@ from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT, RankShadow
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
-from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
 
 from frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip

@@ -13,7 +13,7 @@ from cluster_world import made_key
 from shadow_world import LAYOUT, Source
 
 import frontend_fakes
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.replication.rank import Place, RankShadow
 from sglang_kevlar.kv.transport import TransportError

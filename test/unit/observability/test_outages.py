@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import pytest
 
-from sglang_kevlar.observability.outages import Outages
+from sglang_kevlar.core.outages import Outages
 
 STARTUP = {
     "startup_time": {"load_weight": 6.0, "scheduler_e2e": 9.0, "cuda_graph": {"prefill": 0.5, "decode": 1.0}},

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.core.failure_detection import Observation
-from sglang_kevlar.observability.stalls import (
-    STALL_ITL_FACTOR,
-    STALL_MERGE_WINDOW_S,
-    STALL_MIN_S,
-    UNKNOWN,
-    ActivityLog,
-    StallDetector,
-)
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
+from sglang_kevlar.core.activity_log import UNKNOWN, ActivityLog
+from sglang_kevlar.core.heartbeat import Heartbeat, Observation, Phase
+from sglang_kevlar.observability.stalls import STALL_ITL_FACTOR, STALL_MERGE_WINDOW_S, STALL_MIN_S, StallDetector
 
 
 def beat(phase: Phase, tokens: int = 0, since: float = 0.0) -> Heartbeat:

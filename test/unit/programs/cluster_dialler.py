@@ -4,7 +4,7 @@ import sys
 
 from cluster_world import dialling
 
-from sglang_kevlar.cluster.keys import ClusterKey
+from sglang_kevlar.config.keys import ClusterKey
 
 address, name, secret, public = sys.argv[1:]
 key = ClusterKey(secret.encode(), public.encode()) if secret else None

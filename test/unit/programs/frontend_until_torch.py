@@ -13,4 +13,4 @@ def end_at_torch(event: str, arguments: tuple) -> None:
 
 if __name__ == "__main__":
     sys.addaudithook(end_at_torch)
-    runpy.run_module("sglang_kevlar.server.main", run_name="__main__")
+    runpy.run_module("sglang_kevlar.entrypoints.frontend", run_name="__main__")

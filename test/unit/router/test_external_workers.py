@@ -453,7 +453,7 @@ def test_an_answer_that_cannot_be_used_ends_its_request(tmp_path, monkeypatch) -
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
-        monkeypatch.setattr(channel, "next_part", fail)
+        monkeypatch.setattr(channel, "next_segment", fail)
         client = world.ask("r", [1, 2])
         await world.until(client.ended.is_set)
         assert "cannot be used: LookupError: a surprise" in client.reason["message"]

@@ -74,7 +74,7 @@ def test_a_pod_that_is_not_ready_gets_nothing_new(tmp_path) -> None:
         assert not servers[1].asked and len(world.groups.ids()) == 2
         running = world.ask("r", [1], 300)
         await world.until(lambda: running.tokens)
-        busy = world.actor.requests.in_flight["r"].entry.attempt.group
+        busy = world.actor.dispatcher.in_flight["r"].entry.attempt.group
         names = {HERE: "a", "127.0.0.3": "c"}
         address = world.groups.snapshot()[busy]["host"]
         await cluster.pod(names[address], address, ready=False)

@@ -64,7 +64,7 @@ def test_a_response_field_of_a_later_release_reaches_the_client(tmp_path, repeat
             before = len(client.tokens)
             await world.until(lambda before=before: len(client.tokens) > before + 20)
             meta_info = {"finish_reason": None}
-            world.actor.requests.in_flight["r"].worker_meta.add_to(meta_info)
+            world.actor.dispatcher.in_flight["r"].worker_meta.add_to(meta_info)
             assert meta_info == {"finish_reason": None, "brand_new": value}
 
     play(script, tmp_path, 1, how={"repeats": repeats})

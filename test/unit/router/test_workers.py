@@ -102,7 +102,7 @@ def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
         plain = world.groups.plain
         assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._reached) == 3
         assert len(actor.groups.channels) == len(actor.groups.router._loads) == 3
-        assert not actor.outages.last and not actor.emptied._tried
+        assert not actor.outages.last and not actor.drainer._tried
         await world.until(lambda: len(actor._tasks) == 3)  # each receives from one server
 
     play(script, tmp_path, count=3)

@@ -16,8 +16,8 @@ from lives import lifecycle
 from sglang_kevlar.cluster.gateway.local_group import LocalGroup
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
+from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import GroupReady
-from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.runtime.monitor import channels
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.loads import LoadFile

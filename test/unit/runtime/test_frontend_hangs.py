@@ -10,7 +10,8 @@ import pytest
 
 from debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import HELD_UP_TIME, PROGRESS_STRETCH, CpuTime
+from sglang_kevlar.core.failure_detection import HELD_UP_TIME, PROGRESS_STRETCH
+from sglang_kevlar.core.heartbeat import CpuTime
 from sglang_kevlar.runtime.launcher.hangs import LEAST, LOOK, LoopWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from supervised_group import first_free_file
 
+from sglang_kevlar.core.heartbeat import Heartbeat, Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 

@@ -518,8 +518,8 @@ def test_launcher_and_supervisor_stay_light() -> None:
     command = [
         sys.executable,
         PROGRAMS / "print_imported_modules.py",
-        "sglang_kevlar.runtime.launcher.main",
-        "sglang_kevlar.runtime.supervisor.main",
+        "sglang_kevlar.entrypoints.launcher",
+        "sglang_kevlar.entrypoints.supervisor",
     ]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang", "transformers"} & set(done.stdout.split())

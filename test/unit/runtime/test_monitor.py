@@ -25,9 +25,9 @@ from debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import failure_detection, membership
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.heartbeat import PAGE_SIZE, Heartbeat, Phase, pack
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
-from sglang_kevlar.runtime.monitor.heartbeat_page import PAGE_SIZE, Heartbeat, Phase, pack
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
 
 PROGRAMS = Path(__file__).parent.with_name("programs")

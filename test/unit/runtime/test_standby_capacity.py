@@ -85,7 +85,7 @@ def test_the_share_is_the_one_that_sglang_has_decided(monkeypatch: pytest.Monkey
     monkeypatch.setattr(startup, "why_not", lambda *_: None)
     shares = []
     monkeypatch.setattr(
-        startup, "RoomForNext", lambda share, ahead: shares.append(share) or StandbyMemory(share, ahead)
+        startup, "StandbyMemory", lambda share, ahead: shares.append(share) or StandbyMemory(share, ahead)
     )
     with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_lasting_memory(args):
         pass

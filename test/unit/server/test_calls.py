@@ -36,7 +36,7 @@ CALLS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_an_abort_ends_all_answers_of_a_call_and_no_other_call(manager: Any, call: dict[str, Any], early: bool) -> None:
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         other = Client(manager, text=["a", "b"], rid="other")
         await until(lambda: len(held) == 2)
         aborted = Client(manager, **call, rid="mine")
@@ -57,17 +57,17 @@ def test_a_kept_request_can_be_aborted_by_the_id_that_its_client_was_told(manage
     async def test() -> None:
         client = Client(manager, **call)
         client.outcome.kept = Progress("told")
-        await until(lambda: manager.failover.requests.in_flight)
+        await until(lambda: manager.failover.dispatcher.in_flight)
         manager.abort_request("told")
         await client.task
-        assert not manager.failover.requests.in_flight
+        assert not manager.failover.dispatcher.in_flight
 
     run(manager, test)
 
 
 def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """First none serves, then one is lost before it has answered."""
-    sessions, asked = manager.failover.requests.sessions, []
+    sessions, asked = manager.failover.sessions, []
 
     def open_session(request: Any) -> None:
         asked.append(request.session_id)
@@ -95,7 +95,7 @@ def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypat
 
 def test_an_abort_by_the_id_of_a_text_leaves_the_other_texts_alone(manager: Any) -> None:
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         client = Client(manager, text=["a", "b"], rid=["first", "second"])
         await until(lambda: len(held) == 2)
         manager.abort_request("first")
@@ -110,7 +110,7 @@ def test_an_abort_by_the_id_of_a_text_leaves_the_other_texts_alone(manager: Any)
 @pytest.mark.parametrize("adapters", ["x", ["x", "x"], ["x", "x", "x"], [None, "x"]])
 def test_an_adapter_can_be_unloaded_when_no_request_uses_it(manager: Any, adapters: Any, end: str) -> None:
     async def test() -> None:
-        registry, held = manager.lora_registry, manager.failover.requests.in_flight
+        registry, held = manager.lora_registry, manager.failover.dispatcher.in_flight
         client = Client(manager, text=["a", "b"], lora_path=adapters, rid="mine")
         await until(lambda: len(held) == 2)
         adapter = await registry.unregister("x")

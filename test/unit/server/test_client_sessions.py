@@ -16,7 +16,7 @@ from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqIn
 
 def opened(world: World, name: str = "s", streaming: bool = False) -> int:
     """Open a session. Returns its group."""
-    sessions = world.actor.requests.sessions
+    sessions = world.actor.sessions
     sessions.open(OpenSessionReqInput(capacity_of_str_len=100, session_id=name, streaming=streaming))
     (group,) = {group for group, sent in world.inputs.items() for one in sent if getattr(one, "session_id", "") == name}
     return group
@@ -72,7 +72,7 @@ def test_a_session_that_is_open_is_opened_nowhere_else() -> None:
         assert world.inputs[group][-1].session_params.rid == world.wire("one")
         world.drain(group, moves_at=0)
         world.actor.route()
-        world.actor.requests.sessions.open(OpenSessionReqInput(capacity_of_str_len=1, session_id="s"))
+        world.actor.sessions.open(OpenSessionReqInput(capacity_of_str_len=1, session_id="s"))
         turn(world, "three")
         assert world.attempt("three").group != group, "the drained group takes no turn any more"
         assert isinstance(world.inputs[group][-1], CloseSessionReqInput)
@@ -87,7 +87,7 @@ def test_a_drained_group_keeps_the_turns_it_has_and_gets_no_more() -> None:
         turn(world, "waits")
         world.drain(group, moves_at=0)
         world.actor.route()
-        assert await world.actor.emptied.move_away(group) == 1
+        assert await world.actor.drainer.move_away(group) == 1
         with pytest.raises(InvalidRequestError, match="being emptied"):
             turn(world, "late")
 
@@ -96,7 +96,7 @@ def test_a_drained_group_keeps_the_turns_it_has_and_gets_no_more() -> None:
 
 def test_a_session_that_is_closed_or_was_never_opened() -> None:
     async def script(world: World) -> None:
-        sessions = world.actor.requests.sessions
+        sessions = world.actor.sessions
         with pytest.raises(ConnectionError, match="no worker group of this host serves"):
             sessions.open(OpenSessionReqInput(capacity_of_str_len=100, session_id="early"))
         await world.ready(0, 1)
@@ -133,7 +133,7 @@ def test_a_session_costs_the_same_however_many_are_open(monkeypatch: pytest.Monk
 
     async def script(world: World) -> None:
         await world.ready(0)
-        sessions = world.actor.requests.sessions
+        sessions = world.actor.sessions
         requests = [OpenSessionReqInput(capacity_of_str_len=1, session_id=str(i)) for i in range(client_sessions.MOST)]
         for request in requests:
             sessions.open(request)
@@ -148,7 +148,7 @@ def test_a_session_costs_the_same_however_many_are_open(monkeypatch: pytest.Monk
 
 def test_where_no_request_can_go_on_each_ends_behind_its_first_token() -> None:
     async def script(world: World) -> None:
-        world.actor.requests.model = ModelFacts(is_diffusion=True)
+        world.actor.model = ModelFacts(is_diffusion=True)
         await world.ready(0, 1)
         for rid in ("waits", "runs"):
             world.submit(rid)

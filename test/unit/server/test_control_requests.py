@@ -43,7 +43,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightVersionReqOutput,
 )
 
-from sglang_kevlar.kv.replication.partners import Place  # noqa: E402
+from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.server.control_requests import ControlRequests  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
@@ -94,7 +94,7 @@ class World:
 
     async def first_group(self) -> None: ...
 
-    def plan_shadows(self) -> None: ...
+    def notify_hooks(self) -> None: ...
 
     def set_flushing(self, flushing: bool) -> None:
         assert flushing != self.flushing

@@ -23,11 +23,11 @@ from upstream_app import MESSAGES, StubManager, serving
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Journal
-from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.server import fast_path_hooks
 from sglang_kevlar.server.fast_path import ClientConnections, FastPathWriter, synced_state
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.weights.policy_versions import VersionConstraint
 from waiting import eventually
@@ -160,10 +160,10 @@ def test_each_token_is_looked_at_if_its_weights_matter(
             monkeypatch.setattr(manager.policy_versions, "admit", AsyncMock(return_value=wish))
             client = Client(manager, text="a")
             client.outcome.direct = direct = MagicMock(watch=MagicMock(side_effect=lambda outputs, *_: outputs))
-            await until(lambda: manager.failover.requests.in_flight)
+            await until(lambda: manager.failover.dispatcher.in_flight)
             assert direct.watch.called == (wish is None)
             await client.leave()
-            await until(lambda: not manager.failover.requests.in_flight)
+            await until(lambda: not manager.failover.dispatcher.in_flight)
 
     run(manager, test)
 
@@ -204,8 +204,8 @@ def test_a_token_waits_for_those_of_its_own_answer_alone() -> None:
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), holds_back=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)
-    assert not line.give(" d", [4], behind=3)  # the third one is on its way as a message
-    assert line.give(" c", [3], behind=2) and line.give(" d", [4], behind=3)
+    assert not line.write(" d", [4], offset=3)  # the third one is on its way as a message
+    assert line.write(" c", [3], offset=2) and line.write(" d", [4], offset=3)
     assert entry.delivered.tolist() == [1, 2, 3, 4] and written == [" c", " d"]
     request.waits_since -= 2 * STALL_MIN_S
-    assert not line.give(" e", [5], behind=4), "what stood still comes as a message"
+    assert not line.write(" e", [5], offset=4), "what stood still comes as a message"

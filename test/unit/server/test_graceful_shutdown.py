@@ -14,10 +14,10 @@ from peer_nodes import Events, Node, play
 from plain_http import CHUNKED, chunk, plain_http
 from test_relay import frontend
 
-from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.server import connections, graceful_shutdown
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
@@ -28,7 +28,7 @@ def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch)
         await w.ready(0)
         w.submit("short"), w.submit("long")
         began = w.loop.time()
-        running = w.actor.requests.in_flight
+        running = w.actor.dispatcher.in_flight
         last = GracefulShutdown(w.actor, ResumableStreams(60, 1 << 20), [], lambda: len(running), 60.0)
         waiting = asyncio.ensure_future(last.end())
         await w.output(0, (w.wire("short"), [1], "x", {"type": "length"}))

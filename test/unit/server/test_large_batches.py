@@ -21,7 +21,7 @@ def test_no_turn_begins_or_ends_more_than_a_portion(manager, fields) -> None:  #
 
     async def test() -> None:
         client = Client(manager, **many)
-        before, held = 0, manager.failover.requests.in_flight
+        before, held = 0, manager.failover.dispatcher.in_flight
         while len(held) < 1000:
             assert not client.task.done(), client.task
             assert len(manager.rid_to_state) - before <= PORTION

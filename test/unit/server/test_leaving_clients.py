@@ -51,7 +51,7 @@ class Asking:
 @pytest.mark.parametrize("fields", [{"text": "a"}, {"text": ["a"] * 3}, {"text": "a", "stream": True}])
 def test_what_a_client_asked_for_ends_when_it_leaves(manager, fields) -> None:  # noqa: F811
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         stays = Client(manager, text="a", rid="stays")
         leaves = Asking(manager, **fields)
         await until(lambda: len(held) > 1)
@@ -76,7 +76,7 @@ def test_a_client_may_leave_while_generation_is_paused(manager) -> None:  # noqa
 
 def test_a_request_in_the_background_goes_on_without_its_client(manager) -> None:  # noqa: F811
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         leaves = Asking(manager, text="a", background=True)
         await until(lambda: held)
         with pytest.raises(TimeoutError):
@@ -98,7 +98,7 @@ def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noq
             loop, "call_later", lambda delay, *rest: (delays.append(delay), call_later(delay, *rest))[1]
         )
         client = Client(manager, text="a", rid="a")
-        await until(lambda: "a" in manager.failover.requests.in_flight)
+        await until(lambda: "a" in manager.failover.dispatcher.in_flight)
         await asyncio.sleep(0.01)
         await client.leave()
 
@@ -111,7 +111,7 @@ def test_nothing_is_kept_of_a_request_when_its_client_leaves(manager, stream) ->
     """Its images would take the room of others until the garbage collector looks."""
 
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         client = Asking(manager, text="a", stream=stream)
         await until(lambda: held)
         kept = weakref.ref(next(iter(manager.rid_to_state.values())))

@@ -15,10 +15,10 @@ import pytest
 from frontend_fakes import plan
 from release_lines import IS_0_5
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server import tokenizer_threads
 from sglang_kevlar.server.large_batches import MOST_ANSWERS
 from sglang_kevlar.server.long_prompts import MOST_CHARACTERS_OF_A_TOKEN
+from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 
 WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "1984", "and", "some", "ünicode."]
 
@@ -137,8 +137,8 @@ def test_a_long_text_has_the_tokens_it_has_on_the_loop(manager: Any) -> None:
 
     async def test() -> None:
         client = Client(manager, text=text, rid="long")
-        await until(lambda: "long" in manager.failover.requests.in_flight)
-        sent = manager.failover.requests.in_flight["long"].message.input_ids
+        await until(lambda: "long" in manager.failover.dispatcher.in_flight)
+        sent = manager.failover.dispatcher.in_flight["long"].message.input_ids
         assert list(sent) == manager.tokenizer([text])["input_ids"][0]
         await client.leave()
 
@@ -150,7 +150,7 @@ def test_a_short_text_needs_no_thread(manager: Any, monkeypatch: pytest.MonkeyPa
 
     async def test() -> None:
         client = Client(manager, text=text_of(tokenizer_threads.LONG - 1), rid="short")
-        await until(lambda: "short" in manager.failover.requests.in_flight)
+        await until(lambda: "short" in manager.failover.dispatcher.in_flight)
         await client.leave()
 
     run(manager, test)
@@ -171,7 +171,7 @@ def test_a_text_that_cannot_fit_is_refused_untouched(
         with pytest.raises(ValueError, match=r"\(at least \d+ tokens\) (is longer than|exceeds) the"):
             await client.task
         assert not manager.rid_to_state
-        assert not manager.failover.requests.in_flight
+        assert not manager.failover.dispatcher.in_flight
 
     run(manager, test)
     assert not gate.entered.is_set()
@@ -198,8 +198,8 @@ def test_a_text_that_cannot_fit_is_cut_when_that_was_asked_for(manager: Any) -> 
 
     async def test() -> None:
         client = Client(manager, text=text_of(100_000), rid="cut")
-        await until(lambda: "cut" in manager.failover.requests.in_flight)
-        assert len(manager.failover.requests.in_flight["cut"].message.input_ids) == (100 if IS_0_5 else 99)
+        await until(lambda: "cut" in manager.failover.dispatcher.in_flight)
+        assert len(manager.failover.dispatcher.in_flight["cut"].message.input_ids) == (100 if IS_0_5 else 99)
         await client.leave()
 
     run(manager, test)
@@ -225,11 +225,11 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
         await until(lambda: len(client.outputs) == len(expected))
         assert {output["meta_info"]["id"] for output in client.outputs} == expected
         assert {output["meta_info"]["finish_reason"]["type"] for output in client.outputs} == {"abort"}
-        await until(lambda: manager.failover.requests.in_flight.keys() == ({"other"} if batch else set()) - expected)
+        await until(lambda: manager.failover.dispatcher.in_flight.keys() == ({"other"} if batch else set()) - expected)
         await client.leave()
         # An abort of all is one of those that were there.
         later = Client(manager, text=text, rid="later")
-        await until(lambda: "later" in manager.failover.requests.in_flight)
+        await until(lambda: "later" in manager.failover.dispatcher.in_flight)
         await asyncio.sleep(0.01)
         assert not later.outputs
         await later.leave()
@@ -252,9 +252,9 @@ def test_more_text_than_there_is_room_for_is_refused(manager: Any, monkeypatch: 
         assert refused.outcome.failure is not None
         assert refused.outcome.failure.retry_after
         gate.opened.set()
-        await until(lambda: len(manager.failover.requests.in_flight) == 2)
+        await until(lambda: len(manager.failover.dispatcher.in_flight) == 2)
         again = Client(manager, text=text, rid="again")
-        await until(lambda: "again" in manager.failover.requests.in_flight)
+        await until(lambda: "again" in manager.failover.dispatcher.in_flight)
         for client in (*taken, again):
             await client.leave()
 
@@ -267,7 +267,7 @@ def test_the_loop_turns_within_a_batch(manager: Any, fields: dict[str, Any]) -> 
         client = Client(manager, **fields)
         await asyncio.sleep(0)
         turns = 0
-        while len(manager.failover.requests.in_flight) < 100:
+        while len(manager.failover.dispatcher.in_flight) < 100:
             assert not client.task.done(), client.task
             turns += 1
             await asyncio.sleep(0)

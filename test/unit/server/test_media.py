@@ -20,9 +20,9 @@ from sglang.srt.managers.schedule_batch import Modality
 from frontend_fakes import tokenized
 from release_lines import from_sglang
 from sglang_kevlar.cluster import wire
-from sglang_kevlar.core.outcome import RequestOutcome
 from sglang_kevlar.server import media
 from sglang_kevlar.server.media import MediaMemory, for_attempt
+from sglang_kevlar.server.outcome import RequestOutcome
 from waiting import gone
 
 MultimodalDataItem = from_sglang("MultimodalDataItem")

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.error_formats import Framing, error_body
 from sglang_kevlar.server.middleware import HOLD_BYTES, HOLD_MESSAGES, OutcomeMiddleware, end_unanswered, install
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 NO_GROUP = Failure(503, "request r1: no worker group became ready within 60 s", "no_group", retry_after=5)

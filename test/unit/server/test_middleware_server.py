@@ -16,8 +16,9 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.middleware import OutcomeMiddleware
+from sglang_kevlar.server.outcome import outcome_of
 from waiting import eventually
 
 

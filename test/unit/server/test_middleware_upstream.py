@@ -22,8 +22,9 @@ from starlette.exceptions import HTTPException
 from starlette.routing import Match
 from upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
 
-from sglang_kevlar.core.outcome import Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import body_limit
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 

@@ -35,7 +35,7 @@ def test_a_streaming_session_makes_one_answer_at_a_time(call: dict[str, Any], pa
         await world.ready(0)
         opened(world, "streaming", streaming=True)
         opened(world, "ordinary")
-        sessions = world.actor.requests.sessions
+        sessions = world.actor.sessions
         check_call(GenerateReqInput(**call, session_params={"id": "ordinary"}), sessions, None)
         streamed = GenerateReqInput(**call, session_params={"id": "streaming"})
         if passes:
@@ -51,7 +51,7 @@ def test_a_session_takes_no_embeddings() -> None:
     async def script(world: World) -> None:
         call = GenerateReqInput(input_embeds=[[0.5]], session_params={"id": "s"})
         with pytest.raises(ValueError, match="cannot have input_embeds"):
-            check_call(call, world.actor.requests.sessions, None)
+            check_call(call, world.actor.sessions, None)
         await asyncio.sleep(0)
 
     play(script)
@@ -60,7 +60,7 @@ def test_a_session_takes_no_embeddings() -> None:
 @pytest.mark.parametrize("kind", [GenerateReqInput, EmbeddingReqInput])
 def test_an_adapter_is_named_and_its_id_must_be_known(kind: Any) -> None:
     async def script(world: World) -> None:
-        sessions, adapters = world.actor.requests.sessions, LoRARegistry([LoRARef("id", "name", "path", False)])
+        sessions, adapters = world.actor.sessions, LoRARegistry([LoRARef("id", "name", "path", False)])
         fields: dict[str, Any]
         for fields in ({}, {"lora_id": "id"}, {"lora_id": ["id", None]}, {"lora_path": "name", "lora_id": "x"}):
             check_call(kind(text="a", **fields), sessions, adapters)

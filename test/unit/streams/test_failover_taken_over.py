@@ -12,7 +12,7 @@ from actor_world import LENGTH, World, play
 from frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.outcome import RequestOutcome
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
@@ -91,7 +91,7 @@ def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
         assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
         # The detokenizer says its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
-        assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.requests.in_flight
+        assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.dispatcher.in_flight
 
     play(script)
 
@@ -107,10 +107,10 @@ def test_one_of_which_nothing_was_recorded_begins_anew_and_before_new_ones(group
         w.submit(outcome=e.outcome)
         await asyncio.sleep(0.1)
         if not groups:
-            assert w.refusals() == {"new2": "queue_full"} and "a" in w.actor.requests.in_flight
+            assert w.refusals() == {"new2": "queue_full"} and "a" in w.actor.dispatcher.in_flight
             await w.ready(0)
             assert w.requests(0)[0].startswith("a~")
-        assert w.actor.requests.in_flight["a"].entry.redirects == 0
+        assert w.actor.dispatcher.in_flight["a"].entry.redirects == 0
         await w.output(0, (w.wire(), [1], "x", LENGTH))
         assert w.text["a"] == "x"
 
@@ -124,7 +124,7 @@ def test_one_that_had_ended_is_gone_through_to_its_end():
         w.submit(outcome=e.outcome)
         await e.take()
         await e.take()
-        assert w.text["a"] == "xy" and not w.actor.requests.in_flight and not w.requests(0) and not w.aborted
+        assert w.text["a"] == "xy" and not w.actor.dispatcher.in_flight and not w.requests(0) and not w.aborted
 
     play(script)
 
@@ -137,7 +137,7 @@ def test_one_that_was_aborted_ends_so_again():
             w.submit(outcome=e.outcome)
             await e.take()
             await e.take()
-            assert [abort.rid for abort in w.aborted] == ["a"] and not w.actor.requests.in_flight
+            assert [abort.rid for abort in w.aborted] == ["a"] and not w.actor.dispatcher.in_flight
             w.aborted.clear()
 
     play(script)
@@ -155,7 +155,9 @@ def test_a_failure_is_told_behind_what_came_before_it(outputs: list[list[bytes]]
         await e.take()
         assert e.outcome.failure is not None and e.outcome.failure.status == 503
         assert (
-            tokens_of(w) == [5] * len(outputs) and w.refusals() == {"a": "no_group"} and not w.actor.requests.in_flight
+            tokens_of(w) == [5] * len(outputs)
+            and w.refusals() == {"a": "no_group"}
+            and not w.actor.dispatcher.in_flight
         )
 
     play(script)
@@ -171,7 +173,7 @@ def test_an_abort_meanwhile_ends_it(taken: int):
             await e.take()
         w.actor.abort(AbortReq(rid="a"))
         await asyncio.sleep(0.01)
-        assert [abort.rid for abort in w.aborted] == ["a"] and not w.actor.requests.in_flight
+        assert [abort.rid for abort in w.aborted] == ["a"] and not w.actor.dispatcher.in_flight
         e.recorded.leave()
         await asyncio.sleep(0.01)
         assert not w.requests(0) and len(w.aborted) == 1 and len(w.batches) == taken
@@ -188,7 +190,7 @@ def test_an_endpoint_that_leaves_without_a_word_ends_it():
         await e.take()
         e.recorded.leave()
         await asyncio.sleep(0.01)
-        assert not w.actor.requests.in_flight and not w.requests(0)
+        assert not w.actor.dispatcher.in_flight and not w.requests(0)
         assert not [task for task in w.actor._tasks if "Outputs.replay" in repr(task)]
 
     play(script)
@@ -204,7 +206,7 @@ def test_losing_groups_meanwhile_is_nothing_to_it():
         w.lose(1)
         await e.take()
         await e.take()
-        assert w.text["a"] == "xy" and "a" in w.actor.requests.in_flight and not w.aborted
+        assert w.text["a"] == "xy" and "a" in w.actor.dispatcher.in_flight and not w.aborted
         await w.ready(0, epoch=2)
         assert w.inputs[0][-1].resume.output_ids.tolist() == [5, 6]
 

@@ -463,7 +463,9 @@ def test_one_that_was_begun_at_two_at_once_is_answered_by_one():
             node.frontend.links.send = sends[node.name]
             for name, messages in node.held:
                 node.frontend.links.send(name, messages)
-        await eventually(lambda: b.records.directory.find(("", "k"), None, "", None, 1e9).__class__.__name__ == "There")
+        await eventually(
+            lambda: b.records.directory.find(("", "k"), None, "", None, 1e9).__class__.__name__ == "Remote"
+        )
         say(c, "a", *WORDS, None)
         answers = await asyncio.gather(*tasks)
         assert [answer.status_code for answer in answers] == [200, 200]

@@ -13,7 +13,8 @@ from fastapi.responses import StreamingResponse
 from kept_world import KEY, World, events, play, until
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.core.outcome import Failure, outcome_of
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable import middleware
 from sglang_kevlar.upstream.adapter import http_api
 

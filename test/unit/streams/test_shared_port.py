@@ -97,7 +97,7 @@ def test_frontends_ask_each_other_for_suspects(
 
     monkeypatch.setattr(asking, "tell", tell)
     asyncio.run(asking.judge(0, 3))
-    suspects = asking._manager.failover.requests.journal.blamed[0][1]
+    suspects = asking._manager.failover.journal.blamed[0][1]
     assert [one.only_suspect for one in suspects] == [to_blame] * here == [one.alone for one in suspects]
 
 

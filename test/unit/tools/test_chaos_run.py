@@ -212,7 +212,7 @@ def test_burdens_end_with_the_run(server: FakeServer, tmp_path: Path) -> None:
     burdens = [{"at": 0.1, "do": "starve", "seconds": 600, "loops": 2}, {"at": 0.1, "do": "memory", "seconds": 600}]
     burdens[1]["leave"] = 100_000  # GiB: takes nothing
     assert run(server, tmp_path, faults=burdens)[0] == 0
-    left = [pid for pid in children(os.getpid()) if b"chaos.burden" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    left = [pid for pid in children(os.getpid()) if b"chaos.resource_hog" in Path(f"/proc/{pid}/cmdline").read_bytes()]
     assert not left
 
 

@@ -131,7 +131,7 @@ def test_a_refused_call_holds_no_new_request_up(manager: Any) -> None:
     """Upstream would wait until all requests have ended, with all new ones behind it."""
 
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         running = Client(manager, text="a")
         await until(lambda: held)
         done, reason = await asyncio.wait_for(manager.end_weight_update(END), 5)
@@ -151,7 +151,7 @@ def test_an_update_waits_for_requests_and_not_for_clients_that_do_not_read(manag
     """All new requests wait behind it."""
 
     async def test() -> None:
-        held, lock = manager.failover.requests.in_flight, manager.model_update_lock
+        held, lock = manager.failover.dispatcher.in_flight, manager.model_update_lock
         answers = [manager.generate_request(GenerateReqInput(text="a", rid=rid, stream=True)) for rid in ("a", "b")]
         outputs = [asyncio.create_task(anext(each)) for each in answers]
         await until(lambda: len(held) == 2)
@@ -184,7 +184,7 @@ def test_requests_that_wait_for_an_update_do_not_hold_it_up(manager: Any) -> Non
     """As when all groups are lost that had weights from a trainer."""
 
     async def test() -> None:
-        held = manager.failover.requests.in_flight
+        held = manager.failover.dispatcher.in_flight
         client = Client(manager, text="a")
         await until(lambda: held)
         manager.changes.record(TENSORS)

@@ -51,7 +51,7 @@ class Two:
 
     async def begin(self) -> None:
         for world in (self.first, self.second):
-            world.actor.requests.journal.weights = "old"
+            world.actor.journal.weights = "old"
         self.running = asyncio.get_running_loop().create_task(self.second.actor.run())
         await self.second.ready(0, 1)
 
@@ -74,7 +74,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 def weights_of(world: World, rid: str) -> tuple[str, str]:
     """Those that a request began with, and those of the group that it is in."""
-    return world.actor.requests.in_flight[rid].entry.weights, world.actor.groups.channels[
+    return world.actor.dispatcher.in_flight[rid].entry.weights, world.actor.groups.channels[
         world.attempt(rid).group
     ].lifecycle.weights
 
@@ -94,7 +94,7 @@ def test_requests_of_both_end_with_the_weights_that_they_began_with(run: Any) ->
         assert two.followed.version_of("old") == "v1" and two.followed.version_of("new") == "new"
         for i, call in enumerate(calls):
             await two.second.output(two.second.attempt(f"old{i}").group, (two.second.wire(f"old{i}"), [7], "x", LENGTH))
-            two.second.actor.requests.call_ended(call)
+            two.second.actor.dispatcher.call_ended(call)
         await asyncio.sleep(5)
         assert two.driver.status()["state"] == "done"  # type: ignore[index]
         assert not two.followed.under_way and sorted(two.second.actor.groups.router.having("new")) == [0, 1]

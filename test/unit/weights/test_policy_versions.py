@@ -10,8 +10,8 @@ from typing import Any
 import fastapi
 import pytest
 
-from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.weights import version_gate
 from sglang_kevlar.weights.policy_versions import MOST, PublishedVersions, wish_of
 from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError

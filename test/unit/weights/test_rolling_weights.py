@@ -79,7 +79,7 @@ def roll(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
         async def main(w: World) -> None:
             monkeypatch.setattr(rolling_module, "time", w.loop)
             control = Control(w, deadly)
-            w.actor.requests.journal.weights = "old"
+            w.actor.journal.weights = "old"
             driver = RollingWeights(w.actor, w.groups, control, control, patience, lambda: None)  # type: ignore
 
             async def prepare(channel: Any) -> None:
@@ -107,12 +107,12 @@ def test_what_is_held_for_one_set_of_weights_does_not_hold_up_the_other(roll: An
         await asyncio.sleep(0.5)
         for i in range(3):
             ask(w, f"held{i}", 300)
-        assert len(w.actor.requests.hold) == 3, "half of the capacity is away"
+        assert len(w.actor.dispatcher.hold) == 3, "half of the capacity is away"
         await asyncio.sleep(5)
         assert driver.status()["switched"]  # type: ignore[index]
         ask(w, "fresh")
         await asyncio.sleep(1)
-        begun = [w.actor.requests.in_flight[rid].entry for rid in ("held0", "held1", "fresh")]
+        begun = [w.actor.dispatcher.in_flight[rid].entry for rid in ("held0", "held1", "fresh")]
         assert {(entry.attempt.group, entry.weights) for entry in begun if entry.attempt} == {(0, "new")}
         assert all(w.attempt(f"r{i}").group == 1 for i in range(4))
 
@@ -129,7 +129,7 @@ def test_a_client_that_does_not_read_holds_nothing_up(roll: Any, answered: bool)
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
         await asyncio.sleep(3)
         await w.output(w.attempt("a").group, (w.wire("a"), [7], "x", LENGTH))
-        assert group is not None and not w.actor.requests.in_flight
+        assert group is not None and not w.actor.dispatcher.in_flight
         await asyncio.sleep(30)
         if answered:
             assert driver.status()["state"] == "done"  # type: ignore[index]

@@ -22,7 +22,7 @@ torchvision_shim.install()
 import torch  # noqa: E402
 import zmq  # noqa: E402
 
-from sglang_kevlar.cluster import keys  # noqa: E402
+from sglang_kevlar.config import keys  # noqa: E402
 from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq  # noqa: E402
 from sglang_kevlar.weights.protocol import TakenMessage  # noqa: E402

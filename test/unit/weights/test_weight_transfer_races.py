@@ -11,7 +11,7 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWe
 
 from frontend_fakes import FakeChannel, VirtualLoop, run_virtual
 from lives import lifecycle
-from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.weights import peer_copy as module
 from sglang_kevlar.weights.messages import (

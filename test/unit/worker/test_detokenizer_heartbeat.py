@@ -12,8 +12,8 @@ import pytest
 import zmq
 from sglang.srt.managers.io_struct import FreezeGCReq, sock_send
 
+from sglang_kevlar.core.heartbeat import Heartbeat, Phase
 from sglang_kevlar.runtime.monitor.heartbeat import TURN, HeartbeatReader, HeartbeatWriter
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 from sglang_kevlar.worker.detokenizer import _manager_class
 
 

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import pytest
 
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
-from sglang_kevlar.worker.dp_rank_choice import DpRankChoice, DpRankLoad
 
 
 def test_requests_of_one_moment_are_spread():
-    choice = DpRankChoice(4)
+    choice = DpRankChoice(4, KevlarArgs())
     assert sorted(choice.choose(10) for _ in range(8)) == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
 def test_the_least_busy_part_gets_the_next():
-    choice = DpRankChoice(3)
+    choice = DpRankChoice(3, KevlarArgs())
     choice.observe([DpRankLoad(0, 1.0, 5, 100), DpRankLoad(1, 1.0, 2, 900), DpRankLoad(2, 1.0, 2, 800)])
     assert [choice.choose(50) for _ in range(3)] == [2, 1, 2]
 
 
 def test_what_was_given_since_a_part_spoke_counts_until_it_speaks_again():
-    choice = DpRankChoice(2)
+    choice = DpRankChoice(2, KevlarArgs())
     said = [DpRankLoad(0, 1.0, 0, 0), DpRankLoad(1, 1.0, 1, 0)]
     choice.observe(said)
     assert choice.choose(10) == 0 and choice.choose(0) == 1
@@ -31,7 +32,7 @@ def test_what_was_given_since_a_part_spoke_counts_until_it_speaks_again():
 
 
 def test_a_client_may_ask_for_one():
-    choice = DpRankChoice(2)
+    choice = DpRankChoice(2, KevlarArgs())
     assert [choice.choose(10, 1) for _ in range(3)] == [1, 1, 1]
     assert [choice.choose(10) for _ in range(3)] == [0, 0, 0]
     for wrong in (-1, 2):
@@ -40,7 +41,7 @@ def test_a_client_may_ask_for_one():
 
 
 def test_a_prompt_goes_where_its_beginning_was_computed():
-    choice = DpRankChoice(2)
+    choice = DpRankChoice(2, KevlarArgs())
     first, second = (block_hashes([*range(start, start + 3 * BLOCK)]) for start in (0, 1000))
     assert [choice.choose(10, blocks=first), choice.choose(10, blocks=second)] == [0, 1]
     assert [choice.choose(10, blocks=first[:2]) for _ in range(5)] == [0] * 5
@@ -48,7 +49,7 @@ def test_a_prompt_goes_where_its_beginning_was_computed():
 
 
 def test_not_if_that_part_is_much_busier():
-    choice = DpRankChoice(2)
+    choice = DpRankChoice(2, KevlarArgs())
     prompt = block_hashes([*range(BLOCK)])
     given = [choice.choose(10, blocks=prompt) for _ in range(20)]
     assert given[:17] == [0] * 17 and given[17] == 1

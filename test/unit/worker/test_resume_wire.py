@@ -29,8 +29,12 @@ def tokenized(**changes: Any) -> Any:
 
 @pytest.mark.parametrize("pickled", [False, True])
 def test_both_ends_understand_it(pickled: bool) -> None:
-    register_wire_types()
-    register_wire_types()
+    from sglang_kevlar.features.messages import wire_types
+
+    register_wire_types(*wire_types())
+    from sglang_kevlar.features.messages import wire_types
+
+    register_wire_types(*wire_types())
     original = tokenized()
     resume = ResumeState(
         output_ids=array("q", [5, 6, 7]), cached_tokens=2, input_logprobs_sent=True, correct_drafts=[3, 0, 1]

@@ -18,9 +18,9 @@ pytest.importorskip("sglang")
 
 from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 
+from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.worker import scheduler  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
-from sglang_kevlar.worker.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 

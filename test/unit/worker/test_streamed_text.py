@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from sglang.srt.runtime_context import publish
+from sglang.srt.server_args import ServerArgs
 
 from release_lines import from_sglang
 from sglang_cpu import torchvision_shim
@@ -39,6 +41,7 @@ def tokenizers(models: Any) -> dict[str, Any]:
 @pytest.fixture(scope="module", autouse=True)
 def stops_as_in_a_rank() -> Iterator[None]:
     """The hook of `upstream.plugin`, which is only in processes of ours."""
+    publish(ServerArgs(model_path="none", device="cpu"), role="tokenizer")  # SGLang's detokenizer reads settings
     original = Req.check_match_stop_str_prefix
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Req, "check_match_stop_str_prefix", lambda req: may_be_cut_off(original, req))

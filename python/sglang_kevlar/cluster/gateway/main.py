@@ -20,8 +20,8 @@ import secrets
 import signal
 import sys
 
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -127,9 +127,11 @@ def main() -> None:
     configure_logger(server_args, prefix=" gateway")
     try:
         contract.check("gateway")
+        from sglang_kevlar.kv import messages as kv_messages
+        from sglang_kevlar.weights import messages as weights_messages
         from sglang_kevlar.worker.messages import register_wire_types
 
-        register_wire_types()
+        register_wire_types(*kv_messages.TYPES, *weights_messages.TYPES)
         asyncio.run(serve(plan, paths, status))
     except releases.UpstreamMismatchError as mismatch:
         status.send({"status": "failed", "cause": str(mismatch)})

@@ -28,16 +28,17 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.cluster import batches, wire
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.cluster.driver import RareLog
 from sglang_kevlar.cluster.gateway.local_group import LocalGroup
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.lookup import Lookup
 from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Ended, Event, NotJoined
+from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.failure_detection import TOLD_TO_END
-from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, StartedReqOutput, TransferKvReq
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
+from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.worker.messages import StartedReqOutput
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from http.client import HTTPException
 
-from sglang_kevlar.cluster.driver import RareLog
 from sglang_kevlar.cluster.gateway import spot_notices
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
+from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,6 @@ from typing import Any
 
 import zmq
 
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
@@ -20,6 +19,7 @@ from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, Mee
 from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, NotJoined
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.replication.status import ShadowReader
@@ -32,7 +32,7 @@ class Follower(NodeSupervisor):
     """Follows the orders of the first node, and reports to it."""
 
     def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem or ValueError."""
+        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError or ValueError."""
         self._orders = coordination.Follower()
         #: No frontend sees this process. So its launcher watches it.
         self._heartbeat = loop_heartbeat(paths)

@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
@@ -24,6 +23,7 @@ from sglang_kevlar.cluster.protocol import GroupState, StateMessage
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined
 from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
@@ -40,7 +40,7 @@ class Head(NodeSupervisor):
     """Gives orders to the supervisors of the other nodes (`cluster.multinode.follower`)."""
 
     def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         assert plan.node is not None
         self._nodes = coordination.Nodes(range(1, plan.node.count))
         #: The number of each node that has joined, by its session.

@@ -14,9 +14,8 @@ import sys
 import time
 from collections.abc import Sequence
 
-from sglang_kevlar.cluster import keys
 from sglang_kevlar.cluster.join_config import node_args
-from sglang_kevlar.config import address_flags, cli, given_flags
+from sglang_kevlar.config import address_flags, cli, given_flags, keys
 from sglang_kevlar.config.plan import HOLD_FOR_ONLY_GROUP, NodeArgs
 from sglang_kevlar.runtime.launcher import main, signals
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
@@ -135,7 +134,7 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     if node.rank > 0:
         # The first node says what is equal; SGLang's flags are given too, so that a difference is an error.
         return [("worker group", [*join, *theirs])]
-    server = ["sglang_kevlar.runtime.launcher.main", *ours, "--worker-groups", "0", *theirs]
+    server = ["sglang_kevlar.entrypoints.launcher", *ours, "--worker-groups", "0", *theirs]
     if kevlar.listen is None:
         server += ["--listen", at]
     if "hold_timeout" in cli.left_open(whole):
@@ -148,7 +147,7 @@ def _check_key(key_file: str | None, head: str) -> None:
         return
     try:
         keys.load(key_file)
-    except keys.KeyProblem as error:
+    except keys.ClusterKeyError as error:
         cli.refuse(f"argument --cluster-key-file: {error}")
     cli.refuse(
         "argument --nnodes: the hosts need a key in common, by which they know and trust each other. Type this on each "

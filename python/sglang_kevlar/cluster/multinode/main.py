@@ -9,9 +9,9 @@ from typing import Any
 
 import zmq
 
-from sglang_kevlar.cluster.keys import KeyProblem
 from sglang_kevlar.cluster.multinode.follower import Follower
 from sglang_kevlar.cluster.multinode.head import Head
+from sglang_kevlar.config.keys import ClusterKeyError
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.main import Supervisor
@@ -23,7 +23,7 @@ def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None,
     kind: type[Supervisor] = Follower if plan.node.rank else Head
     try:
         supervisor = kind(paths, plan, group, status=status, **how)
-    except (KeyProblem, ValueError, zmq.ZMQError) as problem:
+    except (ClusterKeyError, ValueError, zmq.ZMQError) as problem:
         if status is not None:
             status.send({"status": "failed", "cause": f"--dist-init-addr {plan.node.head}: {problem}"})
         return EXIT_CONFIG

@@ -14,8 +14,8 @@ from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.failure_detection import CALM_INTERVAL, HELD_UP, EpochWatch, Loss, lasts_long
 from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
-from sglang_kevlar.runtime.monitor.heartbeat_page import Phase
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.supervisor.commands import engine_commands
 from sglang_kevlar.runtime.supervisor.main import Supervisor
@@ -81,7 +81,7 @@ class NodeSupervisor(Supervisor):
     """Watches the ranks of its host while their epoch is ready."""
 
     def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises KeyProblem, ValueError, or zmq.ZMQError."""
+        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         #: None while no epoch is ready
         self._local: LocalWatch | None = None
         super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._meeting, **how)

@@ -15,6 +15,7 @@ from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
+from sglang_kevlar.core.settings import FailoverSettings
 
 #: seconds after which a lost group that did not come back is forgotten
 FORGET_AFTER = 600.0
@@ -28,7 +29,7 @@ Link = Literal["up", "silent", "down"]
 class JoinedGroup(KnownGroup):
     """A group on another host. Its own frontend counts its epochs, and uses no number twice for one id."""
 
-    def __init__(self, group: int, name: str, args: KevlarArgs) -> None:
+    def __init__(self, group: int, name: str, args: FailoverSettings) -> None:
         super().__init__(group, "active", args)
         self.name = name
         self.host = ""

@@ -7,20 +7,26 @@ only the KV of the last few tokens is left to copy. `kv.disaggregation.roles` de
 from __future__ import annotations
 
 import math
+import secrets
 import time
 from collections import Counter
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
-from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.in_flight import HandedOver, InFlight
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Attempt
+from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.weights_name import WeightsName
-from sglang_kevlar.kv.disaggregation.roles import MOST_MISSING, role_for, successor
+from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
+from sglang_kevlar.kv.disaggregation.roles import MOST_MISSING, successor
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, TransferKvReq
+from sglang_kevlar.kv.persistent.request_context import context_of
 from sglang_kevlar.observability.events import HandoffRecord
-from sglang_kevlar.worker.messages import CopiedKvOutput
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.in_flight import SglangRequest
 
 #: The request gets tokens while its KV is copied. The KV of more than so many follows before the request moves, at most
 #: so often. Otherwise the requests of the next group would wait until these tokens are computed again.
@@ -41,7 +47,7 @@ FAILURES = 32
 class _Copy:
     """The next group copies the KV of a request."""
 
-    request: InFlight
+    request: SglangRequest
     attempt: Attempt
     group: int
     epoch: int
@@ -55,19 +61,53 @@ class _Copy:
     follows: int
 
 
-class Handoffs:
-    """All methods are called in a turn of `core.failover`."""
+@dataclass
+class _Progress:
+    """How far the handoff of one request has got."""
 
-    def __init__(self, requests: Dispatcher, groups: ConnectedGroups, record: HandoffRecord, early: bool) -> None:
-        """``early``: whether groups can copy KV before its request comes."""
-        self._requests = requests
-        self._groups = groups
-        self._early = early
-        self.record = record
+    #: no handoff is tried before this monotonic time
+    not_before: float = 0.0
+    failed_copies: int = 0
+    #: the prefill group, and when the client got its last token from there
+    source: int = -1
+    last_token_at: float = 0.0
+
+
+class Handoffs(RequestHooks):
+    """Requests are handed off only with the failover lock held."""
+
+    def __init__(self, failover: SglangFailover) -> None:
+        self._lock = failover.lock
+        self._requests = failover.dispatcher
+        self._groups = failover.groups
+        self._roles = failover.hook(PdRoles)
+        # With DP attention only the request itself says to which DP rank it goes, so its KV cannot be copied ahead.
+        self._early = failover.plan.attention_parts == 1
+        self.record = HandoffRecord(failover.metrics)
+        self._progress: WeakKeyDictionary[InFlight, _Progress] = WeakKeyDictionary()
         #: by the id of the request in its old group
         self._copies: dict[str, _Copy] = {}
         #: how many copies in a row did not arrive
         self._failures = 0
+
+    async def poll(self) -> None:
+        if self._groups.router.roles:
+            async with self._lock:
+                self.look()
+
+    def on_first_output(self, request: InFlight) -> None:
+        assert isinstance(request, SglangRequest)
+        if request.is_handed_off and request.entry.had_token:
+            request.is_handed_off = False
+            progress = self._progress[request]
+            pause_s = (request.waits_since or time.monotonic()) - progress.last_token_at
+            self.record.went_on(progress.source, pause_s, request.recomputed_now)
+        self.begin(request)
+
+    def on_message(self, channel: Channel, message: object) -> bool:
+        if is_ours := isinstance(message, CopiedKvOutput):
+            self.copied(channel, message)
+        return is_ours
 
     def look(self) -> None:
         """Hand over what had to stay until now, because no group had room or the right role."""
@@ -81,7 +121,7 @@ class Handoffs:
         for request in list(self._requests.in_flight.values()):
             self.begin(request, too_large)
 
-    def begin(self, request: InFlight, too_large: dict[tuple[int, WeightsName], int] | None = None) -> None:
+    def begin(self, request: SglangRequest, too_large: dict[tuple[int, WeightsName], int] | None = None) -> None:
         """Hand a request over if its prompt is computed and another group can go on with it.
 
         ``too_large``: for which no group had room a moment ago, as tokens by group and weights. While the next groups
@@ -96,13 +136,13 @@ class Handoffs:
             return
         if role_for(entry) != "decode" or not self._may_move(request):
             return
-        if len(self._copies) >= COPIES or request.stays_until > time.monotonic():
+        if len(self._copies) >= COPIES or self._progress.setdefault(request, _Progress()).not_before > time.monotonic():
             return
         coming: Counter[int] = Counter()
         for copy in self._copies.values():
             coming[copy.group] += copy.tokens
         having = self._groups.router.having(entry.weights)
-        ways = {group: way for group in having if (way := self._groups.kv_path(attempt.group, group)) is not None}
+        ways = {group: way for group in having if (way := self._roles.kv_path(attempt.group, group)) is not None}
         group = successor(entry, {group: having[group] for group in ways}, roles, coming)
         if group is None:
             if too_large is not None:
@@ -111,10 +151,10 @@ class Handoffs:
         if not self._copy(request, attempt, group, ways[group]) and ways[group] == "memory":
             self._hand_over(request, group)  # the next group finds the KV there when the request comes
 
-    def _copy(self, request: InFlight, attempt: Attempt, group: int, way: KvPath, follows: int = 0) -> bool:
+    def _copy(self, request: SglangRequest, attempt: Attempt, group: int, way: KvPath, follows: int = 0) -> bool:
         """Let the next group copy KV of a request that still runs. Returns whether that can be done."""
         source, channel, entry = self._groups.channels[attempt.group], self._groups.channels[group], request.entry
-        order = request.copy_early(way, source.kv.source) if self._early else None
+        order = _copy_order(request, way, self._roles.ends[attempt.group].source) if self._early else None
         if order is None:
             return False
         if way == "transfer" and not self._groups.send(source, order):
@@ -136,7 +176,7 @@ class Handoffs:
             self._failures += copy.way == "transfer" and not message.was_full
             if self._failures >= FAILURES:
                 self._failures = 0
-                self._groups.drop_roles(f"KV of {FAILURES} requests in a row did not get to another group")
+                self._roles.disable(f"KV of {FAILURES} requests in a row did not get to another group")
             return
         if 2 * message.missing < copy.request.entry.context_tokens:
             self._failures = 0
@@ -152,25 +192,42 @@ class Handoffs:
         else:
             self._hand_over(request, copy.group)
 
-    def went_on(self, request: InFlight, now: float) -> None:
-        """A request that was handed over has its next token. To be called before its wait for the next one begins."""
-        handed, request.handed_over = request.handed_over, None
-        assert handed is not None
-        self.record.went_on(handed.group, now - handed.since, request.recomputed_now)
-
-    def _may_move(self, request: InFlight) -> bool:
+    def _may_move(self, request: SglangRequest) -> bool:
         # During a flush its KV may be from before it, and the next group may have followed already.
-        finds_kv = request.leaves_kv and not self._groups.flushing
+        finds_kv = _shares_kv(request) and not self._groups.flushing
         return finds_kv and self._requests.may_move(request)
 
     def _later(self, copy: _Copy, now: float) -> None:
         del self._copies[copy.attempt.wire_rid]
-        request = copy.request
-        request.stays_until = now + RETRY[min(request.failed_copies, len(RETRY) - 1)]
-        request.failed_copies += 1
+        progress = self._progress[copy.request]
+        progress.not_before = now + RETRY[min(progress.failed_copies, len(RETRY) - 1)]
+        progress.failed_copies += 1
 
-    def _hand_over(self, request: InFlight, group: int) -> None:
+    def _hand_over(self, request: SglangRequest, group: int) -> None:
         assert request.entry.attempt is not None
-        handed = HandedOver(request.entry.attempt.group, request.waits_since or time.monotonic())
+        progress = self._progress[request]
+        progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or time.monotonic()
         self._requests.hand_over(request, group)
-        request.handed_over = handed
+
+
+def _shares_kv(request: SglangRequest) -> bool:
+    """Whether the client lets other groups find the KV of this request."""
+    custom = request.message.sampling_params.custom_params
+    return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)
+
+
+def _copy_order(request: SglangRequest, way: KvPath, source: str) -> CopyKvEarlyReq | TransferKvReq | None:
+    """What tells another group to copy the KV of this request before the request comes.
+
+    None if a group can only find that KV with the request itrequest. ``source``: where SGLang's transfer is asked for
+    it, if it goes that way.
+    """
+    attempt = request.entry.attempt
+    if attempt is None or request.message.mm_inputs is not None or (context := context_of(request.message)) is None:
+        return None
+    (extra_key, cache_salt), tokens = context
+    tokens.extend(request.entry.delivered)
+    fields = {"rid": attempt.wire_rid, "extra_key": extra_key, "cache_salt": cache_salt, "tokens": tokens}
+    if way == "transfer":
+        return TransferKvReq(**fields, source=source, room=secrets.randbits(62))
+    return CopyKvEarlyReq(**fields, arrives=way == "copies")

@@ -16,7 +16,7 @@ from sglang.srt.mem_cache.common import evict_from_tree_cache
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.disaggregation.rank import FEW, TIMEOUT, TransferRank
-from sglang_kevlar.worker.messages import CopiedKvOutput, TransferKvReq
+from sglang_kevlar.kv.messages import CopiedKvOutput, TransferKvReq
 
 logger = logging.getLogger(__name__)
 

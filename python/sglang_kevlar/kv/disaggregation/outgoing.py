@@ -13,7 +13,7 @@ import numpy as np
 from sglang.srt.disaggregation.base.conn import KVPoll
 
 from sglang_kevlar.kv.disaggregation.rank import ASKED_FOR, FEW, TIMEOUT, TransferRank
-from sglang_kevlar.worker.messages import CopiedKvOutput, TransferKvReq
+from sglang_kevlar.kv.messages import CopiedKvOutput, TransferKvReq
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req

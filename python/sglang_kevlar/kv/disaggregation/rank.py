@@ -12,9 +12,9 @@ from sglang.srt.mem_cache.base_prefix_cache import MatchPrefixParams
 from sglang.srt.mem_cache.common import kv_to_page_indices
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_kevlar.kv.messages import TransferKvReq
 from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.upstream.adapter import kv_api
-from sglang_kevlar.worker.messages import TransferKvReq
 
 #: seconds after which a transfer is given up
 TIMEOUT = 60.0

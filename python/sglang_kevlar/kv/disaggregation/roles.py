@@ -7,21 +7,22 @@ do its work, and a request may stay where it is.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING
+
+from sglang_kevlar.core.routing import PdRole, is_worth_handoff
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.journal import Entry
     from sglang_kevlar.core.routing import GroupLoad
 
-Role: TypeAlias = Literal["prefill", "decode"]
 
-#: A request that may generate fewer tokens than this ends where its prompt was computed.
-LEAST_LEFT = 16
 #: A group goes on with a request if it has the KV of the context but for so many tokens, which it computes.
 MOST_MISSING = 256
 
 
-def roles_of(active: Mapping[int, Role], standbys: Collection[int], wanted: Mapping[Role, int]) -> dict[int, Role]:
+def roles_of(
+    active: Mapping[int, PdRole], standbys: Collection[int], wanted: Mapping[PdRole, int]
+) -> dict[int, PdRole]:
     """The role of each group that serves.
 
     ``active``: what these groups are for. ``standbys``: those that serve now. Each takes the role that lacks the larger
@@ -38,7 +39,7 @@ def roles_of(active: Mapping[int, Role], standbys: Collection[int], wanted: Mapp
     return roles
 
 
-def without_unreached(roles: Mapping[int, Role], reaches: Callable[[int, int], bool]) -> dict[int, Role]:
+def without_unreached(roles: Mapping[int, PdRole], reaches: Callable[[int, int], bool]) -> dict[int, PdRole]:
     """``roles`` without those of groups that have nobody to work with, so that they do both kinds of work.
 
     ``reaches``: whether KV can get from one group to another.
@@ -52,25 +53,8 @@ def without_unreached(roles: Mapping[int, Role], reaches: Callable[[int, int], b
     return {group: role for group, role in roles.items() if group in in_use}
 
 
-def fit_for(role: Role, groups: Mapping[int, GroupLoad], roles: Mapping[int, Role]) -> dict[int, GroupLoad]:
-    """The groups that do this kind of work. These are all groups if none has this role, or no role at all."""
-    fit = {group: load for group, load in groups.items() if roles.get(group, role) == role}
-    return fit or dict(groups)
-
-
-def role_for(entry: Entry) -> Role:
-    """What a request that is on no group needs next."""
-    return "decode" if entry.delivered and goes_on(entry) else "prefill"
-
-
-def goes_on(entry: Entry) -> bool:
-    """Whether the answer may be long enough for a hand-over to be worth its while."""
-    # 0: the request has no limit of its own.
-    return not entry.max_new_tokens or entry.max_new_tokens - len(entry.delivered) >= LEAST_LEFT
-
-
 def successor(
-    entry: Entry, groups: Mapping[int, GroupLoad], roles: Mapping[int, Role], coming: Mapping[int, int]
+    entry: Entry, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole], coming: Mapping[int, int]
 ) -> int | None:
     """The group that a request should be handed over to now. None if it stays where it is.
 
@@ -78,7 +62,7 @@ def successor(
     """
     if entry.attempt is None or roles.get(entry.attempt.group) != "prefill":
         return None
-    if not entry.delivered or entry.not_continuable is not None or not goes_on(entry):
+    if not entry.delivered or entry.not_continuable is not None or not is_worth_handoff(entry):
         return None
     tokens = entry.reserved_tokens
     free = [

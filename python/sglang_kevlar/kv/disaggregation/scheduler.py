@@ -6,8 +6,8 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.core.group_messages import KV_SOURCE
+from sglang_kevlar.kv.messages import TransferKvReq
 from sglang_kevlar.upstream.adapter import scheduler_api
-from sglang_kevlar.worker.messages import TransferKvReq
 from sglang_kevlar.worker.replicas import ReplicaScheduler
 
 if TYPE_CHECKING:

@@ -17,6 +17,7 @@ import torch
 from sglang.srt.managers.io_struct import FlushCacheReqInput
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
 from sglang_kevlar.kv.persistent.host_pool import HostPool
@@ -27,7 +28,6 @@ from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, rows
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context, KvPrefetcher
 from sglang_kevlar.kv.persistent.request_context import context_of, is_moved
 from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq
 from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.worker.messages import CopiedKvOutput, CopyKvEarlyReq
 
 if TYPE_CHECKING:
     from sglang_kevlar.kv.persistent.namespaces import Namespace

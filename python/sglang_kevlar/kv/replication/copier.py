@@ -17,7 +17,7 @@ import time
 
 import numpy as np
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.kv.persistent.namespaces import Namespace, NamespaceTable

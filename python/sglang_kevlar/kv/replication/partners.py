@@ -4,26 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from itertools import product
 
-
-@dataclass(frozen=True)
-class Place:
-    """Where a group runs, as far as that matters for shadows."""
-
-    name: str
-    #: label of the host; groups with the same label may be lost together
-    host: str = ""
-    #: whether the group belongs to the frontend's own launch, whose ranks reach each other through files
-    local: bool = True
-    standby: bool = False
-    #: whether the group computes prompts for others
-    for_prompts: bool = False
-    #: version of SGLang-Kevlar that the group runs; KV is copied only within one version
-    version: str = ""
-    #: by rank: the address at which ranks of other hosts reach its shadow store; empty if they cannot
-    endpoints: tuple[str, ...] = ()
+from sglang_kevlar.core.group_source import Place
 
 
 def partners(up: Mapping[int, Place], draining: Collection[int], before: Mapping[int, int]) -> dict[int, int]:

@@ -16,9 +16,10 @@ import numpy as np
 from sglang.srt.managers.io_struct import FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.kv.replication import common_blocks
@@ -44,7 +45,6 @@ from sglang_kevlar.kv.replication.sockets import Network, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
-from sglang_kevlar.worker.messages import CopyKvEarlyReq, ShadowPlanReq
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -284,7 +284,7 @@ def start(
     shadow = promoter = None
     try:
         shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, harm)
-    except (ValueError, TransportError, keys.KeyProblem) as reason:
+    except (ValueError, TransportError, keys.ClusterKeyError) as reason:
         logger.warning("KV is not shadowed: %s. A request of a lost worker group is computed again.", reason)
     # Ranks promote KV together.
     if least(np.array([promoter is not None], np.int64))[0]:
@@ -297,7 +297,7 @@ def start(
 def _make(
     scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: FaultInjector | None
 ) -> tuple[RankShadow | None, Promoter]:
-    """Raises ValueError, TransportError or KeyProblem with the reason why there cannot be a shadow."""
+    """Raises ValueError, TransportError or ClusterKeyError with the reason why there cannot be a shadow."""
     if not kv_api.has_radix_core(scheduler):
         raise ValueError("it needs SGLang's unified radix cache")
     if not scheduler.is_generation:

@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 
 import zmq
 
-from sglang_kevlar.cluster.keys import ClusterKey, admit_only, is_loopback, limit_frames, secure_client, secure_server
+from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.keys import ClusterKey, admit_only, limit_frames, secure_client, secure_server
 from sglang_kevlar.kv.transport import TransportError
 
 MAX_FRAME_BYTES = 16 << 20

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 import msgspec
 
 from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import LEAVES, ExternalWorker, WorkerAddress
+from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +28,7 @@ class WorkerRegistry:
 
     def staying(self) -> Iterable[ExternalWorker]:
         """All but those that leave."""
-        return (g for g in self.plain.table.groups.values() if g.withheld != LEAVES)
+        return (g for g in self.plain.table.groups.values() if g.withheld != REMOVED)
 
     def come(self, named: WorkerAddress) -> None:
         """A server has come, or one that was about to leave stays. Raises TooManyWorkersError."""
@@ -35,7 +36,7 @@ class WorkerRegistry:
         if known is None:
             self.plain.add(named)
             logger.info("%s was added", named.url)
-        elif known.withheld == LEAVES:
+        elif known.withheld == REMOVED:
             known.named = named
             self.withhold(known, "")
         elif named.key != self.key:
@@ -46,7 +47,7 @@ class WorkerRegistry:
 
     def leave(self, server: ExternalWorker) -> None:
         logger.info("%s was removed", server.url)
-        self.withhold(server, LEAVES)
+        self.withhold(server, REMOVED)
         self._save()
         self.empty(server)
 

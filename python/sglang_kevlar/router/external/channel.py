@@ -25,11 +25,11 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_source import QueuedChannel, TokenSink
+from sglang_kevlar.core.group_source import Place, QueuedChannel, TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resume_state import MOVED
-from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.router.external import batches
 from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
@@ -52,7 +52,6 @@ from sglang_kevlar.router.external.response import DivergedError, Row, WorkerRes
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.wire_ids import WireIds
 from sglang_kevlar.runtime.monitor.loads import of_parts, together
-from sglang_kevlar.worker.dp_rank_choice import DpRankChoice
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)

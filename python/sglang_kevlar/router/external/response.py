@@ -106,7 +106,7 @@ class WorkerResponse:
             not self._is_given
             or event.meta_info.finish_reason is not None
             or (not self._model.whole.issuperset(new) and self._model.may_end_within(new))
-            or not line.give(event.text, new, len(tokens))
+            or not line.write(event.text, new, len(tokens))
         ):
             return False
         tokens.extend(new)

@@ -21,12 +21,12 @@ import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.group_source import GroupSource
+from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
-from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.router.external.channel import ExternalWorkerChannel
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
@@ -55,7 +55,6 @@ from sglang_kevlar.router.external.table import (
     WorkerPoll,
     WorkerSilence,
 )
-from sglang_kevlar.worker.dp_rank_choice import DpRankChoice
 
 logger = logging.getLogger(__name__)
 

@@ -14,15 +14,13 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import Half, KnownGroup
+from sglang_kevlar.core.group_lifecycle import REMOVED, Half, KnownGroup
 from sglang_kevlar.core.membership import Event, GroupTable
 
 #: How many there may be. Then the one that has been away for longest makes room.
 MOST_SERVERS = 1024
 #: For so many seconds after a loss new requests leave room for those that moved. By then their prompts are computed.
 SETTLED = 60.0
-#: why a server gets no requests that leaves
-LEAVES = "it was removed"
 
 
 class TooManyWorkersError(Exception):
@@ -67,6 +65,8 @@ class ExternalWorker(KnownGroup):
 
 
 class ExternalWorkerTable(GroupTable[ExternalWorker]):
+    _args: KevlarArgs
+
     def __init__(self, args: KevlarArgs, first: int) -> None:
         """``first``: the id of the first server."""
         super().__init__(args)
@@ -89,7 +89,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def forget(self, g: ExternalWorker, now: float) -> list[Event]:
         """The server has left. Its id may be used again."""
-        events = self.ends(g, g.epoch, Loss("left", LEAVES, now), now)
+        events = self.ends(g, g.epoch, Loss("left", REMOVED, now), now)
         del self.groups[g.id]
         self._epochs[g.id] = g.epoch
         return events

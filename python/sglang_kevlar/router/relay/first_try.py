@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.midstream_errors import is_stream
+from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 
 _REFUSALS = (400, 404, 422)
 

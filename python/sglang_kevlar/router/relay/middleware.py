@@ -12,8 +12,7 @@ from starlette.responses import JSONResponse, PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.failover import chosen_group, routing_key
-from sglang_kevlar.core.outcome import Failure, RefusedError
+from sglang_kevlar.core.failure import Failure, RefusedError
 from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
 from sglang_kevlar.router.external.http import parsed
 from sglang_kevlar.router.external.pd_pairs import PdPairs
@@ -27,6 +26,7 @@ from sglang_kevlar.router.relay.targets import RelayTarget, RelayTargets
 from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.middleware import in_openai_form
+from sglang_kevlar.server.routing_hints import chosen_group, routing_key
 from sglang_kevlar.streams.peers.forward import again
 
 _KEY = b"x-smg-routing-key"

@@ -13,8 +13,7 @@ from collections.abc import Awaitable, Collection, Mapping, Sequence
 import aiohttp
 from starlette.types import Receive, Scope, Send
 
-from sglang_kevlar.core.failover import routing_key
-from sglang_kevlar.core.outcome import Failure, RefusedError
+from sglang_kevlar.core.failure import Failure, RefusedError
 from sglang_kevlar.observability.metrics import NoMetrics, Unprotected
 from sglang_kevlar.router.external.http import BAD_GATEWAY
 from sglang_kevlar.router.relay.targets import (
@@ -26,6 +25,7 @@ from sglang_kevlar.router.relay.targets import (
 )
 from sglang_kevlar.server.middleware import BUSY_RETRY_AFTER
 from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
+from sglang_kevlar.server.routing_hints import routing_key
 from sglang_kevlar.streams.peers.forward import until_left
 
 #: the header of an answer that would not have gone on elsewhere; its value says why

@@ -13,8 +13,8 @@ import msgspec
 from starlette.types import Scope
 from yarl import URL
 
+from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.outcome import RefusedError
 from sglang_kevlar.router.external import tls
 from sglang_kevlar.router.external.client_request import OF_CONNECTION
 from sglang_kevlar.router.external.http import CONNECT_TIMEOUT, parsed

@@ -15,8 +15,8 @@ from typing import Any
 from fastapi import FastAPI, Request, Response
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.membership import Event, GroupReady
-from sglang_kevlar.core.outcome import Failure
 from sglang_kevlar.router.discovery import routes
 from sglang_kevlar.router.discovery.pod_watch import watches_of
 from sglang_kevlar.router.discovery.registry import WorkerRegistry

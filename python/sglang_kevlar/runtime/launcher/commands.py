@@ -67,11 +67,11 @@ def engine_commands(
             settings += ["--left-open", *left_open]
             settings += ["--no-http"] if internal.groups_only else []
             settings += ["--join", msgspec.json.encode(join).decode()] if join is not None else []
-            return [*_PYTHON, "sglang_kevlar.runtime.launcher.prepare", *at, *settings, "--", *upstream_argv]
+            return [*_PYTHON, "sglang_kevlar.entrypoints.prepare", *at, *settings, "--", *upstream_argv]
         if role.startswith(FRONTEND):
-            return [*_PYTHON, "sglang_kevlar.server.main", *at, "--number", role.removeprefix(FRONTEND) or "0"]
+            return [*_PYTHON, "sglang_kevlar.entrypoints.frontend", *at, "--number", role.removeprefix(FRONTEND) or "0"]
         if role == GATEWAY:
             return [*_PYTHON, "sglang_kevlar.cluster.gateway.main", *at]
-        return [*_PYTHON, "sglang_kevlar.runtime.supervisor.main", *at, "--group", str(group)]
+        return [*_PYTHON, "sglang_kevlar.entrypoints.supervisor", *at, "--group", str(group)]
 
     return commands

@@ -11,8 +11,9 @@ import os
 from collections.abc import Iterable
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import SUPERVISOR_HANGS, EpochWatch, Observation
+from sglang_kevlar.core.failure_detection import SUPERVISOR_HANGS, EpochWatch
 from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import Child

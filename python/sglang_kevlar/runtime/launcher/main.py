@@ -23,7 +23,7 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, LAST_ANSWERS, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, signals
-from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands, split_internal
+from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands
 from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
@@ -526,8 +526,3 @@ def run(argv: Sequence[str], internal: Internal | None = None) -> int:
             ),
             ports,
         )
-
-
-if __name__ == "__main__":
-    _internal, _rest = split_internal(sys.argv[1:])
-    sys.exit(run(_rest, _internal))

@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.runtime.launcher.prepare``: decides everything that all processes of a launch must agree
+"""Decides everything that all processes of a launch must agree
 on.
 
 Only this process parses SGLang's flags. It checks what can be checked before anything starts, resolves the arguments,
@@ -12,7 +12,6 @@ work.
 from __future__ import annotations
 
 import argparse
-import gc
 import itertools
 import logging
 import os
@@ -56,7 +55,6 @@ from sglang_kevlar.router.discovery.kubernetes_api import why_no_cluster
 from sglang_kevlar.router.external import probe, tls
 from sglang_kevlar.router.startup import plan as router
 from sglang_kevlar.runtime.launcher import upstream_check
-from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -557,9 +555,3 @@ def assign_devices(
             f"GPU(s){where}, but torch sees {available}{alone}"
         )
     return ids
-
-
-if __name__ == "__main__":
-    die_with_parent()
-    gc.disable()  # this process ends when everything is decided, so a collection would be wasted
-    end_process(main(sys.argv[1:]))

@@ -14,8 +14,7 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_source import Channel, ChannelFullError
-from sglang_kevlar.kv.replication.partners import Place
+from sglang_kevlar.core.group_source import Channel, ChannelFullError, Place
 from sglang_kevlar.runtime.monitor.loads import LoadFile
 
 #: how many messages a group may leave unread before we take it for unable to read

@@ -17,13 +17,13 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from sglang_kevlar.cluster.driver import RareLog
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure_detection import CALM_INTERVAL, OBSERVE_INTERVAL, SUPERVISOR
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.group_source import GroupSource, processes
 from sglang_kevlar.core.membership import Event, Group, GroupMembership
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS

@@ -15,7 +15,7 @@ import struct
 import time
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.runtime.monitor.heartbeat_page import LAYOUT, PAGE_SIZE, Heartbeat, Phase, pack, unpack
+from sglang_kevlar.core.heartbeat import LAYOUT, PAGE_SIZE, Heartbeat, Phase, pack, unpack
 
 _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4

@@ -10,8 +10,8 @@ import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot, ShmLoadSnapshotReader, shm_path_for
 
 from sglang_kevlar.config.plan import LaunchPlan, instance_id
+from sglang_kevlar.core.dp_rank_choice import DpRankLoad
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.worker.dp_rank_choice import DpRankLoad
 
 
 class GroupLoadReader:

@@ -6,13 +6,14 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import zmq
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage
+from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import Event, Group, GroupReady
 from sglang_kevlar.kv.persistent.memory import read_counts
-from sglang_kevlar.kv.replication.partners import Place
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
@@ -50,6 +51,14 @@ class LocalGroups(GroupMonitor):
             self._drop_ahead(group)
         super().close()
 
+    def skip_backoff(self) -> None:
+        """Only for groups whose last epoch had delivered tokens: the others may be in a crash loop."""
+        for known in self.table.groups.values():
+            lifecycle = known.lifecycle
+            if lifecycle.is_over and lifecycle.has_delivered:
+                order = lifecycle.kill or KillGroupMessage(lifecycle.group, lifecycle.epoch, lifecycle.cause, "report")
+                self.end(msgspec.structs.replace(order, urgent=True))
+
     def open(self, ready: GroupReady) -> GroupChannel:
         lifecycle = ready.lifecycle
         place = Place(
@@ -64,7 +73,10 @@ class LocalGroups(GroupMonitor):
         if sockets is not None and sockets.epoch != lifecycle.epoch:
             sockets.close()
             sockets = None
-        sockets = sockets or self._bind(lifecycle.group, lifecycle.epoch)
+        try:
+            sockets = sockets or self._bind(lifecycle.group, lifecycle.epoch)
+        except zmq.ZMQError as error:
+            raise OSError(error.errno, error.strerror) from error
         load = LoadFile(self._plan, lifecycle.group, lifecycle.epoch)
         return GroupChannel(sockets, lifecycle, place, load, tells_plans=self._paths.frontend == 0)
 

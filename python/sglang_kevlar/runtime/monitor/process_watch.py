@@ -7,11 +7,11 @@ import signal
 from collections.abc import Iterable
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import SAMPLE_INTERVAL, CpuTime, Observation, lasts_long, nears_deadline
+from sglang_kevlar.core.failure_detection import SAMPLE_INTERVAL, lasts_long, nears_deadline
 from sglang_kevlar.core.group_messages import ProcessRef
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.monitor.heartbeat_page import Heartbeat, Phase
 from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, times_run
 
 _TICK = 1.0 / os.sysconf("SC_CLK_TCK")

@@ -65,7 +65,7 @@ class StatusReader:
 def start_launcher(flags: Sequence[str]) -> tuple[subprocess.Popen[bytes], StatusReader]:
     """Start a launcher that ends when this process does. The second result reads what it says."""
     status = StatusReader()
-    command = [sys.executable, "-m", "sglang_kevlar.runtime.launcher.main"]
+    command = [sys.executable, "-m", "sglang_kevlar.entrypoints.launcher"]
     command += ["--owner-pid", str(os.getpid()), "--status-fd", str(status.writer), *flags]
     # It gets its own session, so that Ctrl-C reaches it at most once: through the handlers of
     # `runtime.launcher.embedded`.

@@ -17,10 +17,10 @@ def engine_commands(paths: Paths, plan: LaunchPlan, group: int) -> Commands:
     common = ["--run-dir", paths.run_dir, "--group", str(group)]
     module = [sys.executable, "-m"]
     members = {
-        f"rank{rank}": [*module, "sglang_kevlar.worker.rank", *common, "--rank", str(rank)] for rank in plan.ranks
+        f"rank{rank}": [*module, "sglang_kevlar.entrypoints.rank", *common, "--rank", str(rank)] for rank in plan.ranks
     }
     if 0 in plan.ranks:
-        members["detokenizer"] = [*module, "sglang_kevlar.worker.detokenizer", *common]
+        members["detokenizer"] = [*module, "sglang_kevlar.entrypoints.detokenizer", *common]
     return members
 
 

@@ -18,8 +18,9 @@ from typing import Generic, Protocol, TypeVar
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.failure_detection import CALM_INTERVAL, EpochWatch, Observation
+from sglang_kevlar.core.failure_detection import CALM_INTERVAL, EpochWatch
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
+from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 #: seconds that pass between the end of a process's first thread, which a frontend may see, and the end of the process

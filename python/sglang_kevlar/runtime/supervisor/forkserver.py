@@ -43,7 +43,7 @@ OMP_ENV = "SGLANG_KEVLAR_OMP_NUM_THREADS"
 ARROW = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 TORCH = {"OMP_NUM_THREADS": "1"}
 #: modules whose ``main`` a member may run, and their names for the check of SGLang
-MEMBERS = ("sglang_kevlar.worker.rank", "sglang_kevlar.worker.detokenizer")
+MEMBERS = ("sglang_kevlar.entrypoints.rank", "sglang_kevlar.entrypoints.detokenizer")
 ROLES: tuple[Literal["rank", "detokenizer"], ...] = ("rank", "detokenizer")
 
 

@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.runtime.supervisor.main``: the parent process of one worker group.
+"""The parent process of one worker group.
 
 It starts the group's ranks and detokenizer. When one of them ends, it ends the epoch for all, and starts the next one.
 To start fast, it forks a process that has imported SGLang already (`runtime.supervisor.forkserver`). It reports the
@@ -9,11 +9,6 @@ thread, because the kernel kills children when the thread that started them ends
 """
 
 from __future__ import annotations
-
-from sglang_kevlar.runtime.processes.process import die_with_parent
-
-if __name__ == "__main__":
-    die_with_parent()
 
 import argparse
 import os
@@ -41,7 +36,14 @@ from sglang_kevlar.core.group_messages import (
     ProcessRef,
 )
 from sglang_kevlar.kv.replication.copier_processes import Copiers
-from sglang_kevlar.runtime.processes.process import DUMP_STACKS, adopt_orphans, forget, identify, reap_adopted, record
+from sglang_kevlar.runtime.processes.process import (
+    DUMP_STACKS,
+    adopt_orphans,
+    forget,
+    identify,
+    reap_adopted,
+    record,
+)
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
@@ -477,7 +479,3 @@ def main() -> int:
         status=status,
         **how,
     ).run()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.cluster.keys import ClusterKey
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.lookup import Lookup
 from sglang_kevlar.cluster.protocol import (
@@ -28,6 +27,7 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined, NotJoined
+from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 
 if TYPE_CHECKING:

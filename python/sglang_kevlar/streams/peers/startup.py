@@ -8,12 +8,12 @@ import secrets
 import ssl
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.cluster import hosts, keys, sockets
+from sglang_kevlar.cluster import hosts, sockets
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import Configuration, Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK
-from sglang_kevlar.config import address_flags
+from sglang_kevlar.config import address_flags, keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import UNIX
 from sglang_kevlar.streams.peers.links import PeerLinks

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from aiohttp import ClientResponse
 from starlette.types import Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import RefusedError
+from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.streams.peers.directory import (
     Adopt,

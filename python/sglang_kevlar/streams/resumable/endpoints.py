@@ -9,8 +9,9 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import RefusedError, outcome_of
+from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable.middleware import TRIES, attachable, index_behind, principal_of, rest_of
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Run

@@ -8,7 +8,7 @@ from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.batches import UnknownShapeError, cut
-from sglang_kevlar.core.response_sink import BatchOutput
+from sglang_kevlar.server.response_sink import BatchOutput
 from sglang_kevlar.streams.resumable.progress import Progress
 
 

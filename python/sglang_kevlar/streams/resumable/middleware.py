@@ -20,7 +20,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import RefusedError
+from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.retention import NO_ROOM, REQUEST_OVERHEAD, Gone, NoCapacityError, RidTakenError

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import OFFSET_KEY, SCOPE_KEY, Failure, RequestOutcome
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.midstream_errors import StartedResponse
+from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage

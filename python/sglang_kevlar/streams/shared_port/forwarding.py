@@ -17,7 +17,7 @@ from sglang.srt.utils.auth import AuthLevel
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.outcome import Failure, RefusedError
+from sglang_kevlar.core.failure import Failure, RefusedError
 from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.endpoints import FRONTEND_READY, HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal

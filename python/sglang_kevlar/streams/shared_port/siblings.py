@@ -207,13 +207,13 @@ class SiblingFrontends:
 
     async def judge(self, group: int, epoch: int) -> None:
         """If this frontend has the only request that may have ended the group, note that."""
-        _, blamed = self._manager.failover.requests.journal.blamed.get(group, (epoch, []))
+        _, blamed = self._manager.failover.journal.blamed.get(group, (epoch, []))
         if len(blamed) == 1 and not any((await self.tell("suspects", group, epoch)).values()):
-            blamed[0].alone = blamed[0].only_suspect = True
+            self._manager.failover.journal.confirm_only_suspect(blamed[0])
 
     async def suspects(self, group: int, epoch: int) -> int:
         """How many requests of this frontend may have ended the group."""
-        blamed = self._manager.failover.requests.journal.blamed
+        blamed = self._manager.failover.journal.blamed
         for _ in range(LOOKS):
             if (lost := blamed.get(group)) is not None and lost[0] >= epoch:
                 return len(lost[1]) if lost[0] == epoch else 0

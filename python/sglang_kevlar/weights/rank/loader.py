@@ -25,8 +25,9 @@ from sglang.srt.model_loader import loader as upstream
 from sglang.srt.runtime_context import get_exec, get_model
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
-from sglang_kevlar.cluster import keys, lookup, query
+from sglang_kevlar.cluster import lookup, query
 from sglang_kevlar.cluster.protocol import AskWeightsMessage, BadFrameError, WeightsAtMessage, decode, to_group
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.persistent.startup import weight_files
@@ -65,7 +66,7 @@ class StartWeights:
         self._plan, self._paths, self._rank, self._files_first = plan, paths, rank, files_first
         try:
             self._key = keys.load(plan.kevlar.cluster_key_file)
-        except keys.KeyProblem:
+        except keys.ClusterKeyError:
             self._key = None  # then other hosts cannot be reached
         self._network = Network(self._key)
         #: whether other ranks with this number may start on this host, and on others
@@ -257,7 +258,7 @@ class StartWeights:
         try:
             for address in _addresses(frontends):
                 message = AskWeightsMessage(session=query.session(), rank=self._rank)
-                with suppress(query.NoReplyError, keys.KeyProblem, BadFrameError, ValueError):
+                with suppress(query.NoReplyError, keys.ClusterKeyError, BadFrameError, ValueError):
                     answer = decode(to_group, query.ask(context, address, self._key, message))
                     if isinstance(answer, WeightsAtMessage):
                         return {endpoint: group for group, endpoint in answer.endpoints.items() if endpoint}

@@ -19,7 +19,7 @@ import msgspec
 from sglang.srt.constants import GPU_MEMORY_TYPE_WEIGHTS
 from sglang.srt.runtime_context import get_exec, get_model
 
-from sglang_kevlar.cluster import keys
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import WeightsName
@@ -133,7 +133,7 @@ class RankWeights:
             self._source = WeightSource(lambda: memory, socket, endpoint, request.ticket)
             self._source.start()
             statement = RankStatement(request.ticket, endpoint=endpoint)
-        except (TransferError, TransportError, NotCopyableError, keys.KeyProblem) as error:
+        except (TransferError, TransportError, NotCopyableError, keys.ClusterKeyError) as error:
             busy = isinstance(error, TransferError) and error.busy
             statement = RankStatement(request.ticket, reason=str(error), busy=busy)
         self._state(statement)
@@ -158,7 +158,7 @@ class RankWeights:
             network = self._network_of_rank()
             target = WeightTarget(self._memory(), network, endpoint, request.ticket, request.timeout)
             self._fetching = _Fetch(target, request.ticket)
-        except (TransferError, NotCopyableError, keys.KeyProblem) as error:
+        except (TransferError, NotCopyableError, keys.ClusterKeyError) as error:
             self._state(RankStatement(request.ticket, reason=str(error)))
 
     def turn(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:

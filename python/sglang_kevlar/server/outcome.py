@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.observability.metrics import FailureKind
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.streams.resumable.progress import Progress
 
 if TYPE_CHECKING:
@@ -20,25 +20,6 @@ SCOPE_KEY = "kevlar"
 
 #: Key in the ASGI messages of a kept request's stream. The value is `Progress.offset` at the time of the message.
 OFFSET_KEY = "kevlar.offset"
-
-
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """Why a request failed. The message goes to the client. It names the request and the reason, never the content."""
-
-    status: int
-    message: str
-    kind: FailureKind
-    #: seconds for the Retry-After header, or None when the request would fail again
-    retry_after: int | None = None
-
-
-class RefusedError(Exception):
-    """A request is refused. ``failure`` goes to the client."""
-
-    def __init__(self, status: int, message: str, retry_after: int | None = None) -> None:
-        super().__init__(message)
-        self.failure = Failure(status, message, "queue_full" if retry_after else "invalid", retry_after)
 
 
 @dataclass(slots=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
+from sglang.srt.managers.io_struct import BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
 
-from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import Clients
 from sglang_kevlar.observability.events import Redirect
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 BatchOutput: TypeAlias = BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput
 
 
-class ResponseSink(Protocol):
+class ResponseSink(Clients, Protocol):
     """What `core.failover` tells the clients' side.
 
     `KevlarTokenizerManager` implements it, and tests have fakes.
@@ -23,9 +23,6 @@ class ResponseSink(Protocol):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """Give clients a batch of outputs. The batch has the clients' request ids, not those of attempts."""
-
-    def finish_aborted(self, abort: AbortReq) -> None:
-        """Tell a client that its request was aborted, or refused with the reason in ``abort``."""
 
     def delivered_text(self, rid: str) -> str:
         """All text that a request's client has so far."""
@@ -36,17 +33,5 @@ class ResponseSink(Protocol):
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         """Take a group's answer to a control request."""
 
-    async def prepare_group(self, channel: Channel) -> str | None:
-        """Give a new group the weights and adapters of the others, and note the name of its weights in the channel.
-
-        Returns None, or the reason why the group must not serve.
-        """
-
     def redirect_through(self, rid: str, redirect: Redirect) -> None:
         """To be called when a request that was moved has got its first token from its new group."""
-
-    def group_lost(self, group: int, epoch: int) -> None:
-        """To be called when a group is lost, so that nobody waits for its answers any longer."""
-
-    async def discard_kv(self) -> str | None:
-        """Discard all cached KV, in every group and shadow, while requests run. Returns why that failed, or None."""

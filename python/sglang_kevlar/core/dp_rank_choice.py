@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.routing import much_busier
+from sglang_kevlar.core.settings import FailoverSettings
 
 
 class DpRankLoad(NamedTuple):
@@ -21,8 +22,8 @@ class DpRankChoice:
     """The least busy part gets a request, or the one that has computed its beginning. What parts have said is older
     than what was given to them since, so that counts too."""
 
-    def __init__(self, parts: int, args: KevlarArgs | None = None) -> None:
-        self._args = args or KevlarArgs()
+    def __init__(self, parts: int, args: FailoverSettings) -> None:
+        self._args = args
         self._parts = range(parts)
         #: what each part has probably cached
         self.prompts = [PrefixIndex() for _ in self._parts]
@@ -53,8 +54,3 @@ class DpRankChoice:
         best = max(self._parts, key=lambda part: (matched[part], part == least))
         is_busy = much_busier(self._load[best].requests, self._load[least].requests, self._args)
         return least if is_busy else best
-
-
-def much_busier(busy: int, idle: int, args: KevlarArgs) -> bool:
-    """Whether one place has so many more requests than another one that cached prompts do not count."""
-    return busy - idle > args.balance_abs_threshold and busy > args.balance_rel_threshold * idle

@@ -10,6 +10,7 @@ Times are nanoseconds of CLOCK_MONOTONIC, which all processes of a host share, a
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from enum import IntEnum
 
 import msgspec
@@ -55,3 +56,26 @@ def unpack(data: bytes) -> tuple[int, Heartbeat] | None:
     if magic != MAGIC or phase not in Phase._value2member_map_:
         return None
     return sequence, Heartbeat(Phase(phase), tokens, start, beat, steps)
+
+
+class CpuTime(msgspec.Struct, frozen=True):
+    """Seconds in which a process used a CPU, and in which its threads were ready but had none; since its start."""
+
+    run: float
+    wait: float
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """One look at all processes of an epoch."""
+
+    beats: Mapping[str, Heartbeat]
+    #: names of stopped processes (/proc state T)
+    stopped: frozenset[str] = frozenset()
+    #: new samples, for processes that have been in one phase for long
+    cpu: Mapping[str, CpuTime] = {}
+    #: names of processes that a debugger has stopped (/proc state t)
+    traced: frozenset[str] = frozenset()
+    #: for stopped processes, a number that stays the same until the process runs again
+    runs: Mapping[str, int] = {}
+    #: whether a process of the launch runs a compiler; only known once a phase `nears_deadline`
+    compiling: bool = False

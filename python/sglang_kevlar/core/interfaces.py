@@ -1,0 +1,128 @@
+"""What the core calls in the frontend: the clients' side, observability, and the hooks of features.
+
+Every method is called on the event loop's thread. None is called for a token on the fast path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal, Protocol
+
+from sglang_kevlar.core.finish_reasons import Reason
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.membership import GroupReady
+
+DiscardOutcome = Literal["done", "failed"]
+
+
+class RequestHooks:
+    """A feature's part in the life of requests and groups. The hooks are listed in the order of a request's life."""
+
+    def place(self, request: InFlight) -> bool:
+        """A request was submitted. Returns True if this hook dispatches the request itself, now or later."""
+        return False
+
+    def needs_exact_group(self, request: InFlight) -> bool:
+        """Placement hint: whether some kinds of group could not resume this request exactly (`KnownGroup.exact`)."""
+        return False
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        """``message`` is about to be sent to a group. It is this attempt's own copy, and may be changed."""
+
+    def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
+        """These rows of an output batch are in the journal, and are about to be delivered."""
+
+    def on_first_output(self, request: InFlight) -> None:
+        """The current attempt has delivered its first output."""
+
+    def on_message(self, channel: Channel, message: object) -> bool:
+        """A group has sent a message that is no output. Returns True if the message was this hook's."""
+        return False
+
+    def replica_holder(self, group: int) -> int | None:
+        """Placement hint: the group that has a replica of this group's KV, and so should get its requests."""
+        return None
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        """A group is ready. It serves a little later, when it is up to date."""
+
+    def on_groups_changed(self) -> None:
+        """The serving groups or their weights may have changed, or a flush has begun or ended."""
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        """An epoch is fenced. Its requests migrate after this call."""
+
+    async def poll(self) -> None:
+        """Called after each event, and at least every `failover.POLL_INTERVAL_S`, without the failover lock."""
+
+
+class Abort(Protocol):
+    """The engine's message that ends a request, or all whose ids begin with ``rid``."""
+
+    rid: str | None
+    abort_all: bool
+    finished_reason: Reason
+    abort_message: str | None
+
+
+class MakeAbort(Protocol):
+    def __call__(
+        self,
+        *,
+        rid: str | None = None,
+        abort_all: bool = False,
+        finished_reason: Reason = None,
+        abort_message: str | None = None,
+    ) -> Abort: ...
+
+
+class Clients(Protocol):
+    """The side of the frontend that faces clients."""
+
+    def finish_aborted(self, abort: Any) -> None:
+        """Tell a client that its request was aborted, or refused with the reason in the `Abort`."""
+
+    async def prepare_group(self, channel: Channel) -> str | None:
+        """Give a new group the weights and adapters of the others, and note the weights' name in its lifecycle.
+
+        Returns None, or the reason why the group must not serve.
+        """
+
+    def group_lost(self, group: int, epoch: int) -> None:
+        """Stop waiting for replies from this epoch."""
+
+    async def discard_kv(self) -> str | None:
+        """Discard all cached KV, in every group and shadow, while requests run. Returns why that failed, or None."""
+
+
+class RequestEvents(Protocol):
+    """Records failovers for the log, the status and the metrics (`observability.events.FailoverEvents`)."""
+
+    def failover(
+        self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]
+    ) -> None: ...
+
+    def held(self, rid: str) -> None: ...
+
+    def dispatched(self, rid: str) -> None: ...
+
+    def redirected(self, rid: str, *, group: int, epoch: int, delivered_tokens: int) -> None: ...
+
+    def refused(self, rid: str, kind: str, reason: str) -> None: ...
+
+    def gone(self, rid: str) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class GroupMetrics(Protocol):
+    """The metrics that the core updates (`observability.metrics`)."""
+
+    def group(self, group: int, *, ready: bool, epoch: int) -> None: ...
+
+    def formed(self, group: int, how: str, seconds: float) -> None: ...
+
+    def left(self, group: int) -> None: ...
+
+    def kv_discard(self, outcome: DiscardOutcome) -> None: ...

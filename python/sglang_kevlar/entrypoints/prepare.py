@@ -1,0 +1,22 @@
+"""The process that checks the flags and writes the launch plan."""
+
+from __future__ import annotations
+
+import gc
+import sys
+
+from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
+
+if __name__ == "__main__":
+    die_with_parent()  # before the other imports, which take a while
+
+from sglang_kevlar.runtime.launcher.prepare import main as run
+
+
+def main() -> None:
+    gc.disable()  # this process exits when everything is decided, so a collection would be wasted
+    end_process(run(sys.argv[1:]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""Assigns prefill and decode roles to the serving groups, as far as KV can get from the former to the latter."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+
+from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.core.group_messages import COPIES_KV, KV_ADDRESS, KV_SOURCE
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.routing import PdRole
+from sglang_kevlar.kv.disaggregation.roles import roles_of, without_unreached
+from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvPath, kv_path
+from sglang_kevlar.server.failover import SglangFailover
+
+logger = logging.getLogger(__name__)
+
+
+class PdRoles(RequestHooks):
+    """Comes after the hook of KV replication, because a path for KV may be a shadow."""
+
+    def __init__(self, failover: SglangFailover) -> None:
+        args = failover.plan.kevlar
+        self._worker_groups = failover.worker_groups
+        self._groups = failover.groups
+        #: the configured roles; that of a remote group is known once the group has been ready
+        self._roles: dict[int, PdRole] = {
+            group: "prefill" if group < args.prefill_groups else "decode"
+            for group in range(args.worker_groups - args.standby_groups)
+        }
+        #: how each connected group can send and receive KV
+        self.ends: dict[int, KvEnd] = {}
+        #: False after transfers have failed, until another group joins
+        self._kv_arrives = True
+        self._has_warned = False
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether any group is a prefill group."""
+        return "prefill" in self._roles.values()
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        self.ends[channel.group] = _kv_end(channel, ready.init_info)
+        self._kv_arrives = True
+        if channel.remote and not channel.place.standby:
+            self._roles[channel.group] = "prefill" if channel.place.for_prompts else "decode"
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        del self.ends[group]
+
+    def on_groups_changed(self) -> None:
+        router, ids = self._groups.router, self._worker_groups.ids()
+        serving = router.groups.keys()
+        known = {group: role for group, role in self._roles.items() if group in ids}
+        active = {group: role for group, role in known.items() if group in serving}
+        roles = roles_of(active, serving - active.keys(), Counter(known.values())) if self._kv_arrives else {}
+        router.roles = without_unreached(roles, lambda source, target: self.kv_path(source, target) is not None)
+        if len({*roles.values()}) == 2 and not router.roles and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "--prefill-groups has no effect: all groups do both prefill and decode, because they cannot copy KV "
+                "from each other here; the log of the ranks says why"
+            )
+
+    def kv_path(self, source: int, target: int) -> KvPath | None:
+        """How KV gets from one connected group to another."""
+        # Only the frontend that assigns the shadows knows for certain where they are.
+        has_shadow = self._groups.channels[source].tells_plans() and self._groups.replica_holder(source) == target
+        return kv_path(self.ends[source], self.ends[target], has_shadow)
+
+    def disable(self, why: str) -> None:
+        """Let all groups do both prefill and decode until another group joins."""
+        logger.warning("--prefill-groups has no effect until a group starts again: %s", why)
+        self._kv_arrives = False
+        self.on_groups_changed()
+
+
+def _kv_end(channel: Channel, info: Mapping[str, object]) -> KvEnd:
+    """``info``: what the group's first rank reported when it became ready."""
+    transfers, address = KV_SOURCE in info, str(info.get(KV_ADDRESS) or "")
+    return KvEnd(
+        launch=channel.place.name if channel.remote else "",
+        version=channel.place.version,
+        reads_memory=not transfers and not channel.remote and bool(info.get(COPIES_KV)),
+        source=str(info.get(KV_SOURCE) or ""),
+        takes=transfers and not info[KV_SOURCE],
+        reached_from="nowhere" if not address else "host" if is_loopback(address) else "network",
+    )

@@ -1,0 +1,86 @@
+"""Tells each worker group which other group keeps its shadow."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.kv.messages import ShadowPlanReq
+from sglang_kevlar.kv.replication.partners import partners
+from sglang_kevlar.kv.replication.protocol import ShadowTarget
+
+
+class ShadowPlans:
+    """Works out which group keeps the shadow of which other, as messages to the groups. Only changed plans are sent.
+
+    A plan names the group's target and its weights completely, and does not build on earlier plans.
+    """
+
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._ranks = plan.tp_size * plan.pp_size
+        self._through_files = plan.kevlar.shadow_transport != "tcp"
+        self._paths = paths
+        self._told: dict[tuple[int, int], ShadowPlanReq] = {}
+        #: From the last plan: each group, and the group that keeps its shadow.
+        self.targets: dict[int, int] = {}
+        #: whether the groups are being flushed
+        self.flushing = False
+
+    def news(self, channels: Iterable[Channel], draining: Collection[int]) -> list[tuple[Channel, ShadowPlanReq]]:
+        """The plans that have changed, with the channels to send them to.
+
+        ``channels`` are those of up-to-date groups.
+        """
+        up = {channel.group: channel for channel in channels}
+        # KV can only be used with the same weights and the same version of this software, so groups that differ in
+        # either are not partners. `partners` compares the field `version`, into which both are put here.
+        names = {
+            group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
+        }
+        places = {group: replace(channel.place, version=names[group]) for group, channel in up.items()}
+        self.targets = partners(places, draining, self.targets)
+        wanted: dict[tuple[int, int], ShadowPlanReq] = {}
+        news = []
+        for group, channel in up.items():
+            if not channel.tells_plans():
+                continue  # another frontend sends plans to this group
+            target = up.get(self.targets.get(group, -1))
+            named = names[group] if channel.lifecycle.weights else ""
+            keeper = target and self._target(channel, target)
+            plan = ShadowPlanReq(content=named, target=keeper, flushing=self.flushing)
+            wanted[channel.group, channel.epoch] = plan
+            before = self._told.get((channel.group, channel.epoch))
+            if before is None or (before.content, before.target, before.flushing) != (named, keeper, self.flushing):
+                news.append((channel, plan))
+        self._told = wanted
+        return news
+
+    def _target(self, source: Channel, target: Channel) -> ShadowTarget:
+        endpoints = list(target.place.endpoints)
+        same_launch = source.place.local and target.place.local
+        if self._through_files and same_launch:
+            shadow = [f"shadow{rank}" for rank in range(self._ranks)]
+            endpoints = [self._paths.channel(target.group, target.epoch, name) for name in shadow]
+        return ShadowTarget(target.place.name, target.epoch, endpoints, same_launch)
+
+
+class ReplicationHooks(RequestHooks):
+    """Sends the plans, and steers the requests of a lost group to the group that keeps its shadow."""
+
+    def __init__(self, groups: ConnectedGroups, plan: LaunchPlan, paths: Paths) -> None:
+        self._groups = groups
+        self._plans = ShadowPlans(plan, paths)
+
+    def replica_holder(self, group: int) -> int | None:
+        return self._plans.targets.get(group)
+
+    def on_groups_changed(self) -> None:
+        channels = [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]
+        draining = {channel.group for channel in channels if channel.lifecycle.is_emptied}
+        self._plans.flushing = self._groups.flushing
+        for channel, plan in self._plans.news(channels, draining):
+            self._groups.send(channel, plan)

@@ -1,0 +1,174 @@
+"""SGLang's side of a request in flight: the message for each attempt, and the text that the client has got."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import secrets
+from array import array
+from collections.abc import Hashable
+from hashlib import blake2b
+from typing import Any, Protocol, TypeAlias
+
+from sglang.srt.managers import io_struct
+from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
+
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.journal import Attempt, Entry
+from sglang_kevlar.core.prefix_index import block_hashes
+from sglang_kevlar.server import media
+from sglang_kevlar.server.fast_path import FastPathWriter
+from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.worker.messages import as_resumed
+
+TokenizedRequest: TypeAlias = TokenizedGenerateReqInput | TokenizedEmbeddingReqInput
+
+
+class TextMismatchError(Exception):
+    """The new group of a moved request decoded the earlier tokens to another text. So the text cannot go on exactly."""
+
+
+def _has_stop_texts(message: TokenizedRequest) -> bool:
+    params = message.sampling_params
+    return bool(params.stop_strs or params.stop_regex_strs)
+
+
+class MetaInfoSource(Protocol):
+    def add_to(self, meta_info: dict[str, Any]) -> None:
+        """Complete the ``meta_info`` of an output."""
+
+
+class SglangRequest(InFlight):
+    """A tokenized request of SGLang, and the text that its client has got."""
+
+    outcome: RequestOutcome | None
+
+    def __init__(
+        self, entry: Entry, message: TokenizedRequest, outcome: RequestOutcome | None, journal_interval: int
+    ) -> None:
+        super().__init__(entry, outcome)
+        #: the client's stream, if its tokens may bypass SGLang's endpoint
+        self.fast_path = None if outcome is None else outcome.direct
+        #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output
+        self.writer: FastPathWriter | None = None
+        #: when the current group scheduled the request (monotonic time)
+        self.begun_at = 0.0
+        self.holds_back = _has_stop_texts(message)
+        #: how many tokens the current group recomputed
+        self.recomputed_now = 0
+        #: fields of ``meta_info`` that only the group knows
+        self.worker_meta: MetaInfoSource | None = None
+        #: what `for_attempt` copies
+        self.message = _journalled(message, journal_interval, entry.not_continuable is None)
+        self._blocks: array[int] | None = None
+        #: files with features that were made for the attempt, and are deleted with this list
+        self._features: list[media.SharedFile] = []
+        #: The text that the new group has sent again so far. None when that group has come to new text.
+        self._replayed: str | None = None
+
+    @property
+    def blocks(self) -> array[int]:
+        """Hashes of the prompt's blocks, for the router. They are kept, since hashing takes longer than sending."""
+        if self._blocks is None:
+            message = self.message
+            # Prompts that differ in one of these share no KV, even if their tokens are the same.
+            parts = [message.lora_id, None, None]
+            if isinstance(message, TokenizedGenerateReqInput):
+                parts[1:] = message.extra_key, message.cache_salt
+            namespace = "\0".join(part or "" for part in parts)
+            tokens = message.input_ids or array("q")
+            if message.mm_inputs is not None:
+                tokens = media.with_identities(tokens, message.mm_inputs)
+            self._blocks = block_hashes(tokens, namespace)
+        return self._blocks
+
+    @property
+    def adapter(self) -> str | None:
+        """The ``lora_id`` of the LoRA adapter with which it runs."""
+        adapter: str | None = self.message.lora_id
+        return adapter
+
+    @property
+    def fingerprint(self) -> frozenset[Hashable]:
+        """Its call and its prompt. Requests that have one of them in common may fail for the same reason."""
+        prompt = hash((self.message.input_ids or array("q")).tobytes())
+        return frozenset((prompt,) if self.call is None else (prompt, self.call))
+
+    @property
+    def replaying(self) -> bool:
+        """Whether the new group is still sending text that the client has already."""
+        return self._replayed is not None
+
+    def for_attempt(self, attempt: Attempt, other_host: bool = False) -> TokenizedRequest:
+        """A copy of the message for this attempt. The original stays unchanged for later attempts."""
+        resume = self.entry.resume_state()
+        self._replayed = "" if resume is not None else None
+        self.writer = None
+        self.recomputed_now = 0
+        message = copy.copy(self.message)
+        message.rid = attempt.wire_rid
+        if message.mm_inputs is not None:
+            message.mm_inputs, self._features = media.for_attempt(message.mm_inputs, by_value=other_host)
+        return message if resume is None else as_resumed(message, resume)
+
+    def digest(self) -> bytes:
+        return digest_of(self.message)
+
+    def close(self) -> None:
+        if self.fast_path is not None:
+            self.fast_path.close()
+
+    def avoid_cached_kv(self) -> None:
+        """Let later attempts find no KV but their own, in any radix tree, pool or shadow."""
+        self.message.cache_salt = f"kevlar-retry-{secrets.token_hex(16)}"
+        self._blocks = None
+
+    def new_text(self, text: str, delivered: str) -> str:
+        """The part of ``text`` that the client does not have yet. ``delivered`` is the text that the client has.
+
+        The detokenizer of the new group decodes a resumed request from its first token on, so it sends the earlier text
+        again, in one or several parts. Raises TextMismatchError if that text differs from ``delivered``.
+        """
+        if self._replayed is None:
+            return text
+        self._replayed += text
+        if len(self._replayed) < len(delivered):
+            if not delivered.startswith(self._replayed):
+                raise TextMismatchError
+            return ""
+        if not self._replayed.startswith(delivered):
+            raise TextMismatchError
+        rest = self._replayed[len(delivered) :]
+        self._replayed = None
+        return rest
+
+
+def _journalled(message: TokenizedRequest, interval: int, continuable: bool) -> TokenizedRequest:
+    """Turn a request whose client does not stream into a stream, so that the journal gets its tokens as they are made.
+
+    Upstream reports a request without a stream every 50 tokens only, and includes text that may later turn out to be
+    part of a stop string. In a stream it holds such text back, so the journal gets only text that stays.
+
+    A request that cannot be continued elsewhere stays as it is, and reports nothing before its end (`worker.rank` turns
+    upstream's interval off). If its group is lost, its client has seen nothing, and the request simply runs again.
+    """
+    message = copy.copy(message)
+    if isinstance(message, TokenizedGenerateReqInput) and not message.stream and continuable:
+        message.stream = True
+        message.sampling_params = copy.copy(message.sampling_params)
+        message.sampling_params.stream_interval = interval
+    return message
+
+
+def digest_of(request: TokenizedRequest) -> bytes:
+    """A digest over all that makes a scheduler compute something else."""
+    same = copy.copy(request)
+    same.rid, same.http_worker_ipc, same.time_stats, same.mm_inputs = None, None, None, None
+    try:
+        encoded = io_struct.msgpack_encode(same)
+    except (TypeError, ValueError, OverflowError, RecursionError):  # only a pickle holds numbers of any size
+        encoded = pickle.dumps(same)
+    digest = blake2b(encoded, digest_size=16)
+    if request.mm_inputs is not None:  # its features cannot be encoded here, and have identities
+        digest.update(repr([item.pad_values for item in request.mm_inputs.mm_items]).encode())
+    return digest.digest()

@@ -1,0 +1,208 @@
+"""Writes each output of a worker group into the journal, and then delivers it to the client.
+
+An output counts only if the journal knows its attempt, so outputs of a fenced attempt never reach a client.
+"""
+
+from __future__ import annotations
+
+import time
+from array import array
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from sglang.srt.constants import HEALTH_CHECK_RID_PREFIX
+from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
+
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.failure import Failure, FailureKind
+from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.retry import Retries
+from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.observability.events import FailoverEvents
+from sglang_kevlar.observability.latency import RollingLatency
+from sglang_kevlar.observability.stall_reports import StallReports
+from sglang_kevlar.observability.stalls import STALL_MIN_S
+from sglang_kevlar.server.fast_path import FastPathWriter
+from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
+from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
+from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.messages import StartedReqOutput
+
+#: SGLang silently skips rows with such an id. Rows get it if they are fenced, retried, refused, or already written by
+#: the fast path.
+SKIPPED_RID = f"{HEALTH_CHECK_RID_PREFIX}_SKIPPED"
+
+
+class OutputProcessor:
+    """All methods are called with the failover lock held."""
+
+    def __init__(
+        self,
+        clients: ResponseSink,
+        dispatcher: Dispatcher[SglangRequest],
+        retries: Retries,
+        router: RequestRouter,
+        events: FailoverEvents,
+        hooks: Sequence[RequestHooks],
+    ) -> None:
+        self._clients = clients
+        self._dispatcher = dispatcher
+        self._journal = dispatcher.journal
+        self._retries = retries
+        self._events = events
+        self._hooks = hooks
+        self.latency = RollingLatency()
+        self.stalls = StallReports(self.latency, router)
+
+    async def handle(self, channel: Channel, message: Any) -> None:
+        """Handle one message of a group."""
+        channel.received += 1
+        if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
+            await self._deliver(channel, message)
+        elif isinstance(message, AbortReq):
+            if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
+                self._on_aborted(channel, request, message)
+        elif isinstance(message, StartedReqOutput):
+            if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
+                request.recomputed_now, request.begun_at = message.recomputed_tokens, time.monotonic()
+                self._journal.mark_started(request.entry, 0 if request.is_handed_off else message.recomputed_tokens)
+        elif not any(hook.on_message(channel, message) for hook in self._hooks):
+            self._clients.control_reply(channel.group, channel.epoch, message)
+
+    async def _deliver(self, channel: Channel, batch: BatchOutput) -> None:
+        """Journal a batch, and deliver the rows that count. One request's exception does not affect the others."""
+        #: the rows that go through SGLang's endpoints
+        rows: dict[int, SglangRequest] = {}
+        begun: list[SglangRequest] = []
+        #: ends the requests that failed, after the others have their outputs
+        failures: list[Callable[[], None]] = []
+        now, written = time.monotonic(), 0
+        only_text = isinstance(batch, BatchStrOutput) and not batch.spec_correct_drafts_histogram
+        accept, in_flight = self._journal.accept, self._dispatcher.in_flight
+        for i, wire_rid in enumerate(batch.rids):
+            batch.rids[i] = SKIPPED_RID
+            if (entry := accept(wire_rid, channel.group, channel.epoch)) is None:
+                continue
+            request = in_flight[entry.rid]
+            try:
+                since, reason, writer = request.waits_since, batch.finished_reasons[i], request.writer
+                if since is not None and now - since > STALL_MIN_S and entry.had_token:
+                    new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
+                    self.stalls.detector.went_on(channel.lifecycle, entry.rid, since, now, new, retracted)
+                if (
+                    writer is not None
+                    and only_text
+                    and reason is None
+                    and writer.write(batch.output_strs[i], outputs_api.tokens(batch, i), len(entry.delivered), now)
+                ):
+                    written += 1
+                elif is_refused_resume(entry, reason):
+                    failures.append(partial(self._refuse, request, reason, "not_continuable"))
+                elif not self._is_retried(request, batch, i):
+                    if not entry.had_token:
+                        begun.append(request)
+                        channel.lifecycle.has_delivered |= not request.is_probe
+                    self._take_row(request, batch, i, now)
+                    batch.rids[i], rows[i] = entry.rid, request
+            except TextMismatchError:
+                failures.append(partial(self._refuse_mismatch, request))
+            except Exception as error:
+                failures.append(partial(self._dispatcher.fail, entry.rid, error))
+        if written < len(batch.rids):
+            for hook in self._hooks:
+                hook.on_outputs(batch, rows)
+            await self._clients.deliver(batch)
+        for request in rows.values():
+            if request.ended:
+                self._dispatcher.close(request.entry)
+        for end in failures:
+            end()
+        for request in begun:
+            for hook in self._hooks:
+                hook.on_first_output(request)
+
+    def _is_retried(self, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
+        reason = batch.finished_reasons[i]
+        if reason is None and request.retry is None:
+            return False
+        tokens = array("q", () if isinstance(batch, BatchEmbeddingOutput) else outputs_api.tokens(batch, i))
+        return self._retries.intercept(request, tokens, reason)
+
+    def _take_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
+        """Prepare row ``i`` for SGLang's endpoint, and open the fast path for the rows after it."""
+        stream = request.fast_path
+        if stream is not None:
+            stream.close()
+        if not isinstance(batch, BatchEmbeddingOutput):
+            self._journal_row(request, batch, i, now)
+        # Until a retry has shown the cause of the failure, its outputs have to pass `Retries`.
+        is_watched = request.replaying or (request.retry is not None and not request.retry.settled)
+        if stream is not None and request.writer is None and not is_watched:
+            request.writer = FastPathWriter(self._journal, request, stream, self.latency, self._clients.count_tokens)
+        if batch.finished_reasons[i] is not None:
+            request.ended = True
+
+    def _journal_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
+        """Raises TextMismatchError, see `SglangRequest.new_text`."""
+        entry, tokens = request.entry, outputs_api.tokens(batch, i)
+        if isinstance(batch, BatchStrOutput) and request.replaying:
+            batch.output_strs[i] = request.new_text(batch.output_strs[i], self._clients.delivered_text(entry.rid))
+        is_first, cached = not entry.delivered, entry.cached_tokens
+        if is_first:
+            cached = outputs_api.cached_tokens(batch, i, cached)
+        else:  # usage stays as the first group reported it: the client does not pay for what is recomputed
+            outputs_api.set_cached_tokens(batch, i, cached)
+        if is_first and entry.ever_started and len(tokens):
+            # The new group took the request for a new one, and so did not report what it recomputed.
+            request.recomputed_now = entry.prompt_tokens - cached
+            self._journal.mark_started(entry, request.recomputed_now)
+        steps = len(tokens) if request.holds_back else 1
+        if request.waits_since is not None and len(tokens):
+            self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
+            request.waits_since = now
+        self._journal.deliver(entry, tokens)
+        drafts = batch.spec_correct_drafts_histogram
+        self._journal.note_reported(entry, cached, drafts[i] if drafts else None)
+        if request.outcome is not None and len(tokens):
+            request.outcome.first_token = True
+        if entry.redirects and len(tokens):
+            # If no group had started the request, no work was lost.
+            context = 0 if is_first and not entry.ever_started else entry.context_tokens - len(tokens)
+            # The first of several tokens was ready earlier, but its text could have become a stop string.
+            held_back_s = (now - request.begun_at) * (1 - 1 / steps)
+            recomputed = request.recomputed_now
+            if (redirect := self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s)) is not None:
+                self._clients.redirect_through(entry.rid, redirect)
+
+    def _on_aborted(self, channel: Channel, request: SglangRequest, abort: AbortReq) -> None:
+        entry, reason = request.entry, abort.finished_reason
+        if is_poison(reason):
+            channel.lifecycle.poison_found = True
+            message = str(reason["message"]).replace(abort.rid, entry.rid)
+            self._dispatcher.poison_cache.add(request, message, time.monotonic())
+            self._refuse(request, reason, "poison")
+        elif is_refused_resume(entry, reason):
+            self._refuse(request, reason, "not_continuable")
+        else:
+            if reason and "message" in reason:
+                reason["message"] = str(reason["message"]).replace(abort.rid, entry.rid)
+            abort.rid = entry.rid
+            self._clients.finish_aborted(abort)
+            self._dispatcher.close(entry)
+
+    def _refuse(self, request: SglangRequest, reason: Any, kind: FailureKind) -> None:
+        """End a request that, by its group's verdict, no group can compute."""
+        attempt = request.entry.attempt
+        assert attempt is not None
+        if request.retry is not None and kind == "not_continuable":
+            reason = request.retry.reason  # two groups have failed it, and the first said why
+        message = str(reason.get("message", "")).replace(attempt.wire_rid, request.entry.rid)
+        self._dispatcher.refuse(request, Failure(500, message, kind))
+
+    def _refuse_mismatch(self, request: SglangRequest) -> None:
+        self._dispatcher.abort_attempt(request)
+        why = "the group that resumed it decodes its earlier tokens to another text"
+        self._dispatcher.refuse(request, Failure(500, f"request {request.entry.rid}: {why}", "not_continuable"))
