@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
 from sglang_kevlar.config import address_flags, cli
+from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.plan import KevlarArgs, NodeArgs
 
 PROG = "python -m sglang_kevlar.launch_worker_group"

@@ -13,6 +13,11 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
+from sglang_kevlar.config.configuration import MAX_RANKS as MAX_RANKS
+from sglang_kevlar.config.configuration import MAX_TEXT as MAX_TEXT
+from sglang_kevlar.config.configuration import Configuration as Configuration
+from sglang_kevlar.config.configuration import Short as Short
+from sglang_kevlar.config.configuration import Text as Text
 from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
@@ -25,16 +30,12 @@ MAX_FRAME_BYTES = 64 << 20
 MAX_PAYLOAD_BYTES = MAX_FRAME_BYTES - (1 << 20)
 #: a payload that comes in several messages
 MAX_WHOLE_BYTES = 1 << 30
-MAX_TEXT = 4096
-MAX_RANKS = 1024
 
 _PLAIN = r"\A[A-Za-z0-9][A-Za-z0-9._-]*\Z"
 #: a name of a group, host or frontend, which also goes into logs, metrics and addresses
 Name = Annotated[str, Meta(min_length=1, max_length=64, pattern=_PLAIN)]
 #: the sender's instance and a number
 Session = Annotated[str, Meta(min_length=1, max_length=128, pattern=_PLAIN)]
-Text = Annotated[str, Meta(max_length=MAX_TEXT)]
-Short = Annotated[str, Meta(max_length=256)]
 Number = Annotated[int, Meta(ge=0)]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
 Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
@@ -53,40 +54,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     instance: Name
     #: the address at which a frontend serves HTTP to the other frontends; empty for groups
     url: Text = ""
-
-
-class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Two groups answer the same requests alike only if all of these fields are equal."""
-
-    version: Short
-    upstream: Short
-    model: Text
-    #: digest of the model's files, so that the path of the model does not matter
-    model_digest: Short
-    tp: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
-    pp: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
-    dtype: Short
-    quantization: Short | None = None
-    kv_cache_dtype: Short
-    page_size: Annotated[int, Meta(ge=1)]
-    context_length: Annotated[int, Meta(ge=1)]
-    #: further flags that change answers, by name
-    other: Annotated[dict[Short, Text], Meta(max_length=1024)] = {}
-
-    def differences(self, there: Configuration) -> list[str]:
-        """Name each field that differs, with both values. ``self`` is "here", the other one "there"."""
-        names = [name for name in self.__struct_fields__ if name != "other"]
-        mine = {name: getattr(self, name) for name in names} | self.other
-        theirs = {name: getattr(there, name) for name in names} | there.other
-        return [
-            f"{name}: {_shown(mine, name)} here, {_shown(theirs, name)} there"
-            for name in dict.fromkeys([*mine, *theirs])
-            if name not in mine or name not in theirs or mine[name] != theirs[name]
-        ]
-
-
-def _shown(values: dict[str, object], name: str) -> str:
-    return repr(values[name]) if name in values else "not set"
 
 
 class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
+from sglang_kevlar.config.addresses import MAX_FRONTENDS
 
 
 def address(text: str) -> tuple[str, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
+from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.plan import KevlarArgs
 
 

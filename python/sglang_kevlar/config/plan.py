@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from sglang_kevlar.cluster.protocol import Configuration
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.core.settings import Policy
 
 PROTOCOL_VERSION = 1

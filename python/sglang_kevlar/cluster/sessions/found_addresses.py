@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address
 
-#: how many frontends may share worker groups
-MAX_FRONTENDS = 16
+from sglang_kevlar.config.addresses import MAX_FRONTENDS as MAX_FRONTENDS
+
 #: seconds between two look-ups of a name
 LOOK_UP_INTERVAL = 5.0
 #: seconds for which an address is still dialled that no look-up finds any more
