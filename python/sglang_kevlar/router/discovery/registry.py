@@ -5,22 +5,47 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.core.group_lifecycle import REMOVED
-from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress
+from sglang_kevlar.router.external.table import ExternalWorker, ExternalWorkerTable, WorkerAddress
+
+if TYPE_CHECKING:
+    from sglang_kevlar.router.external.server_info import ServerFacts
 
 logger = logging.getLogger(__name__)
+
+
+class WorkerSource(Protocol):
+    """Monitors the workers of a registry. A protocol, because `external.source.ExternalWorkers` needs SGLang."""
+
+    @property
+    def table(self) -> ExternalWorkerTable: ...
+
+    def start(self) -> None:
+        """Start monitoring the workers in `table`."""
+
+    def close(self) -> None:
+        """Stop monitoring."""
+
+    def add(self, named: WorkerAddress, /) -> None:
+        """Add a worker to `table` and monitor it. Raises TooManyWorkersError."""
+
+    def forget(self, worker: ExternalWorker, /) -> None:
+        """Stop monitoring a worker and remove it from `table`."""
+
+    def facts(self, worker: ExternalWorker, /) -> ServerFacts:
+        """The settings and capabilities of a worker that has been ready at least once."""
 
 
 class WorkerRegistry:
     #: name of their model for clients, as far as it is known
     model = "unknown"
 
-    def __init__(self, plain: ExternalWorkers, file: str, key: str | None) -> None:
+    def __init__(self, plain: WorkerSource, file: str, key: str | None) -> None:
         """``file``: where the next frontend finds who serves. ``key``: what clients send, and servers get that came
         without a key of their own."""
         self.plain, self.key = plain, key

@@ -10,9 +10,9 @@ import asyncio
 import logging
 import secrets
 import uuid
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
@@ -22,9 +22,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.router.external.http import WorkerHttp, message_of
-
-if TYPE_CHECKING:
-    from sglang_kevlar.router.external.channel import ExternalWorkerChannel
+from sglang_kevlar.router.external.server_info import ServerFacts
 
 logger = logging.getLogger(__name__)
 
@@ -80,15 +78,30 @@ class Prompt(msgspec.Struct, frozen=True):
         return self.computing.result()
 
 
+class PdChannel(Protocol):
+    """What `PdPairs` needs from the channel to a prefill or decode worker (`channel.ExternalWorkerChannel`)."""
+
+    lifecycle: GroupLifecycle
+    server: ServerFacts
+    http: WorkerHttp
+
+    @property
+    def closed(self) -> bool: ...
+
+    def choose_rank(self, prompt: Sequence[int]) -> int | None: ...
+
+    async def compute(self, path: str, body: Mapping[str, Any]) -> Any: ...
+
+
 class PdPairs:
     def __init__(self, args: KevlarArgs, on_partner: Callable[[GroupLifecycle], None]) -> None:
         """``on_partner`` is told when a server has got KV of another one for the first time."""
         self._router = RequestRouter(args, for_prompts=True)
-        self._channels: dict[int, ExternalWorkerChannel] = {}
+        self._channels: dict[int, PdChannel] = {}
         self._on_partner = on_partner
         self._meetings: set[asyncio.Task[None]] = set()
 
-    def add(self, channel: ExternalWorkerChannel) -> None:
+    def add(self, channel: PdChannel) -> None:
         """A server is ready that does half of each request."""
         for group, gone in list(self._channels.items()):
             if gone.closed:
@@ -101,7 +114,7 @@ class PdPairs:
                 task = asyncio.get_running_loop().create_task(self._meet(*both))
                 self._meetings.add(task)
                 task.add_done_callback(self._meetings.discard)
-        self._channels[channel.group] = channel
+        self._channels[channel.lifecycle.group] = channel
         if channel.server.half == "prefill":
             self._router.add(channel.lifecycle, channel.server.capacity)
 
@@ -109,7 +122,7 @@ class PdPairs:
         for task in self._meetings:
             task.cancel()
 
-    async def _meet(self, prompts: ExternalWorkerChannel, answers: ExternalWorkerChannel) -> None:
+    async def _meet(self, prompts: PdChannel, answers: PdChannel) -> None:
         """Find out whether KV gets from one server to the other, before requests depend on it.
 
         A server that makes answers remembers where the others were. It may take SGLang minutes to notice that one of
@@ -170,7 +183,7 @@ class PdPairs:
         inside = True
 
         def ended(task: asyncio.Future[Any]) -> None:
-            self._router.finished(group, server.epoch, len(tokens))
+            self._router.finished(group, server.lifecycle.epoch, len(tokens))
             if (task.cancelled() or task.exception() is not None) and inside and waits():
                 limit.reschedule(0.0)
 
@@ -193,7 +206,7 @@ class PdPairs:
                 computing.cancel()
 
 
-def _meeting(prompts: ExternalWorkerChannel) -> dict[str, Any]:
+def _meeting(prompts: PdChannel) -> dict[str, Any]:
     host = urlsplit(prompts.http.url).hostname or ""
     return {
         "bootstrap_host": f"[{host}]" if ":" in host else host,
