@@ -106,7 +106,7 @@ def table(pairs: list[dict[str, Any]]) -> str:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: the one of scripts/make_smollm2.py)")
+    parser.add_argument("--model", type=Path, help="model directory (default: the one of tools/make_smollm2.py)")
     parser.add_argument("--pairs", type=int, default=12)
     parser.add_argument("--new-tokens", type=int, default=NEW_TOKENS)
     parser.add_argument("--port", type=int, default=30500)
@@ -117,7 +117,7 @@ def main() -> None:
     args = parse_args()
     exit_on_sigterm()
     if args.model is None:
-        script = [sys.executable, str(ROOT / "scripts/make_smollm2.py")]
+        script = [sys.executable, str(ROOT / "tools/make_smollm2.py")]
         args.model = Path(subprocess.run(script, check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     pairs: list[dict[str, Any]] = []
     with report.keeping("decode-speed", args, pairs) as machine:

@@ -104,7 +104,9 @@ def _row(
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--pairs", type=int, default=300, help="pairs of single requests; half as many of 8 at once")
     parser.add_argument("--port", type=int, default=30500, help="the first of two")
     parser.add_argument("--seed", type=int, default=0)

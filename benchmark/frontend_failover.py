@@ -275,7 +275,9 @@ def cluster_of(args: argparse.Namespace) -> Iterator[Cluster]:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--repeats", type=int, default=6, help="of each fault")
     parser.add_argument("--streams", type=int, default=8, help="at once, over both frontends")

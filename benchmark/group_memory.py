@@ -41,7 +41,9 @@ def wait_for_next_epochs(server: Server) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
+    parser.add_argument(
+        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
+    )
     parser.add_argument("--groups", type=int, nargs="+", default=[1, 2], metavar="N")
     parser.add_argument("--port", type=int, default=31955)
     parser.add_argument("flags", nargs="*", help="for the server; behind --")

@@ -108,7 +108,9 @@ def pause_ms(stream: StreamThread, killed: float) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
+    parser.add_argument(
+        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
+    )
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--every", type=float, metavar="SECONDS", help="between two kills")
     parser.add_argument("--streams", type=int, default=8)

@@ -134,7 +134,9 @@ class Scenarios:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--groups", type=int, default=200)
     parser.add_argument("--streams", type=int, default=10_000)
     parser.add_argument("--answers", type=int, default=100_000, help="of one request")

@@ -190,7 +190,9 @@ def table(values: dict[str, list[Any]]) -> str:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--stock", action="store_true", help="plain SGLang instead")
     parser.add_argument("--only", nargs="+", choices=HEAVY, metavar="NAME", help="of: " + "; ".join(HEAVY))
     parser.add_argument("--repeats", type=int, default=3)

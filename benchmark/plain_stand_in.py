@@ -23,7 +23,7 @@ PACE = float(os.environ.get("STAND_IN_PACE", "0.0503"))
 HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: %b\r\n%b\r\n\r\n"
 EVENTS, JSON = b"text/event-stream; charset=utf-8", b"application/json"
 END = b"e\r\ndata: [DONE]\n\n\r\n0\r\n\r\n"
-#: the token with this number and those behind it are whole words in the models of `scripts/make_models.py`
+#: the token with this number and those behind it are whole words in the models of `tools/tiny_models/make_models.py`
 FIRST_WORD = 1000
 
 running: set[Connection] = set()

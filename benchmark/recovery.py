@@ -144,7 +144,9 @@ def table(results: list[dict[str, Any]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
+    parser.add_argument(
+        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
+    )
     parser.add_argument("--rounds", type=int, default=3, help="of all ways in turn")
     parser.add_argument("--kills", type=int, default=7, help="in a round, of each of our ways")
     parser.add_argument("--cold-kills", type=int, default=2, help="in a round, of upstream's server")

@@ -257,8 +257,8 @@ def cpu_seconds(pid: int) -> float:
 
 
 def make_model() -> Path:
-    """The random-weight float32 Llama of scripts/make_models.py with four layers, made if it is not there."""
-    script = [sys.executable, str(ROOT / "scripts/make_models.py"), str(ROOT / "models/four-layers")]
+    """The random-weight float32 Llama of tools/tiny_models/make_models.py with four layers, made if it is not there."""
+    script = [sys.executable, str(ROOT / "tools/tiny_models/make_models.py"), str(ROOT / "models/four-layers")]
     made = subprocess.run([*script, "--kind", "llama", "--layers", "4"], check=True, capture_output=True, text=True)
     return Path(made.stdout.split()[-1])
 

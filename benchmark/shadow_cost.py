@@ -120,7 +120,9 @@ def table(runs: dict[int, list[dict[str, Any]]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--loads", type=int, nargs="+", default=list(LOADS), help="streams at once")
     parser.add_argument("--pairs", type=int, default=12, help="for each load")
     parser.add_argument("--prompt-tokens", type=int, default=256)

@@ -96,7 +96,9 @@ def table(rounds: list[dict[str, Any]], args: argparse.Namespace) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--contexts", type=int, nargs="+", default=list(CONTEXTS))
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=["pool", "copies", "computed"])
     parser.add_argument("--before", type=Path, help="a checkout of an older commit, for the way of that name")

@@ -158,7 +158,9 @@ def table(runs: dict[str, list[dict[str, float]]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: scripts/make_models.py's float32 Llama)")
+    parser.add_argument(
+        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
+    )
     parser.add_argument("--copies", action="store_true", help="the groups copy their KV to each other as between hosts")
     parser.add_argument("--streams", type=int, nargs="+", default=[16, 256], help="at once")
     parser.add_argument("--prompt-tokens", type=int, default=1500, help="where only prompts are computed")

@@ -136,7 +136,9 @@ def table(results: dict[str, RouterResults]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--router", default=str(ROUTER_PYTHON), metavar="PYTHON")
-    parser.add_argument("--model", type=Path, help="default: the random-weight Llama of scripts/make_models.py")
+    parser.add_argument(
+        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
+    )
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--servers", type=int, default=SERVERS)
     parser.add_argument("--kill-interval", type=float, default=BETWEEN_DEATHS, help="seconds between two kills")

@@ -21,7 +21,7 @@ MANIFESTS = (
     "docker/kubernetes/router/router.yaml",
     "docker/kubernetes/several-nodes/leader-worker-set.yaml",
     "docker/kustomize/kustomization.yaml",
-    "scripts/cluster/manifests/router/servers.yaml",
+    "tools/cluster/manifests/router/servers.yaml",
 )
 IMAGE_TAG = re.compile(r"(?:(?<=sglang-kevlar:)|(?<=sglang-kevlar, newTag: ))\d[\w.]*")
 _DEFINITION = re.compile(r'(?<=^__version__ = ")[^"]+', re.MULTILINE)

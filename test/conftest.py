@@ -1,4 +1,4 @@
-"""Shared by all tests: the models, made once by scripts/make_models.py."""
+"""Shared by all tests: the models, made once by tools/tiny_models/make_models.py."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ DIRECTORY = Path(os.environ.get("KEVLAR_TEST_MODELS", REPOSITORY / "models"))
 
 def make_models(directory: Path, *arguments: str) -> None:
     """One after the other, for two workers of pytest may ask for the same."""
-    script = REPOSITORY / "scripts" / "make_models.py"
+    script = REPOSITORY / "tools" / "tiny_models" / "make_models.py"
     directory.mkdir(parents=True, exist_ok=True)
     with open(directory / ".lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from server import Server
 from streams import through_a_kill
 from test_shadow import assert_same, flush, request, run_all
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
 from by_transformers import COMMON, make_model
 from model_parts import copy_tokenizer, write_json
 

@@ -57,7 +57,7 @@ def test_the_build_gets_no_more_than_it_needs() -> None:
     assert "*" in lines, "everything is left out but what is named"
     kept = {line[1:] for line in lines if line.startswith("!")}
     # What `pip install` reads, the check against upstream, and the pins.
-    assert {"README.md", "pyproject.toml", "python", "scripts", "docker/install.sh"} == kept
+    assert {"README.md", "pyproject.toml", "python", "scripts", "tools", "docker/install.sh"} == kept
 
 
 def tool(name: str) -> str:

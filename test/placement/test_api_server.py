@@ -17,7 +17,7 @@ TOOLS = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster")) / "too
 MISSING = [name for name in ("etcd", "kube-apiserver", "kubectl") if not (TOOLS / name).exists()]
 
 
-@pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: scripts/cluster/install.sh api")
+@pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: tools/cluster/install.sh api")
 def test_it_takes_the_manifests_and_finds_mistakes(tmp_path: Path) -> None:
     for example in ("kustomize", "spot"):
         built = [TOOLS / "kubectl", "kustomize", ROOT / "docker" / example]
@@ -31,7 +31,7 @@ def test_it_takes_the_manifests_and_finds_mistakes(tmp_path: Path) -> None:
     folders = (MANIFESTS, MANIFESTS / "router", tmp_path)
     arguments = [argument for folder in folders for argument in ("-f", str(folder))]
     said = subprocess.run(
-        [sys.executable, str(ROOT / "scripts/cluster"), "check", *arguments],
+        [sys.executable, str(ROOT / "tools/cluster"), "check", *arguments],
         capture_output=True,
         text=True,
         timeout=500,

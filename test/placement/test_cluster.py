@@ -1,4 +1,4 @@
-"""One scenario of `scripts/cluster` on a real Kubernetes cluster: a pod is killed under 50 streams."""
+"""One scenario of `tools/cluster` on a real Kubernetes cluster: a pod is killed under 50 streams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-COMMAND = [sys.executable, str(Path(__file__).parents[2] / "scripts/cluster")]
+COMMAND = [sys.executable, str(Path(__file__).parents[2] / "tools/cluster")]
 HOME = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster"))
 #: The scenario that kills a pod without a drain, and starts the fewest pods.
 SCENARIO = "force"
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(SCENARIO_TIMEOUT_S + 300)]
 @pytest.fixture
 def cluster_host() -> Iterator[None]:
     """A machine that can run a cluster, and has none before or after the test."""
-    install = "run scripts/cluster/install.sh as root"
+    install = "run tools/cluster/install.sh as root"
     if os.geteuid() != 0:
         pytest.skip(f"Kubernetes nodes need root: {install}, and this test too")
     if not Path("/sys/fs/cgroup/cpuset").is_dir():
@@ -34,7 +34,7 @@ def cluster_host() -> Iterator[None]:
     if missing:
         pytest.skip(f"{', '.join(missing)} not installed: {install}")
     if (HOME / "cluster").exists():
-        pytest.fail(f"a cluster that this test did not start is in {HOME}; stop it with `python scripts/cluster down`")
+        pytest.fail(f"a cluster that this test did not start is in {HOME}; stop it with `python tools/cluster down`")
     yield
     if (HOME / "cluster").exists():
         subprocess.run([*COMMAND, "down"], check=True, timeout=240)

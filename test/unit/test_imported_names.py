@@ -1,4 +1,4 @@
-"""Whatever tests, scripts and benchmarks import from the package is there. Some of them run rarely."""
+"""Every name that tests, scripts, tools and benchmarks import from the package exists. Some of them run rarely."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def parts(path: str) -> tuple[str, str]:
 
 
 def test_they_exist() -> None:
-    files = [file for part in ("python", "test", "scripts", "benchmark") for file in (ROOT / part).rglob("*.py")]
+    files = [
+        file for part in ("python", "test", "scripts", "tools", "benchmark") for file in (ROOT / part).rglob("*.py")
+    ]
     missing = [
         f"{file.relative_to(ROOT)}: {module}.{name}"
         for file in files

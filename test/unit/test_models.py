@@ -28,7 +28,7 @@ TEXTS = [
 
 
 def make(out: Path, *flags: str) -> None:
-    done = warm.python(ROOT / "scripts/make_models.py", str(out), *flags)
+    done = warm.python(ROOT / "tools/tiny_models/make_models.py", str(out), *flags)
     assert done.returncode == 0, done.stderr
 
 

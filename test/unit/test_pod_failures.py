@@ -1,4 +1,4 @@
-"""When `scripts/cluster` stops waiting for pods."""
+"""When `tools/cluster` stops waiting for pods."""
 
 from __future__ import annotations
 

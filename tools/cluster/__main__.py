@@ -1,10 +1,10 @@
 """A real Kubernetes cluster on this machine, which runs the code of this working tree, and what is shown in it.
 
-    scripts/cluster/install.sh                         what it needs, once
-    .venv/bin/python scripts/cluster try               all scenarios, each with 50 streams: no answer may be lost
-    .venv/bin/python scripts/cluster try upgrade cut   some of them; without a cluster it starts one, and ends it
-    .venv/bin/python scripts/cluster up                a cluster; then apply, kubectl, node, down
-    .venv/bin/python scripts/cluster check -f FILE     what an API server says of a manifest: without root and cluster
+    tools/cluster/install.sh                         what it needs, once
+    .venv/bin/python tools/cluster try               all scenarios, each with 50 streams: no answer may be lost
+    .venv/bin/python tools/cluster try upgrade cut   some of them; without a cluster it starts one, and ends it
+    .venv/bin/python tools/cluster up                a cluster; then apply, kubectl, node, down
+    .venv/bin/python tools/cluster check -f FILE     what an API server says of a manifest: without root and cluster
 
 Nodes are network namespaces of this machine, with kubelets and containerd. All files are below $KEVLAR_CLUSTER, by
 default /var/tmp/kevlar-cluster.

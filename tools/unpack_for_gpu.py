@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Unpack what `scripts/pack_for_gpu.py` has packed. That puts this file beside the pieces.
+"""Unpack what `tools/pack_for_gpu.py` has packed. That puts this file beside the pieces.
 
     python3 unpack.py [FOLDER]        default: /tmp/kevlar-gpu
 

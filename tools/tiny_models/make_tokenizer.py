@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Train the tokenizer of the demo and test models, and write its files.
 
-    scripts/make_tokenizer.py [OUT_DIR]
+    tools/tiny_models/make_tokenizer.py [OUT_DIR]
 
 A byte-level BPE of 2,048 tokens over Python's standard library, ChatML special tokens and Qwen-style chat template
 (tools as `--tool-call-parser qwen` reads them, `<think>` as `--reasoning-parser qwen3` reads it). The result is
@@ -20,7 +20,7 @@ from stdlib_corpus import documented_names, source_files
 
 VOCAB_SIZE = 2048
 MAX_POSITIONS = 32768
-MODEL_DIR = Path(__file__).resolve().parents[1] / "python/sglang_kevlar/demo/model"
+MODEL_DIR = Path(__file__).resolve().parents[2] / "python/sglang_kevlar/demo/model"
 TEMPLATE = Path(__file__).resolve().with_name("chat_template.jinja")
 
 #: ids 0-2; never part of decoded text

@@ -35,7 +35,7 @@ class Deployed:
     def prepare(self) -> None:
         """Make what pods expect: the present code, the model in a claim, and the keys."""
         copy_code(FOLDER)
-        run(sys.executable, ROOT / "scripts/make_models.py", FOLDER / "models", "--kind", "llama")
+        run(sys.executable, ROOT / "tools/tiny_models/make_models.py", FOLDER / "models", "--kind", "llama")
         run("ln", "-sfn", "llama-f32", FOLDER / "models/model")
         run("chmod", "-R", "a+rX", FOLDER / "models")
         volume = {

@@ -36,7 +36,7 @@ class Cluster:
         if os.geteuid() != 0:
             return "nodes need root"
         if not (TOOLS / "kubelet").exists() or shutil.which("containerd") is None:
-            return "Kubernetes or containerd is missing: scripts/cluster/install.sh"
+            return "Kubernetes or containerd is missing: tools/cluster/install.sh"
         if not (nodes.CONTROL_GROUPS / "cpuset").is_dir():
             return "nodes need control groups of version 1 (systemd.unified_cgroup_hierarchy=0 at the kernel's start)"
         return f"there is a cluster in {FOLDER}" if self.runs else ""

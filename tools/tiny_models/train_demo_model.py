@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
 """Train the demo model of `scripts/serve`: a Llama of 1.2 million parameters that speaks the language of docstrings.
 
-    OMP_NUM_THREADS=1 nice -n 10 scripts/train_demo_model.py --minutes 24
+    OMP_NUM_THREADS=1 nice -n 10 tools/tiny_models/train_demo_model.py --minutes 24
 
 made the committed weights on a busy core: 430 steps (1.8 million tokens, 6.5 minutes of CPU time), loss on docstrings
 it had not seen 7.6 -> 4.23 nats a token. On an idle core 7 minutes do the same.
 
 It learns from Python's standard library: docstrings, source, and conversations made of them (with a `<think>` block
 and tool calls as the chat template spells them). It is not useful; it is trained, so that its next-token
-distributions have no artificial near-ties, unlike those of `scripts/make_models.py`. Run `scripts/make_tokenizer.py`
-first when the tokenizer is to change too.
+distributions have no artificial near-ties, unlike those of `tools/tiny_models/make_models.py`. Run
+`tools/tiny_models/make_tokenizer.py` first when the tokenizer is to change too.
 """
 
 from __future__ import annotations

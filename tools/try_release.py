@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Put a router in front of two servers of another SGLang release, and kill one of them in the middle of its answers.
 
-    .venv/bin/python scripts/try_release.py 0.5.21             installs it into .venv-try-0.5.21
+    .venv/bin/python tools/try_release.py 0.5.21             installs it into .venv-try-0.5.21
     ... --into FOLDER                                          or into this one
     ... --python /opt/sglang/bin/python                        or takes an SGLang that is there, with its patches
     ... --model-path MODEL [-- flags of SGLang's server]       default: a small model that is built in
