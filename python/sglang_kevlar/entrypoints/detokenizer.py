@@ -10,6 +10,11 @@ if __name__ == "__main__":
 from sglang_kevlar.worker.detokenizer import main as run
 
 
+def preload() -> None:
+    """Import what a detokenizer needs until it is ready. The fork server calls this after it has imported SGLang."""
+    from sglang.srt.managers import detokenizer_manager  # noqa: F401
+
+
 def main() -> None:
     run()
 

@@ -10,6 +10,11 @@ if __name__ == "__main__":
 from sglang_kevlar.worker.rank import main as run
 
 
+def preload() -> None:
+    """Import what a rank needs until it is ready. The fork server calls this after it has imported SGLang."""
+    import sglang_kevlar.worker.rank_scheduler  # noqa: F401
+
+
 def main() -> None:
     run()
 
