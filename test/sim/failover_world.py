@@ -574,7 +574,7 @@ def simulate(
         patch.object(rolling_module, "time", sim.loop),
         patch.object(direct_stream_module, "time", sim.loop),
         patch.object(outputs_module, "FastPathWriter", partial(ObservedLine, sim)),
-        patch.object(requests_module, "GIVEN_AT_ONCE", requests_module.REQUEST_COST * (1 + seed % 3)),
+        patch.object(requests_module, "DISPATCH_TOKENS_PER_ITERATION", requests_module.REQUEST_COST * (1 + seed % 3)),
         known(sim),
     ):
         run_virtual(sim.loop, sim.main())

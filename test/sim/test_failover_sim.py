@@ -42,7 +42,7 @@ def quiet_log():
     logging.disable(logging.NOTSET)
 
 
-def test_clients_get_exactly_their_answers():
+def test_clients_get_exactly_their_responses():
     ends: dict[str, int] = {}
     handed_over = 0
     tokens: Counter[str] = Counter()
@@ -182,7 +182,7 @@ def test_new_requests_that_come_while_many_are_moved_and_go_first_are_noticed(mo
     caught("goes before redirected")
 
 
-def test_many_that_are_moved_and_then_forgotten_are_noticed(monkeypatch):
+def test_a_migration_that_stops_after_one_portion_is_noticed(monkeypatch):
     async def once(self: Dispatcher) -> None:
         pass
 
@@ -190,7 +190,7 @@ def test_many_that_are_moved_and_then_forgotten_are_noticed(monkeypatch):
     caught("and then no more")
 
 
-def test_an_answer_under_two_weight_versions_is_noticed(monkeypatch):
+def test_a_response_from_two_weight_versions_is_noticed(monkeypatch):
     real = Journal.refusal
 
     def refusal(self: Journal, entry: Entry) -> Any:
@@ -237,7 +237,7 @@ def test_a_batch_whose_parts_have_different_weights_is_noticed(monkeypatch):
     caught("parts of a batch|its client has gone", first=1, often={"weights group by group": 8.0})
 
 
-def test_requests_that_begin_with_weights_that_nobody_has_are_noticed(monkeypatch):
+def test_requests_that_begin_with_unserved_weights_are_noticed(monkeypatch):
     monkeypatch.setattr(
         RollingUpdate, "next", lambda self, serving, old_requests: Done() if self.switched else Switch()
     )

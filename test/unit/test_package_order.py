@@ -6,9 +6,12 @@ Imports inside functions and imports for type checkers count too.
 from __future__ import annotations
 
 import ast
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
 
 import sglang_cpu
 import sglang_kevlar
@@ -56,6 +59,21 @@ def wrong_imports() -> set[str]:
 
 def test_no_package_imports_a_later_one():
     assert wrong_imports() - set(EXCEPTIONS.read_text().splitlines()) == set()
+
+
+@pytest.mark.parametrize(
+    ("missing", "packages"),
+    [
+        pytest.param("sglang,torch,zmq,fastapi,starlette", ["core"], id="core"),
+    ],
+)
+def test_packages_import_without_sglang(missing, packages):
+    modules = [name for name in MODULES if any(f"{name}.".startswith(f"{package}.") for package in packages)]
+    assert set(packages) <= set(modules)
+    program = Path(__file__).with_name("programs") / "import_without.py"
+    command = [sys.executable, program, missing, *(f"sglang_kevlar.{name}" for name in modules)]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 def test_sglang_on_a_cpu_stands_alone():

@@ -1,4 +1,4 @@
-"""The queue of requests that wait because no group has room: moved requests first, then new ones."""
+"""Admission: the hold queue for requests that no group can take now, and the trials of suspected poison requests."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from sglang_kevlar.core.settings import FailoverSettings
 class Held:
     rid: str
     deadline: float
-    #: The least one leaves first: moved requests before new ones, and each kind in the order in which it came.
+    #: The smallest leaves first: migrated requests before new ones, and each kind in arrival order.
     place: tuple[bool, int]
 
 
 class HoldQueue:
     """Requests that are on no group.
 
-    Thousands may wait, and after each message of a group somebody asks who may leave. So of requests that are alike,
-    only the first one is looked at.
+    Thousands may wait, and after each message of a group the dispatcher asks which one may leave. So requests with the
+    same queue key share a queue, and only the head of each queue is examined.
     """
 
     def __init__(self, args: FailoverSettings, queue_key: Callable[[str], Hashable] = lambda rid: None) -> None:
-        """``queue_key``: what a request has in common with others that may leave whenever it may."""
+        """``queue_key``: equal for requests that may leave under the same conditions."""
         self._args = args
         self._queue_key = queue_key
         self._count = 0
-        #: by whether they are new, and by queue_key
+        #: by whether the requests are new, and by their queue key
         self._queues: dict[Hashable, OrderedDict[str, Held]] = {}
         #: the queue of each request
         self._names: dict[str, Hashable] = {}
@@ -44,11 +44,11 @@ class HoldQueue:
         return rid in self._names
 
     def hold(self, rid: str, now: float, redirected: bool, begun: bool = False) -> bool:
-        """Put a request into the queue. False: the queue is full.
+        """Add a request. Returns False if the queue is full.
 
-        A moved request always finds a place, because it was accepted before. There are never more of those than
-        requests in flight, so the queue stays bounded. The same goes for a request of a call that has ``begun``: a
-        batch may have more prompts than the queue has places, and would fail as a whole.
+        A migrated request is always taken, because it was accepted before; there are never more of those than requests
+        in flight, so the queue stays bounded. The same goes for a request of a call that has ``begun``: a batch may
+        have more prompts than the queue has places, and would fail as a whole.
         """
         assert rid not in self, f"request {rid} is already held"
         if not (redirected or begun) and len(self) >= self._args.hold_queue:
@@ -63,14 +63,14 @@ class HoldQueue:
         return name
 
     def queue_key_changed(self, rids: Iterable[str]) -> None:
-        """To be called when these requests have other things in common than before, if they are held."""
+        """Move those of these requests that are held to the queues of their new keys."""
         changed = [held for rid in rids if (held := self.remove(rid)) is not None]
         for name in {self._put(held) for held in changed}:
             in_order = sorted(self._queues[name].values(), key=attrgetter("place"))
             self._queues[name] = OrderedDict((held.rid, held) for held in in_order)
 
     def first(self, served: Callable[[str], bool] = lambda rid: True) -> Held | None:
-        """The request that may leave next. ``served`` says whether a request may, and those that are like it."""
+        """The request that may leave next. ``served`` says whether a request may, and with it all of the same key."""
         firsts = sorted((next(iter(queue.values())) for queue in self._queues.values()), key=attrgetter("place"))
         return next((held for held in firsts if served(held.rid)), None)
 
@@ -85,7 +85,7 @@ class HoldQueue:
 
     def expired(self, now: float) -> list[Held]:
         """Remove the requests that have waited too long, and return them."""
-        # All wait equally long, so each queue is in the order of the deadlines.
+        # All requests have the same timeout, so each queue is ordered by deadline.
         over = [
             held
             for queue in self._queues.values()
@@ -97,33 +97,32 @@ class HoldQueue:
 
 
 def must_wait(router_has_room: bool, degraded: bool, waiting: int) -> bool:
-    """Whether a new request has to wait although a group serves.
+    """Whether a new request has to be held although a group serves.
 
-    A new request never overtakes one that waits. With all groups up, requests wait here for moments only, and queue in
-    the groups, as they do in plain SGLang. After a group was lost, new requests must not push the KV of moved requests
-    out of the other groups. So they wait until there is room.
+    A new request never overtakes a held one. With all groups up, requests are held only for moments, and queue in the
+    schedulers as in SGLang. After a group is lost, new requests must not evict the KV of migrated requests from the
+    other groups, so they wait for capacity.
     """
     return waiting > 0 or (degraded and not router_has_room)
 
 
-#: for how many seconds after a death its suspects go one at a time, if it was their first
-FIRST_DEATH = 1.0
-#: For how many seconds a request is tried alone.
-#: A long prompt may take longer, but others have waited long enough then.
-LONGEST_TRIAL = 10.0
+#: how long the suspects of a first crash are dispatched one at a time
+FIRST_CRASH_TRIAL_S = 1.0
+#: How long a suspect runs alone. A long prefill may take longer, but the other requests have waited enough by then.
+MAX_TRIAL_S = 10.0
 
 
 class SuspectTrials:
-    """Decides which held requests may go to a group now, because they may have killed their last one.
+    """Paces held requests that may have crashed their last group (suspected poison requests).
 
-    A request is suspect when its group died before the request had a token there. After one such death the cause is
-    mostly something else. So the suspects go one at a time, for a second at most, and only once the streams that were
-    moved have gone on. After two such deaths a suspect is tried alone, where it cannot take another request down with
-    it: only then does a third death prove that it is the cause. The hold queue limits how many suspects there are.
+    A request is a suspect if its group crashed before the request had a token there. After one such crash the cause is
+    mostly something else. So suspects are dispatched one at a time, for a second at most, and only after the migrated
+    streams have resumed. After two such crashes a suspect runs alone, where it cannot take another request down: only
+    then does a third crash prove that it is the cause. The hold queue bounds the number of suspects.
     """
 
     def __init__(self) -> None:
-        #: suspects that are held, and since when each could have gone; None while no group could take it
+        #: held suspects, and since when each could have been dispatched; None while no group could take it
         self._held: dict[str, float | None] = {}
         self._on_trial: Entry | None = None
 
@@ -153,17 +152,17 @@ class SuspectTrials:
         return self.under_way(now) and self._on_trial is not None and tried_alone(self._on_trial)
 
     def may_go(self, entry: Entry, settled: bool, now: float) -> bool:
-        """Whether ``entry`` may go to a group now. To be asked only while a group could take it.
+        """Whether ``entry`` may be dispatched now. Ask only while a group could take it.
 
-        ``settled``: all other moved requests have had a token since.
+        ``settled``: all other migrated requests have had a token from their new group.
         """
         if entry.rid not in self._held:
             return not self.alone(now)
         since = self._held[entry.rid]
         if since is None:
-            # Had the wait begun before a group came back, all suspects would go there at once.
+            # If the wait had begun before a group came back, all suspects would go there at once.
             since = self._held[entry.rid] = now
-        if now - since > (LONGEST_TRIAL if tried_alone(entry) else FIRST_DEATH):
+        if now - since > (MAX_TRIAL_S if tried_alone(entry) else FIRST_CRASH_TRIAL_S):
             return not self.alone(now)
         return settled and not self.under_way(now)
 
@@ -172,7 +171,7 @@ class SuspectTrials:
         entry = self._on_trial
         if entry is None or entry.attempt is None or not entry.suspect:
             return False
-        return now - entry.attempt.sent_at <= LONGEST_TRIAL
+        return now - entry.attempt.sent_at <= MAX_TRIAL_S
 
 
 def tried_alone(entry: Entry) -> bool:

@@ -1,9 +1,9 @@
-"""Growing delays between restarts. There is no clock here: the caller says how long the last run was healthy."""
+"""Exponential backoff between restarts. It reads no clock: the caller says how long the last run was healthy."""
 
 from __future__ import annotations
 
-#: seconds behind a delay of 0
-_AFTER_NONE = 0.5
+#: the delay that follows a delay of 0
+_AFTER_ZERO_S = 0.5
 
 
 class Backoff:
@@ -26,5 +26,5 @@ class Backoff:
         if healthy_for >= self._healthy_after:
             self._delay = self._base
         delay = self._delay
-        self._delay = min(self._cap, delay * 2 or _AFTER_NONE)
+        self._delay = min(self._cap, delay * 2 or _AFTER_ZERO_S)
         return delay

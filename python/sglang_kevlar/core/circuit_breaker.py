@@ -1,17 +1,16 @@
-"""A circuit breaker: it stops for a time what fails repeatedly, and then allows another try."""
+"""A circuit breaker: it suspends an operation that fails repeatedly, and allows another try later."""
 
 from __future__ import annotations
 
-#: What fails is set aside for so many seconds at first, and at most. So what always fails costs few tries a day.
+#: How long a breaker stays open at first, and at most. An operation that always fails is tried only a few times a day.
 SHORTEST, LONGEST = 300.0, 86400.0
 
 
 class CircuitBreaker:
-    """Counts failures in a row. After ``failures`` of them the breaker is open, which means that the caller should not
-    try.
+    """Opens after ``failures`` consecutive failures; while it is open, the caller should not try.
 
-    It first stays open for ``shortest`` seconds, and after each further failure for twice as long, at most ``longest``.
-    So what never works is tried ever more rarely, and what works again is tried again within ``longest``.
+    It first stays open for ``shortest`` seconds, with exponential backoff up to ``longest``. So an operation that works
+    again is tried again within ``longest``.
     """
 
     def __init__(self, failures: int = 2, shortest: float = SHORTEST, longest: float = LONGEST) -> None:

@@ -34,12 +34,12 @@ logger = logging.getLogger(__name__)
 
 #: seconds that a client is told to wait after a 503
 RETRY_AFTER = 5
-#: The event loop gives held requests to groups in portions, so that other streams get their tokens in between. One
-#: portion has this many context tokens, which take some milliseconds. Sending a request costs as much as
-#: ``REQUEST_COST`` tokens besides its own.
-GIVEN_AT_ONCE = 300_000
+#: Held requests are dispatched in portions, so that other streams get their tokens in between. One portion has this
+#: many context tokens, which take some milliseconds. Sending a request costs as much as ``REQUEST_COST`` tokens besides
+#: its own.
+DISPATCH_TOKENS_PER_ITERATION = 300_000
 REQUEST_COST = 8192
-#: so many requests of a batch, or of those that are held, are ended in one turn of the event loop
+#: how many held requests, or sub-requests of a batch, are ended in one loop iteration
 ABORTED_AT_ONCE = 128
 #: an exception's text may repeat a whole prompt
 MAX_MESSAGE_LENGTH = 500
@@ -122,7 +122,7 @@ class Dispatcher(Generic[RequestT]):
         return None if entry is None else self.in_flight[entry.rid]
 
     def place(self, request: RequestT, pinned_group: int | None = None) -> None:
-        """Give a new request to a group, hold it, or refuse it."""
+        """Dispatch a new request, hold it, or refuse it."""
         entry, call = request.entry, request.call
         if call is not None and call.refused:
             self._refuse_soon(request, Failure(500, f"request {entry.rid}: {NOT_SERVED}", "weights"))
@@ -144,7 +144,7 @@ class Dispatcher(Generic[RequestT]):
             self._events.held(entry.rid)
 
     def place_first(self, request: RequestT) -> None:
-        """Give a request to a group before all new ones: another frontend had accepted it, and was lost."""
+        """Dispatch a request ahead of all new ones: a frontend that was lost had accepted it."""
         self.hold.hold(request.entry.rid, time.monotonic(), redirected=True)
         self.pump()
 
@@ -157,7 +157,7 @@ class Dispatcher(Generic[RequestT]):
         kind: LossKind,
         detect_s: float = 0.0,
     ) -> None:
-        """Queue requests that were taken off a group. ``heir`` has the shadow of their KV."""
+        """Queue the requests that were taken off a group. ``preferred_group`` has the replica of their KV."""
         rids = [entry.rid for entry in entries]
         member = {"group": channel.group, "epoch": channel.epoch}
         self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
@@ -165,16 +165,14 @@ class Dispatcher(Generic[RequestT]):
             self.move(self.in_flight[rid], preferred_group)
 
     def move(self, request: RequestT, preferred_group: int | None) -> None:
-        """Queue a request that was taken off its group before all new ones, or end it if it must not run again.
-
-        ``heir`` is the group that has the shadow of its KV.
-        """
+        """Migrate a request that was taken off its group: queue it ahead of new ones, or end it if it must not run
+        again."""
         entry = request.entry
         request.preferred_group = preferred_group
         if request.abort_requested:
             self.end_aborted(request, self._make_abort(rid=entry.rid))
             return
-        # While a group serves, `_pump_some` asks for refusals instead: asking takes time, which is cut into portions.
+        # While a group serves, `_pump_some` checks for refusals instead, because it splits that work into portions.
         refusal = None if self.is_served(entry) else self.journal.refusal(entry)
         if refusal is not None:
             self.refuse(request, Failure(500, refusal.message, refusal.kind))
@@ -191,7 +189,7 @@ class Dispatcher(Generic[RequestT]):
         return Counter(attempt.group for attempt in attempts if attempt is not None)
 
     def may_move(self, request: RequestT) -> bool:
-        """Whether a request that runs may be moved now: somebody waits for it, and it can go on elsewhere."""
+        """Whether a running request may migrate now: its client still waits, and another group can resume it."""
         wanted = not request.ended and not request.abort_requested
         return wanted and self.journal.is_migratable(request.entry)
 
@@ -229,7 +227,7 @@ class Dispatcher(Generic[RequestT]):
     # ---- the hold queue ------------------------------------------------------------------------------------------
 
     def _queue_key(self, rid: str) -> Hashable:
-        """Held requests may go with others that need the same weights. Each suspect has its own time (`_pump_some`)."""
+        """Held requests queue by their weights. Each suspect has a queue of its own (`_pump_some`)."""
         entry = self.in_flight[rid].entry
         return entry.weights, rid if entry.suspect else None
 
@@ -245,13 +243,13 @@ class Dispatcher(Generic[RequestT]):
         return int(self.hold.first(lambda rid: self.weights_for(self.in_flight[rid].entry) == weights) is not None)
 
     def pump(self) -> None:
-        """Give held requests to groups, until none is left or new ones find no room. Many are given in portions."""
+        """Dispatch held requests until none is left or new ones find no capacity. Many are dispatched in portions."""
         if not self._pumping and self._pump_some():
             self._pumping = True
             self._spawn(self._pump_rest())
 
     async def _pump_rest(self) -> None:
-        # This needs no turn of the actor: each portion is one step, and what is left is held like any other request.
+        # This needs no lock: each portion is one step, and what is left is held like any other request.
         more = True
         while more:
             await asyncio.sleep(0)
@@ -259,13 +257,13 @@ class Dispatcher(Generic[RequestT]):
         self._pumping = False
 
     def _pump_some(self) -> bool:
-        """Give one portion. Returns whether more requests could be given."""
-        budget = GIVEN_AT_ONCE
-        #: names of the weights whose groups have no room
+        """Dispatch one portion. Returns whether more requests could be dispatched."""
+        budget = DISPATCH_TOKENS_PER_ITERATION
+        #: names of the weights whose groups have no capacity
         full: set[str] = set()
 
         now = time.monotonic()
-        #: Whether another suspect may go. `_settled` looks at all that were moved, so it is asked once, and seldom.
+        #: Whether another suspect may go. `_settled` scans all migrated requests, so it is called once, and seldom.
         settled: bool | None = None
         #: whether groups with these weights serve, during one search
         served: dict[str, bool] = {}
@@ -311,7 +309,7 @@ class Dispatcher(Generic[RequestT]):
         self.trials.remove(rid)
 
     def _settled(self) -> bool:
-        """Whether every request that was moved, except suspects, has had a token from its new group."""
+        """Whether every migrated request, except suspects, has had a token from its new group."""
         entries = (self.in_flight[rid].entry for rid in self.redirected)
         return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
 
@@ -329,15 +327,13 @@ class Dispatcher(Generic[RequestT]):
     def _choose(self, request: RequestT, spread: bool = False) -> int:
         weights = self.weights_for(request.entry)
         router = self._groups.router
-        preferred_group = router.having(weights).get(-1 if request.preferred_group is None else request.preferred_group)
-        asked = request.retry is not None  # its first group has room, and has failed it
-        if preferred_group is not None and (
-            asked or preferred_group.requests == 0 or preferred_group.fits(request.entry.reserved_tokens)
-        ):
+        preferred = router.having(weights).get(-1 if request.preferred_group is None else request.preferred_group)
+        # A retry must not go back to the group that failed it, even if only that group has capacity.
+        if preferred is not None and (request.retry is not None or preferred.takes(request.entry.reserved_tokens)):
             assert request.preferred_group is not None
             return request.preferred_group
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
-        # An answer that has begun goes on in any group that has room. Prompts wait for the groups that compute them.
+        # A response that has begun resumes on any group with capacity. A prefill waits for the prefill groups.
         anywhere = role == "decode" and not router.has_room(tokens, weights, role)
         exact = any(hook.needs_exact_group(request) for hook in self._hooks)
         group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
@@ -345,7 +341,7 @@ class Dispatcher(Generic[RequestT]):
         return group
 
     def hand_over(self, request: RequestT, group: int) -> None:
-        """Let another group go on with a request, because its own one has computed the prompt."""
+        """Hand a request off to a decode group, because its prefill is done."""
         attempt = request.entry.attempt
         assert attempt is not None
         self.abort_attempt(request)
@@ -375,7 +371,7 @@ class Dispatcher(Generic[RequestT]):
             self._groups.send(channel, message)
         except CannotSendError as reason:
             why = f"request {entry.rid}: {reason}"
-            # What another group had accepted is no mistake of its client.
+            # A request that another group had accepted is no mistake of its client.
             accepted = entry.redirects or entry.hand_overs
             failure = Failure(500, why, "not_continuable") if accepted else Failure(400, why, "invalid")
             self._refuse_soon(request, failure)
@@ -405,7 +401,7 @@ class Dispatcher(Generic[RequestT]):
                 self._groups.send(self._groups.channels[attempt.group], wire)
 
     def abort_of_all(self, abort: Abort) -> Abort:
-        """What ends all requests of this frontend in a group, also those of its earlier lives, and no other's."""
+        """The abort of all requests of this frontend and of its predecessors, but not of other frontends."""
         if not self.journal.mark:
             return abort
         return self._make_abort(
@@ -413,15 +409,15 @@ class Dispatcher(Generic[RequestT]):
         )
 
     def take_away(self, entry: Entry) -> None:
-        """End a request's attempt on a group that lives. The request goes on elsewhere."""
+        """End a request's attempt on a healthy group, before `move`."""
         attempt = entry.attempt
         assert attempt is not None
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
         self.journal.take_away(entry)
 
     def abort_attempt(self, request: RequestT) -> None:
-        """Tell the group that runs a request to stop. What the group still sends of it comes under an id that is
-        unknown by then."""
+        """Tell the group to stop a request. Its further outputs have a wire id that the journal no longer knows by
+        then."""
         attempt = request.entry.attempt
         assert attempt is not None
         self._groups.send(self._groups.channels[attempt.group], self._make_abort(rid=attempt.wire_rid))
@@ -442,18 +438,18 @@ class Dispatcher(Generic[RequestT]):
         self.close(request.entry)
 
     def _refuse_soon(self, request: RequestT, failure: Failure) -> None:
-        """Refuse a request after this step of the event loop, since upstream still looks the request up in it."""
+        """Refuse a request in the next loop iteration, because SGLang still looks the request up in this one."""
         asyncio.get_running_loop().call_soon(self.refuse, request, failure)
 
     def refuse(self, request: RequestT, failure: Failure) -> None:
-        """End a request with an error that names it. Its client never gets a silently different answer."""
+        """End a request with an error that names it. Its client never gets a silently different response."""
         rid = request.entry.rid
         if self.in_flight.get(rid) is not request:
             return
         self._events.refused(rid, failure.kind, failure.message)
         self.close(request.entry)
         if request.outcome is not None and request.outcome.fail(failure):
-            # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and nobody needs the others.
+            # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and the others are not needed.
             for sibling in list(request.outcome.rids):
                 self._endings.enter(partial(self.abort, self._make_abort(rid=sibling)))
         reason = {"type": "abort", "status_code": failure.status, "message": failure.message, "err_type": failure.kind}

@@ -1,4 +1,4 @@
-"""Which part of a group gets a request, where attention is data-parallel and each part has requests of its own."""
+"""Chooses the DP rank of a group for a request, under DP attention, where each rank schedules its own requests."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from sglang_kevlar.core.settings import FailoverSettings
 
 class DpRankLoad(NamedTuple):
     part: int
-    #: when the part said this, by its own clock
+    #: when the rank reported this, by its own clock
     at: float
     requests: int
     tokens: int
 
 
 class DpRankChoice:
-    """The least busy part gets a request, or the one that has computed its beginning. What parts have said is older
-    than what was given to them since, so that counts too."""
+    """Prefers the rank that has the prompt's prefix, and else the least loaded one.
+
+    A rank's report is older than the requests that were sent to it since, so those count too.
+    """
 
     def __init__(self, parts: int, args: FailoverSettings) -> None:
         self._args = args
         self._parts = range(parts)
-        #: what each part has probably cached
+        #: what each rank has probably cached
         self.prompts = [PrefixIndex() for _ in self._parts]
         self._load = [DpRankLoad(part, 0.0, 0, 0) for part in self._parts]
 
@@ -35,10 +37,10 @@ class DpRankChoice:
                 self._load[load.part] = load
 
     def choose(self, tokens: int, wanted: int | None = None, blocks: Sequence[int] = ()) -> int:
-        """For a request with so many tokens. ``wanted``: the part that its client asks for. ``blocks``: its prompt, if
-        parts are to be preferred that have computed a part of it (`prompt_memory.block_hashes`).
+        """The rank for a request of ``tokens``. Raises ValueError if the rank that the client ``wanted`` does not
+        exist.
 
-        Raises ValueError if there is no such part.
+        ``blocks``: the prompt (`prefix_index.block_hashes`), if a cached prefix should count.
         """
         if wanted is not None and wanted not in self._parts:
             raise ValueError(f"there is no data-parallel rank {wanted}: the ranks are 0 to {len(self._parts) - 1}")

@@ -1,4 +1,4 @@
-"""Moves what runs on groups that should get empty: those that leave, are drained, or get other weights."""
+"""Drain: migrates the requests of groups that leave, that an operator drains, or that get new weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Entry
 
-#: seconds between two tries to move requests that stayed, because no other group served or could continue them
+#: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
 RETRY = 1.0
 
 
@@ -27,21 +27,21 @@ class Drainer:
         lock: asyncio.Lock,
         hang_timeout: float,
     ) -> None:
-        """``lock``: see `core.failover`."""
+        """``lock``: `Failover.lock`. ``hang_timeout``: how long a held-up group keeps requests that cannot migrate."""
         self._worker_groups = worker_groups
         self._groups = groups
         self._dispatcher = dispatcher
         self._lock = lock
         self._hang_timeout = hang_timeout
-        #: these groups: when moving was last tried, how many messages had come, and when the last one did
+        #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
         self._tried: dict[Channel, tuple[float, int, float]] = {}
 
     async def poll(self) -> None:
-        """Let what runs on groups that should get empty go on elsewhere, now or as soon as another group serves."""
+        """Migrate the requests of draining groups, now or as soon as another group serves."""
         before, self._tried = self._tried, {}
         for channel in list(self._groups.channels.values()):
             now = time.monotonic()
-            if not _why_emptied(channel.lifecycle):
+            if not _drain_cause(channel.lifecycle):
                 continue
             tried_at, received, heard_at = before.get(channel, (-RETRY, -1, now))
             if now - tried_at < RETRY:
@@ -50,30 +50,28 @@ class Drainer:
             if channel.received != received:
                 heard_at = now
             self._tried[channel] = now, channel.received, heard_at
-            # What cannot be continued waits no longer than for a group that hangs.
+            # A request that cannot be resumed waits no longer than for a group that hangs.
             hangs = channel.lifecycle.held_up and now - heard_at > self._hang_timeout
             left = await self.move_away(channel.group, as_lost=hangs)
             if channel.lifecycle.leaves and not left and channel.lifecycle.is_ready:
                 self._worker_groups.release(channel.group)
 
     async def move_away(self, group: int, *, as_lost: bool = False) -> int:
-        """Move the requests of a group that should get empty to other groups. Returns how many stay.
+        """Migrate the requests of a draining group. Returns how many stay.
 
-        A request that cannot be continued elsewhere stays and ends there, or is refused ``as_lost``. While no other
-        group serves, all stay.
+        A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. While no other group
+        serves, all requests stay.
         """
         async with self._lock:
             channel = self._groups.channels.get(group)
-            if channel is None or not (cause := _why_emptied(channel.lifecycle)):
+            if channel is None or not (cause := _drain_cause(channel.lifecycle)):
                 return 0
             dispatcher = self._dispatcher
             entries = dispatcher.journal.running_on(group, channel.epoch)
             if channel.lifecycle.serves:
                 return len(entries)  # no other group serves, so they would come back
             going = [
-                entry
-                for entry in entries
-                if dispatcher.is_served(entry) and (as_lost or self._continues_elsewhere(entry))
+                entry for entry in entries if dispatcher.is_served(entry) and (as_lost or self._can_migrate(entry))
             ]
             if not going:
                 return len(entries)
@@ -87,16 +85,16 @@ class Drainer:
             dispatcher.pump()
             return len(entries) - len(going)
 
-    def _continues_elsewhere(self, entry: Entry) -> bool:
-        # Such a request may report nothing before its end, and would begin from nothing elsewhere.
+    def _can_migrate(self, entry: Entry) -> bool:
+        # Such a request may report nothing before its end, and would lose all its progress on another group.
         begins_anew = entry.started and entry.not_continuable is not None
         return not begins_anew and self._dispatcher.may_move(self._dispatcher.in_flight[entry.rid])
 
 
-def _why_emptied(lifecycle: GroupLifecycle) -> str:
-    """Why what the group runs should go to others now; empty if it should not."""
+def _drain_cause(lifecycle: GroupLifecycle) -> str:
+    """Why the group's requests should migrate now; empty if they should not."""
     if not lifecycle.is_ready:
-        return ""  # if the group is lost, `_lost` moves its requests
+        return ""  # if the group is lost, `Failover` migrates its requests
     if lifecycle.held_up:
         return "it leaves" if lifecycle.leaves else "a debugger or a CPU limiter holds it up"
     if lifecycle.taken:

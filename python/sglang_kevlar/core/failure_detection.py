@@ -1,8 +1,8 @@
-"""Failure detection for one epoch of a group: judges what was observed of its processes.
+"""Failure detection for one epoch of a group: judges the observations of its processes.
 
-A false alarm kills a healthy group. So an observation counts only for time in which *we* watched: when the frontend
-itself did not run (a starved machine, a blocked loop, a suspended host), the interval between two observations counts
-for ``MAX_TICK`` at most. Nothing here reads a clock.
+A false alarm kills a healthy group. So only *watched* time counts: if the frontend itself did not run (a starved
+machine, a blocked loop, a suspended host), the interval between two observations counts as ``MAX_TICK`` at most.
+Nothing here reads a clock.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ SUPERVISOR_HANGS = 60.0
 PROGRESS_STRETCH = 4.0
 #: A process counts as running when it uses, or waits for, at least this share of a CPU. Idle threads need less.
 PROGRESS_SHARE = 0.05
-#: A process is held up when it is stopped for much of the time but not for good: by a debugger, or by a CPU limiter,
-#: which stops and continues it. It is slow and not dead. So its requests should move, and the deadlines of its epoch
-#: are longer by so many seconds.
+#: A process is *held up* when it is stopped much of the time but not for good: by a debugger, or by a CPU limiter that
+#: stops and continues it. It is slow, and has not crashed. So its requests migrate, and the deadlines of its epoch are
+#: extended by this many seconds.
 HELD_UP_TIME = 240.0
-#: ends the suspicion that names such a process
+#: the suffix of the suspicion that names such a process
 HELD_UP = "is held up by a debugger or a CPU limiter"
-#: ends the suspicion of a group on another host that ends when its requests have moved
+#: the suffix of the suspicion of a remote group that exits when its requests have migrated
 TOLD_TO_END = "is told to end"
-#: How many seconds beyond ``stop_grace`` are counted. They pass half as fast when the process runs again, so that a
-#: group with a CPU limiter does not get its requests back at once.
+#: Seconds of stopped time that are counted beyond ``stop_grace``. They decay at half speed when the process runs again,
+#: so that a group under a CPU limiter does not get its requests back at once.
 HELD_UP_REST = 1.0
 #: While a process of the launch compiles a kernel, deadlines are longer by at most this, which is the default of
 #: SGLang's own watchdog. Any rank may be waiting for that compiler's file lock.
@@ -66,7 +66,7 @@ class Loss(msgspec.Struct, frozen=True):
 
 
 class PhaseWatch:
-    """How long a process has been seen in one phase of one step, or in one turn of a loop that has nothing to do."""
+    """How long a process has been observed in one phase of one step, or in one iteration of an idle loop."""
 
     def __init__(self, beat: Heartbeat) -> None:
         self._began = beat.phase, beat.since_ns, beat.steps
@@ -98,16 +98,16 @@ class PhaseWatch:
 
 
 def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
-    """Seconds that the phase of a process may last, or within which a loop with nothing to do must turn.
+    """Seconds that the phase of a process may last, or that one iteration of an idle loop may take.
 
-    None for phases without a deadline. The supervisor limits how long a start may take.
+    None for phases without a deadline. The supervisor enforces the startup timeout.
     """
     if beat.phase is Phase.FORWARD:
         return args.hang_timeout + args.hang_per_ktoken * beat.tokens / 1000
     if beat.phase in (Phase.DETOKENIZE, Phase.IDLE, Phase.LISTENING):
         return args.hang_timeout
     if beat.phase is Phase.CONTROL:
-        # The request itself fails at control_timeout and tells its client. The group is given up only well after that.
+        # The request itself fails at control_timeout and tells its client. The group is killed only well after that.
         return 2 * args.control_timeout
     return None
 
@@ -137,14 +137,14 @@ class EpochWatch:
         self._suspicions_elsewhere: Sequence[str] = ()
         #: by name: when the process was first seen stopped, the watched seconds since, and `Observation.runs`
         self._stopped: dict[str, tuple[float, float, int]] = {}
-        #: by name: seconds for which the process was kept from running, less half of those in which it was not
-        self._kept: dict[str, float] = {}
+        #: by name: seconds for which the process was stopped, minus half of those in which it ran
+        self._stopped_s: dict[str, float] = {}
         self._held_up: set[str] = set()
         self._phases: dict[str, PhaseWatch] = {}
         #: times of errors, each with the fingerprint of its request
         self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
         self.suspicions: tuple[str, ...] = ()
-        self.doings = ActivityLog()
+        self.activity = ActivityLog()
 
     def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
         """The supervisor has reported. ``busy_elsewhere``: ranks of the group on other hosts are in a long step.
@@ -159,10 +159,10 @@ class EpochWatch:
         return [f"{name} {HELD_UP}" for name in sorted(self._held_up)]
 
     def on_internal_error(self, now: float, fingerprint: frozenset[Hashable] = frozenset()) -> Loss | None:
-        """Count a request that this group failed with an internal error, and that another group answered.
+        """Count a request that this group failed with an internal error, and that another group served.
 
-        A sick group fails requests that have nothing in common. So those that share something of their ``fingerprint``,
-        such as their call or their prompt, count once. Returns a loss when too many came within the window.
+        A faulty group fails requests that have nothing in common. So requests whose fingerprints intersect, for example
+        in their call or their prompt, count once. Returns a loss if too many came within the window.
         """
         if any(now - at <= self._args.error_window and fingerprint & other for at, other in self._errors):
             return None
@@ -186,7 +186,7 @@ class EpochWatch:
         return tick
 
     def observe(self, obs: Observation, now: float) -> Loss | None:
-        self.doings.look(now, obs)
+        self.activity.record(now, obs)
         tick = self._watched_until(now)
         suspicions: list[str] = []
         if self._silence > REPORT_SILENCE:
@@ -206,7 +206,7 @@ class EpochWatch:
         for name in sorted(obs.stopped):
             runs = obs.runs.get(name, 0)
             since, watched, before = self._stopped.get(name, (now, -tick, runs))
-            if runs != before:  # it ran between two looks, so this is another stop
+            if runs != before:  # it ran between two observations, so this is another stop
                 since, watched = now, -tick
             seen[name] = (since, watched + tick, runs)
             suspicions.append(f"{name} stopped")
@@ -217,23 +217,23 @@ class EpochWatch:
         return loss
 
     def _observe_held_up(self, kept: frozenset[str], tick: float) -> None:
-        for name in (kept | self._kept.keys()) - {SUPERVISOR}:
+        for name in (kept | self._stopped_s.keys()) - {SUPERVISOR}:
             if name in kept:
-                # The first look proves no time yet.
-                total = min(self._kept.get(name, -tick) + tick, self._args.stop_grace + HELD_UP_REST)
+                # The first observation proves no duration yet.
+                total = min(self._stopped_s.get(name, -tick) + tick, self._args.stop_grace + HELD_UP_REST)
             else:
-                total = self._kept[name] - tick / 2
+                total = self._stopped_s[name] - tick / 2
             if name in kept or total > 0:
-                self._kept[name] = total
+                self._stopped_s[name] = total
             else:
-                del self._kept[name]
+                del self._stopped_s[name]
                 self._held_up.discard(name)
             if total > self._args.stop_grace:
                 self._held_up.add(name)
 
     def _observe_phases(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
         loss = None
-        # The loops of all ranks turn together, so an idle rank may be waiting for a busy one.
+        # The loops of all ranks step together, so an idle rank may be waiting for a busy one.
         busy = self._busy_elsewhere or any(beat.phase in _BUSY for beat in obs.beats.values())
         held_up = any(why.endswith(HELD_UP) for why in suspicions)
         for name, beat in obs.beats.items():

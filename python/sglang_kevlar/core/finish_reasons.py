@@ -1,4 +1,4 @@
-"""Reads why a scheduler ended a request: the group may be at fault, or it may have had too little room."""
+"""Classifies why a scheduler ended a request: the group may be at fault, or it may have run out of KV memory."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS, POISON_ERR_TYPE
 
-#: Errors with status 500 that begin like this mean that the KV pool is full. The group is healthy then, and starting it
-#: anew would give it no more room.
+#: Errors with status 500 that begin like this mean that the KV pool is full. The group is healthy then, and a restart
+#: would not give it more memory.
 _CAPACITY = (
     "Out of memory even after retracting all other requests",
     "Beam search group aborted: KV cache pool is full",
@@ -34,12 +34,12 @@ def is_non_finite(reason: Reason) -> bool:
 
 
 def is_refused_resume(entry: Entry, reason: Reason) -> bool:
-    """Whether the request's new group refused to continue it (`worker.resume`)."""
+    """Whether the request's new group refused to resume it (`worker.resume`)."""
     return bool(entry.redirects and entry.delivered) and _aborted(reason, HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 def is_poison(reason: Reason) -> bool:
-    """Whether the scheduler ends of this request, as it has found out (`worker.poison_bisect`)."""
+    """Whether the scheduler has identified this request as the cause of its crash (`worker.poison_bisect`)."""
     return reason is not None and reason.get("err_type") == POISON_ERR_TYPE
 
 

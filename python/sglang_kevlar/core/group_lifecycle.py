@@ -1,7 +1,8 @@
-"""What is known of a worker group and of its life: the only record of the state that a group is in.
+"""The state of a worker group: the only record of whether it starts, serves or is lost.
 
-A life of a group is called an epoch. An object belongs to one life and not to the group, because the frontend acts on
-events a moment after they happen, when the group may already be in its next life.
+An *epoch* is one run of a group's processes, from their start until one of them crashes. A `GroupLifecycle` belongs to
+one epoch and not to the group, because the frontend handles events a moment after they happen, when the group may
+already be in its next epoch.
 """
 
 from __future__ import annotations
@@ -20,8 +21,7 @@ if TYPE_CHECKING:
 Role = Literal["active", "standby"]
 #: docs/recovery.md has the table of these states, and of what leads from one to the next.
 State = Literal["starting", "joining", "resting", "serving", "over"]
-#: What a server does of each request, if it is one of SGLang's pairs: one server computes the prompt, and another one
-#: makes the answer. Empty: it does both.
+#: The role of an external worker under SGLang's PD disaggregation. Empty: it does both prefill and decode.
 Half = Literal["", "prefill", "decode"]
 #: what users see in /kevlar/status
 Shown = Literal["starting", "ready", "suspect", "down", "draining"]
@@ -30,9 +30,9 @@ REMOVED = "it was removed"
 
 
 class GroupLifecycle:
-    """One life of a group.
+    """One epoch of a group.
 
-    The `GroupTable` that has the group begins and ends it. In between `core.failover` lets it join and serve.
+    The group's `GroupTable` begins and ends the epoch. In between, `core.failover` lets it join and serve.
     """
 
     def __init__(self, known: KnownGroup, epoch: int, watch: EpochWatch, cause: str = "") -> None:
@@ -42,30 +42,29 @@ class GroupLifecycle:
         self.state: State = "starting"
         #: the state in which it ended
         self.ended_in: State | None = None
-        #: why the last life ended, until this one is ready; and why this one ended
+        #: why the previous epoch ended, until this one is ready; later, why this one ended
         self.cause = cause
         #: evidence about the processes
         self.watch = watch
         #: whether the frontend was told that the group is suspect, and that it is held up
         self.told = (False, False)
-        #: the order to kill this epoch, repeated when it reports although it was given up
+        #: the order to kill this epoch, repeated if it reports after it was declared lost
         self.kill: KillGroupMessage | None = None
-        #: name of the weights that the group has (`weights.update_log`); empty while they change, or if nobody knows
+        #: name of the group's weights; `CHANGING` during an update, or if they are unknown
         self.weights = CHANGING
-        #: whether it has all changes that `weights.update_log` remembers, so that the next frontend need not repeat
-        #: them
+        #: whether the group has every update in `weights.update_log`, so that the next frontend need not replay them
         self.has_changes = False
-        #: how many requests it has of clients that are not ours, as far as it says
+        #: how many requests of other frontends or clients the group reports
         self.elsewhere = 0
-        #: whether it is being emptied to get other weights (`weights.rolling_update`)
+        #: whether the group is being drained for a rolling weight update
         self.taken = False
-        #: the group that kept this one's shadow when this one ended
+        #: the group that had the replica of this epoch's KV when the epoch ended
         self.preferred_group: int | None = None
-        #: whether a client has got a token from this life
+        #: whether a client has got a token from this epoch
         self.has_delivered = False
-        #: whether the group has found the request of which it ends, so that no other is to blame
+        #: whether the group has identified the poison request that crashed it, so that no other request is suspected
         self.poison_found = False
-        #: of a server that makes answers: those whose KV has come to it, and so will
+        #: of a decode worker: the prefill workers whose KV has reached it, and so will again
         self.partners: set[GroupLifecycle] = set()
         #: what it has probably cached
         self.prompts = PrefixIndex()
@@ -114,8 +113,8 @@ class GroupLifecycle:
 
     @property
     def held_up(self) -> bool:
-        """Whether its requests should move, because a process is held up or the group `leaves`. Groups of other hosts
-        say so by their suspicions."""
+        """Whether its requests should migrate, because a process is held up or the group `leaves`. Remote groups report
+        that in their suspicions."""
         return any(why.endswith((HELD_UP, TOLD_TO_END)) for why in self.suspicions)
 
     @property
@@ -126,48 +125,48 @@ class GroupLifecycle:
     # ---- what happens --------------------------------------------------------------------------------------------
 
     def become_ready(self) -> None:
-        """All processes are ready. The frontend connects, and sends the changes since the start."""
-        self._go_on("joining", "starting")
+        """All processes are ready. The frontend now connects, and replays the updates since the start."""
+        self._transition("joining", "starting")
         self.cause = ""
 
     def join(self) -> None:
-        """The group has all changes."""
-        self._go_on("resting", "joining")
+        """The group has all updates."""
+        self._transition("resting", "joining")
 
     def serve(self) -> None:
         assert not self.is_emptied, f"{self} is to be empty"
-        self._go_on("serving", "resting")
+        self._transition("serving", "resting")
 
     def rest(self) -> None:
-        self._go_on("resting", "serving")
+        self._transition("resting", "serving")
 
     def leave(self) -> None:
         """The group gets other weights, or has to show that it has all changes."""
-        self._go_on("joining", "resting", "serving")
+        self._transition("joining", "resting", "serving")
 
     def end(self, cause: str) -> None:
-        """The processes are dead, or will be killed: nothing brings this life back."""
+        """The processes have exited, or will be killed. This state is final."""
         if not self.is_over:
             self.state, self.ended_in = "over", self.state
         self.cause = cause
 
-    def _go_on(self, state: State, *before: State) -> None:
+    def _transition(self, state: State, *before: State) -> None:
         assert self.state in before, f"{self!r} cannot be {state} now"
         self.state = state
 
 
 class KnownGroup:
-    """What this process knows of one group: what stays from one life to the next, and its life."""
+    """What this process knows of one group: what lasts across epochs, and the current epoch."""
 
-    #: whether it goes on exactly with all that can go on at all
+    #: whether the group resumes exactly every request that is resumable at all
     exact = True
 
     def __init__(self, group: int, role: Role, args: FailoverSettings) -> None:
         self.id = group
         self.role: Role = role
-        #: If an operator drains it: when what it still runs moves to other groups (monotonic time).
+        #: during a drain by an operator: when the remaining requests migrate (monotonic time)
         self.moves_at: float | None = None
-        #: why else it gets none, although it could serve: it leaves, or is not ready by those who run it
+        #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
         self.half: Half = ""
         #: epoch 0 until the group is first heard of
@@ -183,7 +182,7 @@ class KnownGroup:
         return self.moves_at is not None
 
     def moves_in(self, now: float) -> float | None:
-        """Seconds until what a drained group runs is moved."""
+        """Seconds until the requests of a draining group migrate."""
         return None if self.moves_at is None else max(0.0, self.moves_at - now)
 
     @property
@@ -198,16 +197,16 @@ class KnownGroup:
         return "starting" if lifecycle.state == "joining" else "ready"
 
 
-def choose_serving(lives: Collection[GroupLifecycle], wanted: int) -> None:
+def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
     """Decide which of these groups get requests.
 
-    All active groups serve that can, and a standby for each of the ``wanted`` ones that cannot. If none is wanted,
-    because all have left on purpose, all standbys serve. A suspect group serves
-    only when no other is left: on a machine with too little CPU, all groups may be suspect at once. A server that does
-    only half of each request serves while one for the other half does.
+    Every active group serves if it can, and a standby for each of the ``wanted`` ones that cannot. If none is wanted,
+    because all have left on purpose, all standbys serve. A suspect group serves only when no other is left: on a
+    machine with too little CPU, all groups may be suspect at once. A prefill or decode worker serves only while one of
+    its partners does.
     """
     able: dict[tuple[str, bool], list[GroupLifecycle]] = {}
-    for lifecycle in lives:
+    for lifecycle in lifecycles:
         if lifecycle.is_up_to_date and not lifecycle.is_emptied:
             able.setdefault((lifecycle.weights, lifecycle.known.half == "prefill"), []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
@@ -219,7 +218,7 @@ def choose_serving(lives: Collection[GroupLifecycle], wanted: int) -> None:
     paired = {lifecycle for lifecycle in serving if lifecycle.partners & serving}
     paired |= {partner for lifecycle in paired for partner in lifecycle.partners}
     serving = {lifecycle for lifecycle in serving if not lifecycle.known.half or lifecycle in paired}
-    for lifecycle in lives:
+    for lifecycle in lifecycles:
         if lifecycle.serves and lifecycle not in serving:
             lifecycle.rest()
         elif not lifecycle.serves and lifecycle in serving:

@@ -13,31 +13,30 @@ import msgspec
 #: seconds between two reports when nothing changes
 REPORT_INTERVAL = 0.5
 
-#: key under which a rank that became ready says where ranks of other hosts reach its shadow store
+#: Keys of the ``init_info`` that ranks report when they are ready:
+#: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
-#: key under which the first rank says whether it can copy KV from other groups of its launch
+#: whether the first rank can copy KV from other groups of its launch
 COPIES_KV = "copies_kv"
-#: key under which the first rank of a group that sends KV by SGLang's transfer says where it is asked for it; empty if
-#: the group is one to which it is sent
+#: where the first rank of a prefill group serves KV by SGLang's transfer; empty in a decode group
 KV_SOURCE = "kv_source"
-#: key under which each rank says at which address other hosts reach it for that transfer; empty if they do not
+#: the address at which other hosts reach the rank for that transfer; empty if they cannot
 KV_ADDRESS = "kv_address"
-#: key under which each rank says whether its group computes prompts for others
+#: whether the rank belongs to a prefill group
 FOR_PROMPTS = "for_prompts"
-#: key under which each rank says where its weights came from: "files", its "memory", "shared memory", the
-#: "weight cache", or "group N"
+#: the source of the rank's weights: "files", "memory", "shared memory", "weight cache", or "group N"
 WEIGHTS_FROM = "weights_from"
-#: key under which each rank says where ranks of other hosts can copy the weights of its start; in reports a list
+#: where ranks of other hosts can copy the rank's initial weights; in reports a list
 WEIGHTS_AT = "weights_at"
-#: key under which the first rank says the name of the weights (`core.weights_name`) that it found on its GPU
+#: the name of the weights (`core.weights_name`) that the first rank found on its GPU
 WEIGHTS_NAME = "weights_name"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 
-#: How an epoch was started: ahead, while the one before it served; around ranks or spares that already had their
-#: weights; with processes forked of the template; or with new processes.
+#: How an epoch was started: as a warm standby ("ahead"), around surviving or spare ranks that had their weights
+#: ("reformed"), from the fork server ("warm"), or with new processes ("cold").
 GroupFormed = Literal["ahead", "reformed", "warm", "cold"]
-#: What is there of the next epoch, which takes over when this one is lost. "none": it is not made ahead, or not yet.
+#: The state of the warm standby. "none": there is none, or not yet.
 NextState = Literal["none", "starting", "ready"]
 
 #: "unfit": the frontend cannot use the group, which does not connect, does not read, or cannot be brought up to date.
@@ -60,7 +59,7 @@ class GroupReportMessage(msgspec.Struct, frozen=True, kw_only=True, tag="report"
     supervisor: ProcessRef
     #: ranks and detokenizer of this epoch; empty while the group is down
     members: list[ProcessRef]
-    #: what rank 0 said when it became ready (upstream's `Scheduler.get_init_info`)
+    #: what rank 0 said when it became ready (SGLang's `Scheduler.get_init_info`)
     init_info: dict[str, object] | None = None
     #: where ranks of other hosts reach the shadow stores of this group, by rank; empty if they cannot
     shadow_endpoints: list[str] = []
@@ -78,17 +77,17 @@ class GroupReportMessage(msgspec.Struct, frozen=True, kw_only=True, tag="report"
     formed: GroupFormed | None = None
     formed_s: float = 0.0
     next_epoch: NextState = "none"
-    #: its number, once its processes wait
+    #: the epoch of the warm standby, once its processes are ready
     next_number: int | None = None
 
 
 class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):
-    """Frontend to supervisor: kill this epoch and start the next one. The frontend accepts nothing of it any more.
+    """Frontend to supervisor: kill this epoch and start the next one. The frontend has fenced the epoch.
 
-    The supervisor ignores the order when ``epoch`` is not the current one. ``planned``: an operator wants this restart.
-    So the supervisor does not wait before it starts, and tries again what it had stopped doing after failures.
-    ``urgent``: requests wait and no other group serves, and this epoch had delivered tokens. So the supervisor does not
-    back off. Such an order also counts for an epoch that has ended already.
+    The supervisor ignores the order if ``epoch`` is not the current one. ``planned``: an operator wants this restart,
+    so the supervisor does not back off, and closes its circuit breakers. ``urgent``: requests are held, no other group
+    serves, and this epoch had delivered tokens, so the supervisor does not back off; such an order also counts for an
+    epoch that has already ended.
     """
 
     group: int

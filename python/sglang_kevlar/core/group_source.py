@@ -1,14 +1,14 @@
-"""What every kind of worker group offers to the frontend. Whoever adds a kind implements `GroupSource` and `Channel`.
+"""What every kind of worker group offers to the frontend. A new kind implements `GroupSource` and `Channel`.
 
-A `GroupSource` has all groups of one kind, and says when one begins and ends. A `Channel` is the way to and from one
-life of a group; `QueuedChannel` has the queue that most kinds need. Both speak SGLang's messages (`io_struct`) and our
-own (`worker.messages`):
+A `GroupSource` has all groups of one kind, and reports when their epochs begin and end. A `Channel` connects the
+frontend to one epoch; `QueuedChannel` has the queue that most kinds need. The core does not look into messages. With
+SGLang they are those of ``io_struct`` and `worker.messages`:
 
-* **A request** goes out as a ``TokenizedGenerateReqInput``, or as a ``ResumedGenerateReqInput`` when it goes on behind
-  the tokens that its client has. Under its id come a ``StartedReqOutput`` and then its tokens and text in
-  ``BatchStrOutput``s, the last one with a reason.
-* **An abort** goes out as an ``AbortReq`` with that id, or with a beginning that several ids have in common.
-* **What changes a group**, such as other weights, goes out as SGLang's control requests, each with one answer.
+* **A request** goes out as a ``TokenizedGenerateReqInput``, or as a ``ResumedGenerateReqInput`` if its client has
+  tokens already. Under its id come a ``StartedReqOutput`` and then its tokens and text in ``BatchStrOutput``s, the last
+  one with a finish reason.
+* **An abort** goes out as an ``AbortReq`` with that id, or with a prefix of several ids.
+* **An update**, such as new weights, goes out as one of SGLang's control requests, and gets one reply.
   `Channel.refusal` says beforehand which of them the group does not take.
 """
 
@@ -47,7 +47,7 @@ class Place:
     #: whether the group belongs to the frontend's own launch, whose ranks reach each other through files
     local: bool = True
     standby: bool = False
-    #: whether the group computes prompts for others
+    #: whether the group is a prefill group
     for_prompts: bool = False
     #: version of SGLang-Kevlar that the group runs; KV is copied only within one version
     version: str = ""
@@ -56,14 +56,14 @@ class Place:
 
 
 class TokenSink(Protocol):
-    """The short way of a request's tokens to its client."""
+    """The fast path of a request's tokens to its client (`server.fast_path`)."""
 
     def write(self, text: str, tokens: Sequence[int], offset: int) -> bool:
         """Deliver the output after ``offset`` tokens, at once. False: the output has to come as a message instead."""
 
 
 class Channel:
-    """The way to and from one life of a group."""
+    """The connection to one epoch of a group. Closing it is the fence."""
 
     #: whether the group is reached over a network, and its epochs are counted by this frontend alone
     remote = False
@@ -76,7 +76,7 @@ class Channel:
         #: how many messages were handled
         self.received = 0
         self.closed = False
-        #: the short way of a request's tokens, by the id of its attempt; None while there is none
+        #: finds the fast path of an attempt by its wire id, if the attempt has one
         self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
 
     async def connected(self) -> bool:
@@ -92,7 +92,7 @@ class Channel:
         return None
 
     def tells_plans(self) -> bool:
-        """Whether this frontend tells the group which other one keeps its shadow."""
+        """Whether this frontend is the one that assigns the group's shadow."""
         return True
 
     async def arrival(self) -> None:
@@ -105,7 +105,7 @@ class Channel:
         raise NotImplementedError
 
     def drain(self) -> list[Any]:
-        """Return all messages that have arrived. So tokens that a group made before it died are not lost."""
+        """Return all messages that have arrived, so that the tokens from just before a crash are not lost."""
         raise NotImplementedError
 
     def load(self) -> Any:
@@ -113,12 +113,12 @@ class Channel:
         return None
 
     def close(self) -> None:
-        """Cut this epoch off: none of its messages arrives any more."""
+        """Fence this epoch: none of its messages arrives any more."""
         raise NotImplementedError
 
 
 class QueuedChannel(Channel):
-    """A channel for groups whose messages come one by one: whoever receives a message calls `put`."""
+    """A channel for groups whose messages arrive one by one. The receiving code calls `put`."""
 
     def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
         super().__init__(lifecycle, place)
@@ -182,7 +182,7 @@ class GroupSource:
         raise NotImplementedError
 
     def end(self, order: KillGroupMessage) -> None:
-        """See to it that an epoch ends that was given up."""
+        """Make sure that an epoch ends that was declared lost."""
         raise NotImplementedError
 
     def describe(self, group: Any) -> dict[str, Any]:
@@ -198,15 +198,15 @@ class GroupSource:
     # ---- what all have -------------------------------------------------------------------------------------------
 
     def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
-        """Give an epoch up, so that it ends and the group starts again. Nothing happens if it is over already.
+        """Declare an epoch lost, so that the group restarts. Nothing happens if the epoch is over already.
 
-        ``planned``: an operator wants this restart, so the group does not wait before it starts.
+        ``planned``: an operator wants this restart, so the group does not back off.
         """
         kind: LossKind = "operator" if planned else "unfit"
         self.act(self.table.declare_lost(group, epoch, cause, time.monotonic(), kind=kind, planned=planned))
 
     def on_internal_error(self, group: int, epoch: int, fingerprint: frozenset[Hashable] = frozenset()) -> None:
-        """Count a request that the group failed, and another group answered. Too many of them make the group lost."""
+        """Count a request that the group failed, and another group served. Too many of them make the group lost."""
         self.act(self.table.on_internal_error(group, epoch, time.monotonic(), fingerprint))
 
     def snapshot(self) -> list[dict[str, Any]]:

@@ -23,12 +23,12 @@ LAYOUT = struct.Struct("<IIIIQQQ")
 
 class Phase(IntEnum):
     STARTING = 0  # imports, weights, graph capture: only start_timeout limits this phase
-    IDLE = 1  # a scheduler's loop finds nothing to do; it writes a beat every turn, and sleeps a second at most
+    IDLE = 1  # a scheduler's loop finds nothing to do; it writes a beat every iteration, and sleeps a second at most
     FORWARD = 2  # from the start of run_batch until its result is processed; `tokens` is the size of the batch
     CONTROL = 3  # a control request (weight update, flush, LoRA load): only control_timeout limits this phase
     DETOKENIZE = 4
     WAITING = 5  # until another process sends something: this phase has no deadline
-    LISTENING = 6  # as IDLE, but this process waits for no other one: its loop turns whatever they do
+    LISTENING = 6  # as IDLE, but this process waits for no other one: its loop runs whatever they do
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
     @property
     def since_ns(self) -> int:
-        """When the process began what it does now. A loop that finds nothing to do begins anew at every turn."""
+        """When the current phase began. An idle loop begins anew at every iteration."""
         return self.beat_ns if self.phase in (Phase.IDLE, Phase.LISTENING) else self.phase_start_ns
 
 
@@ -66,7 +66,7 @@ class CpuTime(msgspec.Struct, frozen=True):
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """One look at all processes of an epoch."""
+    """One poll of all processes of an epoch."""
 
     beats: Mapping[str, Heartbeat]
     #: names of stopped processes (/proc state T)

@@ -1,12 +1,14 @@
-"""The journal: it knows every request, what its client was given, and which attempt may add to that.
+"""The journal: every request in flight, the tokens that its client has got, and the attempt that may add to them.
 
 The journal is the truth, and KV only a cache of it. A request is always in one of two places:
 
-    held        on no group, because none is ready or has room
-    attempt     on one epoch of one group, under a wire id that no other attempt has
+* **held**: on no group, because none is ready or has capacity;
+* **in an attempt**: on one epoch of one group, under a wire id that no other attempt has.
 
-An attempt ends with the request, or by `fence` when its group is lost. After that the journal does not know the wire id
-any more. So nothing that still arrives under it can add a token, whichever way it took.
+An attempt ends with the request, or by `fence` when its group is lost. After that the journal no longer knows the wire
+id, so nothing that still arrives under it can add a token, whichever path it took.
+
+Only `Journal` writes to an `Entry`.
 """
 
 from __future__ import annotations
@@ -21,13 +23,12 @@ from sglang_kevlar.core.resume_state import MOVED, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
-#: separates the request id from the attempt in a wire id.
-#: Wire ids are looked up, and nobody parses more than their end.
+#: Separates the request id from the attempt in a wire id. Wire ids are looked up; only their ends are ever parsed.
 WIRE_SEPARATOR = "~"
 
 
 def mark_of(frontend: int) -> str:
-    """With this all wire ids of a frontend begin, where a launch has several. SGLang can abort all that begin so."""
+    """The prefix of all wire ids of a frontend, if a launch has several. SGLang can abort by prefix."""
     return f"{WIRE_SEPARATOR}{frontend}{WIRE_SEPARATOR}"
 
 
@@ -42,10 +43,10 @@ def frontend_of(wire_rid: str | None) -> int:
 #: Of the tokens that a request may still generate, at most so many count as load: most requests end before their limit.
 RESERVE_NEW_TOKENS = 512
 
-#: A group may die of taking in a request: of receiving it, before it begins to run it. A request is only suspected of
-#: that if it was sent this many seconds before the death. A death that comes sooner has another cause, for instance
-#: that several groups were killed at once.
-INTAKE_DEATH = (0.005, 2.0)
+#: A group may crash on receiving a request, before it schedules the request. A request is suspected of that only if it
+#: was sent between these two numbers of seconds before the crash. A sooner crash has another cause, for instance that
+#: several groups were killed at once.
+INTAKE_CRASH_WINDOW_S = (0.005, 2.0)
 
 RefusalKind = Literal["poison", "redirect_limit", "not_continuable", "weights"]
 
@@ -64,7 +65,7 @@ class Attempt:
 
 @dataclass(frozen=True)
 class Refusal:
-    """Why a request cannot go on. The client gets ``message``, which names the request."""
+    """Why a request cannot be resumed. The client gets ``message``, which names the request."""
 
     kind: RefusalKind
     message: str
@@ -80,41 +81,41 @@ class Entry:
     max_new_tokens: int
     #: name of the weights with which the request began, and which it keeps to its end
     weights: WeightsName
-    #: why the request cannot continue elsewhere once it has a token; None if it can
+    #: why the request cannot resume on another group once it has a token; None if it can
     not_continuable: str | None = None
     #: the only group that can run this request, because that one has its session; None if any can
     bound_to: int | None = None
     #: append-only, and written by `Journal.deliver` alone
     delivered: array[int] = field(default_factory=lambda: array("q"))
     attempt: Attempt | None = None
-    #: whether the group has begun to run this attempt; before that the request only waits there
+    #: whether the group has scheduled this attempt; before that the request only waits in its queue
     started: bool = False
     #: whether this attempt has delivered a token
     had_token: bool = False
     redirects: int = 0
-    #: How many of these moves an operator asked for. Maintenance must not use up the moves that failures may need.
+    #: How many of the ``redirects`` an operator asked for. Maintenance must not use up the budget for failovers.
     planned_moves: int = 0
-    #: How often the request went on in another group because its prompt was computed. These are no moves.
+    #: handoffs from a prefill group to a decode group, which do not count as ``redirects``
     hand_overs: int = 0
-    #: tokens computed again because the request was moved, as the groups that continued it reported
+    #: tokens that were recomputed because of migrations, as the resuming groups reported
     recomputed_tokens: int = 0
-    #: why the answer is not exactly the one that the client would have got without a move; empty if it is
+    #: why the response may differ from a failure-free one; empty if it is exact
     approximate: str = ""
     cached_tokens: int = 0
     input_logprobs_sent: bool = False
     #: see `ResumeState`
     correct_drafts: list[int] = field(default_factory=list)
-    #: groups that died while they ran this request, since its last token
+    #: groups that crashed while they ran this request, since its last token
     deaths_without_progress: list[int] = field(default_factory=list)
-    #: whether any group has begun to run this request, which shows that taking it in kills no group
+    #: whether any group has scheduled this request, which shows that receiving it crashes no group
     ever_started: bool = False
-    #: groups that died shortly after they were sent this request, before they began to run it
+    #: groups that crashed shortly after they were sent this request, before they scheduled it
     intake_deaths: list[int] = field(default_factory=list)
-    #: whether the last group died before this request had a token there (`core.admission`)
+    #: whether the last group crashed before this request had a token there (`core.admission`)
     suspect: bool = False
-    #: whether at that death no other request could have been the cause
+    #: whether no other request could have caused that crash
     alone: bool = False
-    #: whether the other frontends of this launch have said so at any death
+    #: whether the other frontends of this launch have confirmed that for any crash
     only_suspect: bool = False
 
     @property
@@ -127,8 +128,7 @@ class Entry:
         return self.context_tokens + max(0, min(remaining, RESERVE_NEW_TOKENS))
 
     def resume_state(self) -> ResumeState | None:
-        """What another group needs to continue the request;
-        None if no token was delivered, so that it simply starts again."""
+        """What another group needs to resume the request. None if no token was delivered: the request starts again."""
         if not self.delivered:
             return None
         return ResumeState(
@@ -142,8 +142,8 @@ class Entry:
 class Journal:
     """All requests in flight by request id, and their attempts by wire id.
 
-    A group may still produce tokens for a frontend that died. ``incarnation`` keeps its attempts apart from those of
-    this frontend.
+    A group may still produce tokens for a frontend that has crashed. ``incarnation`` keeps that frontend's attempts
+    apart from those of this one.
     """
 
     def __init__(self, args: FailoverSettings, incarnation: str, mark: str = "") -> None:
@@ -177,7 +177,8 @@ class Journal:
         weights: WeightsName | None = None,
         bound_to: int | None = None,
     ) -> Entry:
-        """``weights``: those of the call that this request is a part of, if other parts have begun."""
+        """``weights``: those of the request's call, if other requests of the call have begun. See `Entry` for the
+        rest."""
         assert rid not in self._entries, f"request {rid} is already open"
         begins_with = self.weights if weights is None else weights
         entry = Entry(rid, prompt_tokens, max_new_tokens, begins_with, not_continuable, bound_to)
@@ -193,7 +194,7 @@ class Journal:
         has = self.weights if weights is None else weights
         assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
         self._next_attempt += 1
-        # Upstream aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
+        # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
         end = MOVED if entry.redirects or entry.hand_overs else ";"
         wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
         entry.started = entry.had_token = False
@@ -265,7 +266,7 @@ class Journal:
         self.deliver(entry, tokens, recorded=True)
 
     def end_takeover(self, entry: Entry) -> None:
-        """All tokens of the other frontend are taken over. From now on this request counts as moved."""
+        """All tokens of the other frontend are taken over. From now on the request counts as migrated."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         entry.redirects += bool(entry.delivered)
 
@@ -284,7 +285,7 @@ class Journal:
         ]
 
     def take_away(self, entry: Entry) -> None:
-        """End an attempt on a group that lives, because the group should be empty. The request goes on elsewhere."""
+        """End an attempt on a healthy group, for a drain or a retry. The request migrates."""
         assert entry.attempt is not None
         self._end_attempt(entry)
         entry.redirects += 1
@@ -292,7 +293,7 @@ class Journal:
         entry.ever_started |= entry.started
 
     def hand_over(self, entry: Entry) -> None:
-        """End an attempt whose group has computed the prompt. The request goes on in another group."""
+        """End an attempt whose prefill is done. The request resumes on a decode group."""
         assert entry.attempt is not None and entry.delivered and self.is_migratable(entry)
         self._end_attempt(entry)
         entry.hand_overs += 1
@@ -308,10 +309,10 @@ class Journal:
     ) -> list[Entry]:
         """The group is lost: end all its attempts. Returns their requests, those with the longest context first.
 
-        The longest contexts cost most to compute again, so they go first when there is not room for all. Requests that
-        the group had begun to run are suspected of its death. If one of its processes died by itself (at
-        ``crashed_at``), requests that had just been sent are suspected, too. After a ``planned`` end (a drain, or a
-        restart by an operator) none is. ``counted``: this move counts for `max_redirects`.
+        The longest contexts cost most to recompute, so they go first when there is not capacity for all. Requests that
+        the group had scheduled are suspected of the crash. If a process exited by itself (at ``crashed_at``), requests
+        that had just been sent are suspected too. After a ``planned`` end (a drain, or a restart by an operator) none
+        is. ``counted``: this migration counts for ``--max-redirects``.
         """
         lost = self.running_on(group, epoch)
         blamed: list[Entry] = []
@@ -330,7 +331,7 @@ class Journal:
                 if not entry.had_token:
                     blamed.append(entry)
             elif not entry.ever_started and crashed_at is not None:
-                soonest, latest = INTAKE_DEATH
+                soonest, latest = INTAKE_CRASH_WINDOW_S
                 if soonest <= crashed_at - sent_at <= latest:
                     entry.intake_deaths.append(group)
                     blamed.append(entry)
@@ -358,7 +359,7 @@ class Journal:
                 f"request {rid}: worker groups {groups} died one after the other while running it, with no token "
                 f"delivered in between; it is not given to another group",
             )
-        # This needs one death more than above. All requests that had just arrived share the suspicion, so it is weaker.
+        # This takes one crash more than above. All requests that had just arrived share the suspicion, so it is weaker.
         if len(deaths) + len(entry.intake_deaths) > args.poison_deaths and entry.alone:
             groups = ", ".join(str(group) for group in (*entry.intake_deaths, *deaths))
             return Refusal(

@@ -1,6 +1,6 @@
 """Decides when all cached KV is discarded because some of it was shown to be corrupt.
 
-Nobody knows which pages are bad or who has copied them, so a discard covers every pool and shadow. It costs every
+It is not known which pages are bad or where they were copied, so a discard covers every pool and shadow. It costs every
 running request a recomputation, and so repeated discards back off.
 """
 

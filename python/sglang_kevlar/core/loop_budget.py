@@ -1,6 +1,6 @@
-"""Spreads work that comes all at once over several turns of the event loop, so that other streams get their tokens.
+"""Spreads bursts of work over several iterations of the event loop, so that other streams get their tokens.
 
-The loop does all that is ready in one turn, however much that is.
+One iteration runs every callback that is ready, however many there are.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 
 class PerTickLimiter:
-    """Lets so many pass in one turn of the event loop. The others wait, and pass in the order in which they came."""
+    """Lets ``at_once`` actions run in one loop iteration. The others wait, in arrival order."""
 
     def __init__(self, at_once: int) -> None:
         self._at_once = self._left = at_once
@@ -19,17 +19,17 @@ class PerTickLimiter:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def enter(self, act: Callable[[], object]) -> None:
-        """Call ``act`` now, or in a later turn."""
+        """Call ``act`` now, or in a later iteration."""
         try:
             loop = asyncio.get_running_loop()
-        except RuntimeError:  # an offline engine ends what is left of an answer, and no stream waits for that
+        except RuntimeError:  # an offline engine is closing a response outside its loop, so no stream waits
             act()
             return
         if loop is not self._loop:  # a test or a program may have one loop after the other
             self._loop, self._left = loop, self._at_once
             self._waiting.clear()
         if self._left == self._at_once:
-            loop.call_soon(self._next_turn, loop)
+            loop.call_soon(self._next_iteration, loop)
         if self._left:
             self._left -= 1
             act()
@@ -37,17 +37,17 @@ class PerTickLimiter:
             self._waiting.append(act)
 
     async def passed(self) -> None:
-        """Wait for a turn in which one more may pass."""
+        """Wait for an iteration that has budget left."""
         entered = asyncio.Event()
         self.enter(entered.set)
         await entered.wait()
 
-    def _next_turn(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _next_iteration(self, loop: asyncio.AbstractEventLoop) -> None:
         if loop is not self._loop:
             return
         self._left = self._at_once
         if self._waiting:
-            loop.call_soon(self._next_turn, loop)
+            loop.call_soon(self._next_iteration, loop)
         while self._waiting and self._left:
             self._left -= 1
             self._waiting.popleft()()

@@ -1,9 +1,9 @@
-"""Knows the worker groups: which epoch of each is in service, and when one is given up.
+"""Membership: which epoch of each worker group is in service, and when an epoch is declared lost.
 
 These are state machines. Reports, exits, observations and errors go in, each with a monotonic time. Events come out,
-and the caller acts on them in their order. An epoch that is lost stays lost: when it still reports, the answer is
-another order to kill it. `GroupTable` has what is true of every group. `GroupMembership` knows the groups of this host,
-whose processes the frontend watches, and `cluster.sessions.table` those on other hosts.
+and the caller handles them in order. A lost epoch stays lost: if it still reports, it gets another kill order.
+`GroupTable` has what holds for every kind of group, and `GroupMembership` the local groups, whose processes the
+frontend monitors.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from sglang_kevlar.core.settings import FailoverSettings
 
 @dataclass(frozen=True)
 class GroupReady:
-    """The processes of a group are ready. The other events name the life by its group and epoch."""
+    """The processes of a group are ready. The other events identify the epoch by ``group`` and ``epoch``."""
 
     lifecycle: GroupLifecycle
-    #: upstream's Scheduler.get_init_info of rank 0
+    #: SGLang's Scheduler.get_init_info of rank 0
     init_info: dict[str, object]
     #: as in `GroupReportMessage`, like ``formed`` and ``formed_s``
     shadow_endpoints: list[str] = field(default_factory=list)
@@ -62,7 +62,7 @@ class GroupSuspect(msgspec.Struct, frozen=True):
     group: int
     epoch: int
     why: str
-    #: Whether requests that run there should move, too, because a process is held up (`core.failure_detection`).
+    #: whether its running requests should migrate too, because a process is held up (`core.failure_detection`)
     held_up: bool = False
 
 
@@ -72,13 +72,13 @@ class GroupTrusted(msgspec.Struct, frozen=True):
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """This frontend may change the group now, or may no longer."""
+    """This frontend has gained or lost the right to update the group."""
 
     group: int
     epoch: int
 
 
-#: The last one is repeated while the epoch, which may have live processes, still reports.
+#: `KillGroupMessage` is repeated while a lost epoch, which may have live processes, still reports.
 Event = GroupReady | GroupLost | GroupSuspect | GroupTrusted | GroupChanged | KillGroupMessage
 
 
@@ -101,13 +101,13 @@ class GroupTable(Generic[G]):
         return [*events, GroupReady(g.lifecycle, init_info)]
 
     def ends(self, g: G, epoch: int, loss: Loss, now: float) -> list[Event]:
-        """An epoch is over by itself. Nothing happens if it was given up before."""
+        """An epoch has ended by itself. Nothing happens if it was declared lost before."""
         return self._lose(g, loss, now, kill=False) if g.epoch == epoch and g.lifecycle.is_ready else []
 
     def on_internal_error(
         self, group: int, epoch: int, now: float, fingerprint: frozenset[Hashable] = frozenset()
     ) -> list[Event]:
-        """The group failed a request that another group answered (see `EpochWatch.on_internal_error`)."""
+        """The group failed a request that another group served (see `EpochWatch.on_internal_error`)."""
         g = self.groups.get(group)
         if g is None or epoch != g.epoch or not g.lifecycle.is_ready:
             return []
@@ -117,7 +117,7 @@ class GroupTable(Generic[G]):
     def declare_lost(
         self, group: int, epoch: int, cause: str, now: float, *, kind: LossKind = "operator", planned: bool = False
     ) -> list[Event]:
-        """The frontend or the operator gives an epoch up. Nothing happens if that epoch is over already."""
+        """The frontend or an operator declares an epoch lost. Nothing happens if the epoch is over already."""
         g = self.groups.get(group)
         if g is None or epoch != g.epoch or g.lifecycle.is_over:
             return []
@@ -149,7 +149,7 @@ class GroupTable(Generic[G]):
         return events
 
     def _tell_suspicion(self, g: G) -> list[Event]:
-        """Tell when a group has become suspect or held up, or is no more."""
+        """An event if the group has become suspect or held up, or has recovered."""
         lifecycle = g.lifecycle
         if not lifecycle.is_ready or lifecycle.told == (told := (bool(lifecycle.suspicions), lifecycle.held_up)):
             return []
@@ -188,7 +188,7 @@ class GroupMembership(GroupTable[Group]):
             return events
         if report.epoch > g.epoch:
             if g.lifecycle.is_ready:
-                # The supervisor went on to the next epoch, so the processes of this one are dead. Kill what might live.
+                # The supervisor has started the next epoch, so this one has crashed. Kill any process that is left.
                 events += self._lose(g, Loss("report", f"superseded by epoch {report.epoch}", now), now)
             self._begin(g, report.epoch, now, report.cause)
             g.retry_at = 0.0
@@ -224,6 +224,6 @@ class GroupMembership(GroupTable[Group]):
         return self._tell_suspicion(g) if loss is None else self._lose(g, loss, now)
 
     def needs_another_supervisor(self, group: int, now: float) -> bool:
-        """Look at a group that does not serve. Returns whether its supervisor hangs, so that nobody can start it."""
+        """Poll a group that does not serve. Returns whether its supervisor hangs, so that the group cannot restart."""
         lifecycle = self.groups[group].lifecycle
         return not lifecycle.is_ready and lifecycle.watch.silent_for(now) > SUPERVISOR_HANGS

@@ -1,4 +1,4 @@
-"""How long worker groups were gone, and what the time went to."""
+"""How long worker groups were down, and on what the time was spent."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ class Outage:
     """Seconds from the loss of a group until it served again. The parts add up to ``seconds``."""
 
     seconds: float
-    #: until its last start began: noticing the loss, the end of processes, waiting, and starts that failed
+    #: until the last start began: detection, the exit of processes, backoff, and failed starts
     waited_s: float
     #: processes, communicators and memory pools
     started_s: float
     weights_s: float
     #: captured and compiled graphs
     graphs_s: float
-    #: changes made at run time, which the group got again
+    #: replay of the updates that were made at run time
     changes_s: float
     #: where its ranks had their weights from: "files", "memory", "weight cache", "group N", or several of these
     weights_from: str = ""
@@ -53,7 +53,7 @@ class _Start:
 
 
 def _seconds(values: object) -> float:
-    """Of SGLang's report, which names seconds by their purpose. Another version may have another form."""
+    """The sum of a part of SGLang's startup timings, whose form may differ between releases."""
     each = values.values() if isinstance(values, Mapping) else (values,)
     return sum(value for value in each if isinstance(value, int | float))
 
@@ -85,7 +85,7 @@ class Outages:
         lost_at, start = self._lost_at.pop(group, None), self._starts.get(group)
         if lost_at is None or start is None:
             return None
-        # Ranks that outlived the last epoch, and spares, have done some of it before the group was lost.
+        # Surviving ranks, spares and warm standbys have done some of the work before the group was lost.
         took = min(start.took, start.ready_at - lost_at)
         weights = min(start.weights, took)
         graphs = min(start.graphs, took - weights)

@@ -1,4 +1,4 @@
-"""Remembers requests that ended a worker group. Clients ask again after an error, and each time would end another."""
+"""Remembers poison requests. Clients retry after an error, and each retry would crash another group."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-#: Seconds for which an equal request is refused. The verdict may be wrong, or somebody may have repaired the cause.
+#: Seconds for which an equal request is refused. The verdict may be wrong, or the cause may have been fixed.
 REMEMBERED = 300.0
-#: so many are remembered; the oldest is forgotten first
+#: the oldest entry is evicted first
 MOST = 1000
 
 RequestT = TypeVar("RequestT")
 
 
 class PoisonCache(Generic[RequestT]):
-    """Of one frontend. While there are none, it costs nothing."""
+    """The poison requests of one frontend. While it is empty, a lookup computes no digest."""
 
     def __init__(self, digest: Callable[[RequestT], bytes]) -> None:
         self._digest = digest

@@ -1,6 +1,6 @@
-"""Remembers which prompts went to one place, in blocks of tokens.
+"""Remembers which prompt prefixes were routed to a group or DP rank, in blocks of tokens.
 
-That is only a guess at what is cached there, but it is good enough for a choice, and bounded.
+That only approximates its radix cache, but is good enough for routing, and bounded.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 #: prompt tokens in a block
 BLOCK = 64
-#: How many blocks are remembered for each place. The oldest are forgotten first.
+#: The capacity of an index. The least recently used blocks are evicted first.
 MOST_BLOCKS = 32_768
 #: the namespace of prompts without any
 ORDINARY = "\0\0"
@@ -32,7 +32,7 @@ class PrefixIndex:
             self.blocks.popitem(last=False)
 
     def matched(self, blocks: Sequence[int]) -> int:
-        """How many blocks at the beginning of a prompt went there."""
+        """The length of the longest known prefix of a prompt, in blocks."""
         return next((at for at, block in enumerate(blocks) if block not in self.blocks), len(blocks))
 
 
@@ -52,5 +52,5 @@ def block_hashes(prompt: array[int] | list[int], namespace: str = ORDINARY) -> a
 
 
 def first_hash(namespace: str = ORDINARY) -> int:
-    """The hash of no tokens. ``zlib.crc32`` goes on with it, with any number of tokens at a time."""
+    """The hash of an empty prompt. ``zlib.crc32`` continues from it, with any number of tokens at a time."""
     return zlib.crc32(namespace.encode())

@@ -1,6 +1,6 @@
-"""What becomes of a request when its group is lost: the one list of what may go on elsewhere.
+"""What happens to a request when its group is lost: the one list of what can be resumed.
 
-`Journal.fate` says it of a request that runs, and docs/limits.md tells users.
+`Journal.fate` applies it to a running request, and docs/limits.md tells users.
 """
 
 from __future__ import annotations
@@ -12,13 +12,12 @@ from typing import Protocol
 
 
 class RecoveryMode(StrEnum):
-    #: The moved answer is the one that the client would have got: in float32, and in half precision where its KV is
-    #: found.
+    #: The response equals a failure-free one: in float32, and in half precision if its KV is found.
     EXACTLY = "continued exactly"
-    #: The answer goes on behind the last delivered token, and its KV is always computed again, never copied from
-    #: another group. In half precision a near-tie may fall the other way.
+    #: The request resumes after its last delivered token, and its KV is always recomputed, never copied from another
+    #: group. In half precision a near-tie may fall the other way.
     AGAIN = "continued by computing again"
-    #: The client has nothing of the answer yet, so another group begins it anew.
+    #: The client has no output yet, so another group starts the request again.
     FROM_START = "run again from its start"
     #: The request ends as it would with SGLang, but with a message that says so.
     ERROR = "ends with a clear error"
@@ -26,10 +25,10 @@ class RecoveryMode(StrEnum):
 
 @dataclass(frozen=True)
 class ModelFacts:
-    """What of a model decides whether its answers go on."""
+    """The properties of a model that decide whether its requests can be resumed."""
 
     is_diffusion: bool = False
-    #: whether an encoder's state lies beside the KV. Such a model may go on all the same; nobody has tried.
+    #: whether an encoder's state lies beside the KV. Such a model might resume all the same; that is untested.
     has_encoder: bool = False
 
 
@@ -38,7 +37,7 @@ class SamplingParams(Protocol):
 
 
 class GenerateRequest(Protocol):
-    """What counts of upstream's message."""
+    """The fields of SGLang's message that matter here."""
 
     session_params: object
     input_embeds: object
@@ -48,8 +47,8 @@ class GenerateRequest(Protocol):
     mm_inputs: object
 
 
-#: Requests with which no other group goes on once their client has a token, and why.
-_LEFT_BEHIND: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], ...] = (
+#: Requests that no other group can resume once their client has a token, and why.
+_NOT_RESUMABLE: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], ...] = (
     ("it belongs to a session, whose state was in the lost group", lambda r, _: r.session_params is not None),
     (
         "input embeddings cannot be combined with generated tokens in one prefill",
@@ -72,9 +71,8 @@ _LEFT_BEHIND: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], .
 )
 
 
-#: What a plain SGLang server does not share with another one: fields of requests that ask for it. With these, too, no
-#: other server goes on once their client has a token. `router.external.continuation` decides about all other requests
-#: there.
+#: Request fields that ask for state which an external worker does not share with another one. Such requests cannot
+#: resume there either once their client has a token. `router.external.continuation` decides about all others.
 NOT_RESUMABLE_ON_EXTERNAL_WORKER = (
     "return_hidden_states",
     "return_routed_experts",
@@ -84,5 +82,5 @@ NOT_RESUMABLE_ON_EXTERNAL_WORKER = (
 
 
 def non_resumable_reason(request: GenerateRequest, model: ModelFacts = ModelFacts()) -> str | None:
-    """Why no other group could go on with a request that generates, as half a sentence; None if one could."""
-    return next((why for why, applies in _LEFT_BEHIND if applies(request, model)), None)
+    """Why no other group could resume this generation request, as a clause; None if one could."""
+    return next((why for why, applies in _NOT_RESUMABLE if applies(request, model)), None)

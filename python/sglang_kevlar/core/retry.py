@@ -1,7 +1,7 @@
 """Retries a request that its worker group has failed with an internal error, to find out what the cause was.
 
-* After most errors the cause is the group or the request, and only another group can tell. If that group answers, the
-  client does not learn of the failure, and it counts against the first group (`core.failure_detection`).
+* After most errors the cause is the group or the request, and only another group can tell. If that group serves the
+  request, the client does not learn of the failure, and it counts against the first group (`core.failure_detection`).
 * After NaN logits the cause may also be corrupt KV, which restarts preserve and other groups copy. So the retry has a
   cache salt of its own and recomputes everything, in another group if there is one. If the retry gets past the failed
   position, the cached KV is discarded (`core.kv_discards`).

@@ -1,5 +1,6 @@
-"""Chooses the group for a request, by --policy. As a rule that is the one that has its prefix cached, unless it is full
-or much busier than another.
+"""Chooses the group for a request, by --policy.
+
+By default that is the group that has the prompt's prefix cached, unless it is full or much busier than another.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
-#: for how many routing keys it is remembered where their requests go
+#: how many routing keys are remembered
 MOST_KEYS = 1 << 18
 #: as in sglang-router; otherwise one short system prompt would send all requests to one worker
 ROUTER_CACHE_THRESHOLD = 0.3
 
 
-#: A request that may generate fewer tokens than this ends where its prompt was computed.
+#: A request that may generate fewer tokens than this finishes on its prefill group.
 MIN_DECODE_TOKENS = 16
 
 #: What a group prefers to do under PD disaggregation. Every group can do both.
@@ -34,7 +35,7 @@ class GroupLoad:
     """What is in flight on one group. The frontend counts it itself, so it is never out of date."""
 
     lifecycle: GroupLifecycle
-    #: how many tokens of KV the group can hold (upstream's max_total_num_tokens)
+    #: how many tokens of KV the group can hold (SGLang's max_total_num_tokens)
     capacity_tokens: int
     requests: int = 0
     tokens: int = 0
@@ -45,7 +46,7 @@ class GroupLoad:
 
     @property
     def all_requests(self) -> int:
-        """With those of other clients."""
+        """Including the requests of other frontends and clients."""
         return self.requests + self.lifecycle.elsewhere
 
     def fits(self, tokens: int) -> bool:
@@ -61,16 +62,16 @@ class RequestRouter:
     """Chooses among the groups that serve. The caller adds a group when it is ready, and removes it when it is gone."""
 
     def __init__(self, args: FailoverSettings, draw: Random | None = None, for_prompts: bool = False) -> None:
-        """``draw`` decides what is left to chance. ``for_prompts``: whether it chooses among the servers that only
-        compute prompts (`group_life.Half`), and not among all others."""
+        """``draw``: the source of random choices. ``for_prompts``: choose among external prefill workers, and not among
+        all other groups."""
         self._args = args
         self._policy = (args.prefill_policy if for_prompts else args.decode_policy) or args.policy
         self._for_prompts = for_prompts
         self._draw = draw or Random()
         self._loads: dict[int, GroupLoad] = {}
-        #: How many tokens a request of ours has. Those of other clients are taken to be like them.
+        #: The mean tokens of this frontend's requests. Those of other clients are assumed to be alike.
         self._usual = 1.0
-        #: the group that was chosen last in turn
+        #: the last choice of round robin
         self._last = -1
         #: the group of each routing key; the one used last comes last
         self._keys: OrderedDict[str, int] = OrderedDict()
@@ -96,7 +97,7 @@ class RequestRouter:
         del self._loads[group]
 
     def transfer_affinity(self, group: int, preferred_group: int) -> None:
-        """``heir`` keeps the shadow of a group that is lost. From now on requests with the same prefixes go there."""
+        """Route the prefixes of a lost group to ``preferred_group``, which has the replica of its KV."""
         lost = self._loads[group]
         if (inherits := self.having(lost.lifecycle.weights).get(preferred_group)) is not None:
             inherits.prompts.remember(lost.prompts.blocks)
@@ -120,12 +121,12 @@ class RequestRouter:
         exact: bool = False,
         among: Collection[GroupLifecycle] | None = None,
     ) -> int | None:
-        """The group for a prompt of these blocks (`block_hashes`), or None when no group serves ``weights``.
+        """The group for a prompt of these blocks (`block_hashes`), or None if no group serves ``weights``.
 
-        ``tokens``: how much KV the request may need. In a group without that much room it would wait, or push out
-        others. ``spread``: ignore prefixes and take the least busy group. Moved requests need that, or all requests of
-        a lost group would land on one other. ``exact``: not every kind of group could go on with it exactly.
-        ``among``: the only ones that can have it, if not all can.
+        ``tokens``: how much KV the request may need. In a group without that capacity it would wait, or evict others.
+        ``spread``: ignore prefixes and take the least busy group. Migrated requests need that, or all requests of a
+        lost group would land on one other group. ``exact``: prefer groups that can resume every request exactly.
+        ``among``: the only candidates, if not all groups are.
         """
         groups = self.having(weights, role)
         if among is not None:
@@ -192,7 +193,7 @@ class RequestRouter:
         load = self._loads[group]
         load.requests += 1
         load.tokens += tokens
-        if load.lifecycle.known.half != "decode":  # such a server gets the KV of all prompts from others
+        if load.lifecycle.known.half != "decode":  # a decode worker gets the KV of all prompts from prefill workers
             load.prompts.remember(blocks)
 
     def finished(self, group: int, epoch: int, tokens: int) -> None:
@@ -225,7 +226,7 @@ class RequestRouter:
 
 
 def much_busier(busy: int, idle: int, args: FailoverSettings) -> bool:
-    """Whether one place has so many more requests than another one that cached prompts do not count."""
+    """Whether one group or rank has so many more requests than another that a cached prefix does not count."""
     return busy - idle > args.balance_abs_threshold and busy > args.balance_rel_threshold * idle
 
 
@@ -236,11 +237,11 @@ def fit_for(role: PdRole, groups: Mapping[int, GroupLoad], roles: Mapping[int, P
 
 
 def role_for(entry: Entry) -> PdRole:
-    """What a request that is on no group needs next."""
+    """Whether the request needs a prefill group or a decode group next."""
     return "decode" if entry.delivered and is_worth_handoff(entry) else "prefill"
 
 
 def is_worth_handoff(entry: Entry) -> bool:
-    """Whether the answer may be long enough for a hand-over to be worth its while."""
+    """Whether the response may be long enough for a handoff to pay."""
     # 0: the request has no limit of its own.
     return not entry.max_new_tokens or entry.max_new_tokens - len(entry.delivered) >= MIN_DECODE_TOKENS

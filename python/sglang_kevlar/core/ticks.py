@@ -1,13 +1,12 @@
-"""Lets things that are due regularly be due at the same moments.
+"""Aligns periodic work to multiples of its interval.
 
-A process that has nothing else to do then wakes up once for all of them. That costs more than what it does each time.
-Processes of one host have the same clock, so what they send each other regularly comes at these moments, too.
+An idle process then wakes once for all of its timers, and waking costs more than the work itself. The processes of a
+host share the clock, so their periodic messages arrive at these moments too.
 """
 
 from __future__ import annotations
 
-#: A timer may fire a little early. The moment that it was for is skipped then, if so small a share of the interval
-#: remains.
+#: A timer may fire a little early. Its tick is skipped if less than this share of the interval remains.
 _EARLY = 0.1
 
 

@@ -1,8 +1,7 @@
 """The name of a set of model weights.
 
-`weights.update_log` names them, and a change at run time makes another name. Who has which is written in one place
-each: a group in `GroupLifecycle.weights`, a request in `Entry.weights`. `Journal.weights` are those with which requests
-begin.
+`weights.update_log` gives the names, and every update at run time makes a new one. A group's weights are in
+`GroupLifecycle.weights`, a request's in `Entry.weights`, and those for new requests in `Journal.weights`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the frontend tells operators: metrics, events in the log, latencies, and the timeline of the page.
+"""What the frontend tells operators: metrics, events in the log, latencies, stalls, and the dashboard.
 
-Start with `events`, which records each failover. `frontend` uses this package.
+Start with `events`, which records each failover. Nothing here imports SGLang.
 """

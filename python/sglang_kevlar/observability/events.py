@@ -22,8 +22,8 @@ from sglang_kevlar.observability.stalls import Stall
 logger = logging.getLogger("sglang_kevlar.events")
 
 HISTORY = 256
-#: For how many requests of one failover the standstill is kept, to find the median.
-#: With more requests it is the median of the first ones.
+#: For how many requests of one failover the stall is kept, for the median. With more requests it is the median of the
+#: first ones.
 STALLS_KEPT = 4096
 #: Ids come from clients, so they are cut to this length.
 RID_CHARS = 128
@@ -48,7 +48,7 @@ class _Failover:
     restored_tokens: int = 0
     held: int = 0
     refused: list[str] = field(default_factory=list)
-    #: seconds for which each request stood still that has gone on; emptied when the line is written
+    #: the stall of each resumed request in seconds; emptied when the line is written
     stalls: list[float] = field(default_factory=list)
     stall_max: float = 0.0
     stall_ms: dict[str, float] | None = None
@@ -59,7 +59,7 @@ class _Failover:
             self.stalls.append(stall_s)
 
     def stall(self) -> dict[str, float] | None:
-        """For how long streams stood still, from the loss to their next token; None while none has gone on."""
+        """How long streams stalled, from the loss to their next token; None while none has resumed."""
         if self.stall_ms is not None or not self.stalls:
             return self.stall_ms
         p50 = sorted(self.stalls)[len(self.stalls) // 2]
@@ -91,7 +91,7 @@ class _Failover:
 
 @dataclass(frozen=True)
 class Redirect:
-    """A request that was moved and has its next token. Times are in seconds of the clock of `FailoverEvents`."""
+    """A migrated request that has its next token. Times are in seconds of the clock of `FailoverEvents`."""
 
     from_group: int
     from_epoch: int
@@ -170,13 +170,13 @@ class FailoverEvents:
         )
 
     def approximate(self, rid: str, why: str, first: bool) -> None:
-        """A request of a lost group goes on, but not exactly as it would have. ``first``: it was exact until now."""
+        """A request has resumed, but not exactly. ``first``: its response was exact until now."""
         if first:
             self._metrics.approximate()
         _log(logging.WARNING, event="approximate", rid=rid, why=why)
 
     def resumed(self, rid: str, recomputed_tokens: int, restored_tokens: int, late: float = 0.0) -> Redirect | None:
-        """A request got a token. Returns its move if this is the first token after one, and else None.
+        """A request got a token. Returns its migration if this is the first token after one, and else None.
 
         ``restored_tokens``: how many tokens of its context the group already had KV for, in its shadow store or its
         cache. ``late``: seconds for which the token was held back.
@@ -276,15 +276,12 @@ def _log(level: int, **values: Any) -> None:
         logger.log(level, "%s", json.dumps(values, separators=(",", ":")))
 
 
-#: The pauses of so many hand-overs are kept, to find the median.
+#: The pauses of this many handoffs are kept, for the median.
 PAUSES_KEPT = 1024
 
 
 class HandoffRecord:
-    """Records how requests went from groups that compute prompts to groups that go on with the answers.
-
-    Hand-overs are planned, so they are no failovers, and stand in a record of their own.
-    """
+    """Records handoffs from prefill groups to decode groups. They are planned, and so are no failovers."""
 
     def __init__(self, metrics: NoMetrics) -> None:
         self._metrics = metrics
@@ -308,15 +305,15 @@ class HandoffRecord:
         return {"done": self._done, "recomputed_tokens": self._recomputed, "pause_ms": pause_ms}
 
 
-#: so many are shown
-STANDSTILLS_KEPT = 64
+#: how many stalls the status shows
+STALL_REPORTS_KEPT = 64
 
 
 class StallRecord:
-    """Records which streams stood still although their group lives, and what the group did meanwhile."""
+    """Records which streams stalled although their group did not crash, and what the group did meanwhile."""
 
     def __init__(self) -> None:
-        self._last: deque[dict[str, Any]] = deque(maxlen=STANDSTILLS_KEPT)
+        self._last: deque[dict[str, Any]] = deque(maxlen=STALL_REPORTS_KEPT)
 
     def add(self, one: Stall, now: float, requests: int) -> None:
         """``requests``: how many the group has. ``now`` is in monotonic seconds, as the times of ``one``."""

@@ -1,4 +1,4 @@
-"""GET /kevlar/history: the states of the groups over time, and latencies. The page draws its charts from them."""
+"""GET /kevlar/history: the states of the groups over time, and latencies, for the dashboard's charts."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from sglang_kevlar.observability.latency import RollingLatency
 
 States: TypeAlias = list[tuple[int, str, int]]
 
-#: Seconds between two looks at the states. When a group changes, `KevlarTokenizerManager` calls `look` at once, too.
-LOOK_INTERVAL = 0.25
+#: How often the states are polled. When a group changes, the frontend also calls `look` at once.
+POLL_INTERVAL_S = 0.25
 #: for how many seconds changes are kept
 WINDOW = 900.0
 #: How many changes of one group are kept. If a group changes very often, its timeline becomes shorter.
@@ -69,7 +69,7 @@ class History:
         self._latency = latency
         self._states = states
         self._timeline = Timeline()
-        #: Names this process in answers. Its seconds mean nothing to another process, whose clock begins elsewhere.
+        #: Identifies this process in responses. Its timestamps mean nothing to a process on another host.
         self.instance = uuid.uuid4().hex
 
     def look(self) -> None:
@@ -78,12 +78,12 @@ class History:
     async def watch(self) -> None:
         while True:
             self.look()
-            await asyncio.sleep(until_next(time.monotonic(), LOOK_INTERVAL))
+            await asyncio.sleep(until_next(time.monotonic(), POLL_INTERVAL_S))
 
     def json(self, instance: str | None, after: int) -> dict[str, Any]:
-        """The answer to a page that has all seconds up to ``after`` from the process ``instance``.
+        """The response to a dashboard that has all seconds up to ``after`` from the process ``instance``.
 
-        A page that has the seconds of another process gets all of them. None: they are of this one.
+        A dashboard that has the seconds of another process gets all of them. None stands for this process.
         """
         now = time.monotonic()
         return {

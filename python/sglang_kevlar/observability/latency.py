@@ -1,4 +1,4 @@
-"""How long clients waited for their tokens, second by second, over the last minutes. The caller passes the time in."""
+"""TTFT and inter-token latency (ITL) for each second of the last minutes. The caller passes the time in."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from typing import Any
 WINDOW = 600
 #: how many seconds `rolling` covers
 ROLLING = 60
-#: Waits are counted in classes. These are their upper bounds in seconds, from 1 ms to a minute;
-#: each is a quarter above the last.
+#: Upper bounds of the histogram buckets in seconds, from 1 ms to a minute. Each is a quarter above the last.
 BOUNDS = tuple(0.001 * 1.25**i for i in range(50))
 
 
@@ -22,17 +21,17 @@ class _Second:
     def __init__(self, second: int) -> None:
         self.second = second
         self.tokens = 0
-        #: how many first tokens fall into each class
+        #: the histogram of TTFT
         self.firsts = [0] * (len(BOUNDS) + 1)
         self.first_max = 0.0
-        #: how many later tokens fall into each class
+        #: the histogram of ITL
         self.gaps = [0] * (len(BOUNDS) + 1)
         self.gap_max = 0.0
-        #: how long each later token took that came alone, until `count`
+        #: the ITL of each token that came alone, until `count`
         self.waits: list[float] = []
 
     def count(self) -> None:
-        """Put `waits` into their classes. To do so for each token would take as long as to read it."""
+        """Put `waits` into their buckets. Doing that for each token would take as long as reading the token."""
         self.tokens += len(self.waits)
         self.gap_max = max(self.gap_max, *self.waits, 0.0)
         for waited in self.waits:
@@ -50,13 +49,13 @@ class RollingLatency:
     def tokens(self, now: float, waited: float, count: int, first: bool, steps: int = 1) -> None:
         """A request got ``count`` tokens at once, ``waited`` seconds after its last ones, or after it arrived.
 
-        As in upstream's metrics, each of these tokens counts with its share of the time. The longest wait is divided
+        As in SGLang's metrics, each of these tokens counts with its share of the time. The longest wait is divided
         only if the tokens came in several ``steps``, and the first ones were held back.
         """
         current = self._current
         second = int(now)
         if second != current.second:
-            current = self._turn(second)
+            current = self._rotate(second)
         if count == 1 and not first:
             current.waits.append(waited)
             return
@@ -70,7 +69,7 @@ class RollingLatency:
             if waited / steps > current.gap_max:
                 current.gap_max = waited / steps
 
-    def _turn(self, second: int) -> _Second:
+    def _rotate(self, second: int) -> _Second:
         self._current.count()
         if self._current.tokens:
             self._past.append(self._current)
@@ -127,7 +126,7 @@ def _summary(counts: list[int], longest: float) -> dict[str, float | None]:
 
 
 def _quantile(counts: list[int], share: float, longest: float) -> float | None:
-    """The quantile in ms, as the upper bound of its class: at most a quarter too high."""
+    """The quantile in ms, as the upper bound of its bucket: at most a quarter too high."""
     total = sum(counts)
     if not total:
         return None

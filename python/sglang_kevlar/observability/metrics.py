@@ -1,8 +1,9 @@
-"""The Prometheus metrics of SGLang-Kevlar. They appear on upstream's /metrics, and use the same multiprocess mode.
+"""The Prometheus metrics of SGLang-Kevlar. They appear on SGLang's /metrics, and use the same multiprocess mode.
 
-The frontend records them. Counters and histograms go on when the frontend restarts: the files of the dead process stay
-in PROMETHEUS_MULTIPROC_DIR, and are added up. Gauges must not outlive their process. Their modes begin with `live`, and
-the next start removes the files of dead processes. A launch may have several frontends, whose gauges are put together.
+The frontend records them. Counters and histograms continue when the frontend restarts: the files of the dead process
+stay in PROMETHEUS_MULTIPROC_DIR, and are added up. Gauges must not outlive their process. Their modes begin with
+`live`, and the next start removes the files of dead processes. A launch may have several frontends, whose gauges are
+put together.
 
 A counter with labels starts with a zero for each value of the labels. Prometheus' `increase()` compares with an earlier
 value. Without the zero it would miss the first event, and an alert would stay silent.
@@ -21,7 +22,7 @@ from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
 from sglang_kevlar.core.interfaces import DiscardOutcome
 
-#: files of gauges that only count while their process lives; upstream uses the modes livesum and mostrecent
+#: files of gauges that only count while their process lives; SGLang uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
 
 #: Upper bounds in seconds. The end of a process is noticed within a millisecond, a hang may be noticed only after
@@ -30,7 +31,7 @@ DETECTION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1,
 STALL_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 120)
 
-#: Why an answer of a plain server would not go on elsewhere: what the frontend lacks to read the request.
+#: Why the router relays a request without mid-stream failover: what it lacks to parse the request.
 Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "refused"]
 #: upper bounds in seconds for a copy of weights from one group to another
 TRANSFER_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
@@ -39,14 +40,14 @@ TransferOutcome = Literal["done", "changed", "failed"]
 
 #: gauges about KV that a group did not compute, or keeps for others; they start from zero with each epoch of the group
 KV_GAUGES = {
-    "shadow_linked": "1 while another group keeps its KV.",
+    "shadow_linked": "1 while another group keeps a replica of its KV cache.",
     "shadow_lag_tokens": "Tokens of KV that the shadow lacks, for the rank that is furthest behind.",
     "shadow_lag_seconds": "Age of the oldest KV on its way to the shadow.",
     "shadow_sent_bytes": "Bytes that all ranks sent to the shadow since the group started.",
     "shadow_saved_tokens": "Tokens that were not sent because the shadow had them (shared prefixes).",
     "shadow_dropped_tokens": "Tokens that were not sent because they had left the cache before.",
     "shadow_store_tokens": "Tokens of other groups that this group keeps.",
-    "shadow_store_capacity_tokens": "Tokens of other groups that this group has room for.",
+    "shadow_store_capacity_tokens": "Tokens of other groups that this group has capacity for.",
     "shadow_store_lookups": "Times that a prefix was looked for in the store of the group.",
     "shadow_store_hits": "Times that such a prefix was found there.",
     "shadow_promoted_tokens": "Tokens that the group took from its store into its KV pool.",
@@ -86,13 +87,13 @@ class NoMetrics:
         """A request was taken from ``group``, which was lost."""
 
     def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
-        """A moved request has its next token, ``stall_s`` seconds after its group was lost."""
+        """A migrated request has its next token, ``stall_s`` seconds after its group was lost."""
 
     def approximate(self) -> None:
-        """An answer goes on that is not exactly the one that its client would have got."""
+        """A request has resumed, but its response may differ from a failure-free one."""
 
     def hand_over(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
-        """A request of ``group``, which computed its prompt, has its next token from another group."""
+        """A request has its first token from a decode group, after a handoff from the prefill group ``group``."""
 
     def refused(self, kind: str) -> None: ...
 
@@ -100,7 +101,7 @@ class NoMetrics:
         """All cached KV was to be discarded, because some of it was corrupt."""
 
     def unprotected(self, why: Unprotected) -> None:
-        """A request went to a plain server as it was."""
+        """A request was relayed to an external worker unparsed."""
 
     def hold(self, seconds: float) -> None:
         """A request was held for so many seconds, until a group took it or it was refused."""
@@ -160,28 +161,24 @@ class PrometheusMetrics(NoMetrics):
             return Histogram(f"sglang_kevlar_{name}", text, buckets=buckets)
 
         self._failovers = counter("failovers_total", "Worker groups lost.", ("group", "cause"))
-        self._redirects = counter("redirects_total", "Requests taken from a lost worker group.", ("group",))
-        self._approximate = counter(
-            "approximate_answers_total", "Answers of redirected requests that went on, but not exactly."
-        )
-        self._recomputed = counter("recomputed_tokens_total", "Tokens computed again for redirected requests.")
+        self._redirects = counter("redirects_total", "Requests migrated from a lost worker group.", ("group",))
+        self._approximate = counter("approximate_answers_total", "Migrated requests that resumed, but not exactly.")
+        self._recomputed = counter("recomputed_tokens_total", "Tokens recomputed for migrated requests.")
         self._restored = counter(
-            "restored_tokens_total", "Tokens of redirected requests whose KV the new group had already."
+            "restored_tokens_total", "Tokens of migrated requests whose KV the new group had already."
         )
         self._hand_overs = counter(
-            "hand_overs_total", "Requests that went on in another group when their prompt was computed.", ("group",)
+            "hand_overs_total", "Requests handed off from a prefill group to a decode group.", ("group",)
         )
-        self._hand_over_recomputed = counter(
-            "hand_over_recomputed_tokens_total", "Tokens computed again for requests that were handed over."
-        )
+        self._hand_over_recomputed = counter("hand_over_recomputed_tokens_total", "Tokens recomputed after handoffs.")
         self._hand_over_pause = histogram(
-            "hand_over_pause_seconds", "From the last token before a hand-over to the next one.", STALL_BUCKETS
+            "hand_over_pause_seconds", "From the last token before a handoff to the next one.", STALL_BUCKETS
         )
         self._refused = counter("refused_requests_total", "Requests ended with an error by the failover.", ("kind",))
         self._discards = counter("kv_discards_total", "Times that corrupt KV was discarded everywhere.", ("outcome",))
         self._unprotected = counter(
             "unprotected_requests_total",
-            "Requests that a plain server answered alone, by what we cannot read.",
+            "Requests relayed to an external worker without mid-stream failover, by reason.",
             ("why",),
         )
         self._held = gauge("held_requests", "Requests that wait for a worker group.", mode="livesum")
@@ -189,7 +186,7 @@ class PrometheusMetrics(NoMetrics):
         self._ready = gauge("group_ready", "1 while the worker group serves.", ("group",), "livemax")
         epoch = "Epoch of the worker group, which grows at every start."
         self._epoch = gauge("group_epoch", epoch, ("group",), "livemax")
-        having = "Requests that the worker group has, those included that pass through to a plain server."
+        having = "Requests that the worker group has, including those relayed to an external worker."
         self._requests = gauge("group_requests", having, ("group",), "livesum")
         wanted = "Worker groups that should serve: as many as did at once, without those that left on purpose."
         # Not before it is known: an autoscaler would read 0 as "none wanted" when a frontend starts again.
@@ -207,7 +204,9 @@ class PrometheusMetrics(NoMetrics):
         self._kv = {name: gauge(name, text, ("group",)) for name, text in KV_GAUGES.items()}
         self._detection = histogram("detection_seconds", "From the failure to its detection.", DETECTION_BUCKETS)
         self._stall = histogram(
-            "redirect_stall_seconds", "From the loss of its group to the next token of a request.", STALL_BUCKETS
+            "redirect_stall_seconds",
+            "Stall of a migrated request, from the loss of its group to its next token.",
+            STALL_BUCKETS,
         )
         self._hold = histogram("hold_seconds", "Time that requests waited for a worker group.", HOLD_BUCKETS)
         self._formed = counter("groups_formed_total", "Worker groups that became ready.", ("group", "how"))
@@ -352,7 +351,7 @@ def _group_of(metric: str, labels: dict[str, str]) -> str | None:
 
 
 def forget_dead_processes(directory: str) -> None:
-    """Remove the gauges of dead processes, ours and upstream's. Counters stay, because they are added up.
+    """Remove the gauges of dead processes, ours and SGLang's. Counters stay, because they are added up.
 
     Another frontend may be reading them. prometheus_client skips a live gauge's file that disappears meanwhile.
     """

@@ -1,4 +1,4 @@
-"""Streams that stood still although their group lives: which ones, for how long, and what the group did meanwhile."""
+"""Finds streams that stalled although their group did not crash, and what the group did meanwhile."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 
-#: A stream stands still when its next token comes so many seconds late, and so many times the usual time.
+#: A stream has stalled when its next token is this many seconds late, and this many times the median ITL.
 STALL_MIN_S = 1.0
 STALL_ITL_FACTOR = 10
-#: Streams of a group that go on within so many seconds are told of together.
+#: Streams of a group that continue within this time are reported together.
 STALL_MERGE_WINDOW_S = 1.0
 
 
 @dataclass
 class Stall:
-    """Streams of one group that stood still at the same time."""
+    """Streams of one group that stalled at the same time."""
 
     lifecycle: GroupLifecycle
-    #: when the first one had its last token, and when the first one went on
+    #: when the first stream had its last token, and when the first stream continued
     since: float
     until: float
     rids: list[str] = field(default_factory=list)
-    #: whether the group had no room for the KV of one of them, and set it aside
-    set_aside: bool = False
+    #: whether the group retracted one of the requests for lack of KV memory
+    retracted: bool = False
 
     def meanwhile(self, requests: int) -> str:
-        did = self.lifecycle.watch.doings.between(self.since, self.until, requests)
-        return f"it had no room for their KV; {did}" if self.set_aside else did
+        did = self.lifecycle.watch.activity.between(self.since, self.until, requests)
+        return f"it had no room for their KV; {did}" if self.retracted else did
 
 
 class StallDetector:
-    """Gathers them. ``usual``: gives the usual seconds between two tokens at a time, infinite if nobody knows."""
+    """Collects stalls. ``usual`` returns the median ITL in seconds at a given time, or infinity if it is unknown."""
 
     def __init__(self, usual: Callable[[float], float]) -> None:
         self._usual = usual
@@ -42,7 +42,7 @@ class StallDetector:
         self._open: dict[GroupLifecycle, Stall] = {}
 
     def went_on(
-        self, lifecycle: GroupLifecycle, rid: str, since: float, now: float, tokens: int, set_aside: bool
+        self, lifecycle: GroupLifecycle, rid: str, since: float, now: float, tokens: int, retracted: bool
     ) -> None:
         """A stream has got ``tokens``, its first ones since a time that is at least `STALL_MIN_S` ago."""
         if now - self._known_at > STALL_MERGE_WINDOW_S:
@@ -52,10 +52,10 @@ class StallDetector:
         found = self._open.setdefault(lifecycle, Stall(lifecycle, since, now))
         found.since = min(found.since, since)
         found.rids.append(rid)
-        found.set_aside |= set_aside
+        found.retracted |= retracted
 
     def over(self, now: float) -> list[Stall]:
-        """Those that no stream joins any more. Each is returned once."""
+        """The stalls that no stream can join any more. Each is returned once."""
         over = [one for one in self._open.values() if now - one.until > STALL_MERGE_WINDOW_S]
         for one in over:
             del self._open[one.lifecycle]

@@ -1,11 +1,11 @@
-"""Writes the tokens of a plain text stream to its client's connection, past SGLang's endpoint.
+"""The fast path: writes the tokens of a text-only stream to the client's connection, past SGLang's endpoint.
 
-A token that goes through the endpoint and the middleware costs more there than on all the rest of its way. But the
-events of a plain answer differ in their text alone. So the endpoint makes the first events of a stream and the last
-ones. The form of those in between is taken from one that it has made, and their text is put in here.
+A token costs more CPU time in the endpoint and the middleware than on all the rest of its path. But the SSE events of a
+text-only stream differ only in their text. So the endpoint writes the first and the last events. Those in between are
+formatted here, with one of the endpoint's events as the template.
 
-The endpoint takes part wherever an answer needs it: for tool calls, thoughts, log-probabilities, several choices, usage
-in each event, and requests with an ``Idempotency-Key``, which are recorded.
+Every token goes through the endpoint for tool calls, reasoning, logprobs, n > 1, usage in each event, and resumable
+streams, which are recorded.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _encode_json = msgspec.json.Encoder().encode
 #: key of the `ClientConnection` in the ASGI scope
 SCOPE_KEY = "kevlar.connection"
 
-#: gets SGLang's state of an answer, and how many tokens it has; None without metrics
+#: takes SGLang's state of a request and its number of output tokens; None without metrics
 CountTokens: TypeAlias = "Callable[[ReqState, int], None] | None"
 
 
@@ -51,13 +51,13 @@ def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> 
 
 
 class ClientConnection:
-    """The end of a client's connection while one request is answered there."""
+    """The server's end of a client's connection, for the duration of one request."""
 
     __slots__ = ("cycle", "keep_alive", "last")
 
     def __init__(self, send: Any, keep_alive_s: float = 0.0) -> None:
         self.keep_alive = KeepAlive(send, keep_alive_s)
-        #: uvicorn's side of the request; another server gives nobody its connection
+        #: uvicorn's request cycle; other HTTP servers do not expose their connection
         self.cycle: Any = getattr(send, "__self__", None)
         #: the last piece of the response that was written
         self.last = b""
@@ -97,7 +97,7 @@ class ClientConnections:
 
 
 class FastPathStream:
-    """The client's end of the way past the endpoint. It opens when the endpoint has written an event with text."""
+    """The client's end of the fast path. It opens when the endpoint has written an event with text."""
 
     def __init__(self, connection: ClientConnection, name: bytes) -> None:
         """``name``: the field of an event that has its text."""
@@ -106,14 +106,14 @@ class FastPathStream:
         #: whether the endpoint writes an event for a token without text, too
         self._tells_all = name == b"text"
         self._before = self._after = b""
-        #: what SGLang's code knows of the answer, and what the journal does; None while the way is closed
+        #: SGLang's state of the request and its journal entry; None while the fast path is closed
         self.ends: tuple[ReqState, Entry] | None = None
-        #: the text that has passed since the way was opened
+        #: the text that has taken the fast path since it was opened
         self.texts: list[str] = []
-        #: all text that the endpoint has got, and how many characters have passed it
+        #: all text that the endpoint has got, and how many characters have bypassed it
         self._seen = ""
         self._passed = 0
-        #: text for a client that reads slowly, at most the rest of its answer, and the task that writes it
+        #: backpressure: text for a slow client, at most the rest of its response, and the task that writes it
         self._waiting: list[str] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -122,28 +122,28 @@ class FastPathStream:
     ) -> AsyncGenerator[dict[str, Any]]:
         """Pass SGLang's outputs on to the endpoint.
 
-        ``repeats``: each has the whole answer. ``ends``: see above; None if SGLang's code does not have all tokens.
+        ``repeats``: each output has the whole text so far. ``ends``: see `synced_state`.
         """
         try:
             async for output in outputs:
                 if self._task is not None:
                     await self._task
                 if repeats and self._passed:
-                    # The endpoint looks for what is new behind the text that it has got.
+                    # The endpoint takes as new whatever follows the text that it has got.
                     output["text"] = self._seen + output["text"][len(self._seen) + self._passed :]
                 yield output
                 new = output["text"][len(self._seen) :] if repeats else output["text"]
                 self._seen = output["text"]
-                if new and self._finds_form(new):
+                if new and self._takes_template(new):
                     self.ends = ends()
         finally:
             self.close()
             await outputs.aclose()
 
-    def _finds_form(self, text: str) -> bool:
-        """Take the form of an event from the last one of the endpoint, if that has this text.
+    def _takes_template(self, text: str) -> bool:
+        """Take the endpoint's last event as the template, if it has this text.
 
-        If it has another one, a layer around the endpoint keeps it back, or this is no plain answer.
+        If it has another text, middleware is holding the event back, or the stream is not text-only.
         """
         marked, event = self._name + _encode_json(text), self._connection.last
         if event.count(marked) != 1 or not self._connection.takes_pieces:
@@ -153,7 +153,7 @@ class FastPathStream:
         return True
 
     def write(self, text: str) -> None:
-        """Write an event with this text, at once if the client reads fast enough. The way has to be open."""
+        """Write an event with this text, at once if the client reads fast enough. The fast path must be open."""
         cycle = self._cycle
         if not (text or self._tells_all):
             return
@@ -188,7 +188,7 @@ class FastPathStream:
 
 
 class FastPathWriter:
-    """The short way of the tokens of one attempt: into the journal, and to the client's connection."""
+    """The fast path of one attempt: writes tokens to the journal and to the client's connection."""
 
     __slots__ = ("_attempt", "_count", "_entry", "_journal", "_latency", "_request", "_stream")
 
@@ -200,23 +200,24 @@ class FastPathWriter:
         self._journal, self._stream, self._latency, self._count = journal, stream, latency, count
 
     def write(self, text: str, tokens: Sequence[int], offset: int, now: float | None = None) -> bool:
-        """Give the client further tokens. Returns whether it did.
+        """Deliver further tokens. Returns False if they have to go through the endpoint instead.
 
-        ``offset``: how many tokens come before them. ``now``: given by whoever handles a message of a group.
+        ``offset``: how many output tokens precede them. ``now``: passed by the `OutputProcessor`, which has read the
+        clock.
         """
         request, stream, entry = self._request, self._stream, self._entry
         since, new, delivered = request.waits_since, len(tokens), entry.delivered
         if (
             stream.ends is None
             or entry.attempt is not self._attempt
-            or len(delivered) != offset  # others are on their way as a message
+            or len(delivered) != offset  # earlier tokens are still queued as a message
             or not new
             or since is None
         ):
             return False
         if now is None:
             now = time.monotonic()
-            if now - since > STALL_MIN_S:  # `OutputProcessor` looks at all that stood still
+            if now - since > STALL_MIN_S:  # `OutputProcessor` reports stalls
                 return False
         self._journal.deliver(entry, tokens)
         stream.texts.append(text)

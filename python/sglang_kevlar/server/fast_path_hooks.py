@@ -1,4 +1,4 @@
-"""Finds the streams of which SGLang's endpoints have to see no more than the first and the last tokens."""
+"""Selects the text-only streams for the fast path: SGLang's endpoints need only their first and last tokens."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 def install() -> None:
     """Give these streams a `FastPathStream`, in applications with `ClientConnections`."""
-    for owner, name, is_plain in (
-        (OpenAIServingChat, b"content", _is_plain_chat),
-        (OpenAIServingCompletion, b"text", _is_plain_completion),
+    for owner, name, is_text_only in (
+        (OpenAIServingChat, b"content", _is_text_only_chat),
+        (OpenAIServingCompletion, b"text", _is_text_only_completion),
     ):
-        upstreams = owner._handle_streaming_request
-        if not hasattr(upstreams, "__wrapped__"):
-            owner._handle_streaming_request = _noting(upstreams, name, is_plain)
+        original = owner._handle_streaming_request
+        if not hasattr(original, "__wrapped__"):
+            owner._handle_streaming_request = _noting(original, name, is_text_only)
 
 
-def _noting(upstreams: Method, name: bytes, is_plain: Callable[[Any, Any], bool]) -> Method:
-    @functools.wraps(upstreams)
+def _noting(original: Method, name: bytes, is_text_only: Callable[[Any, Any], bool]) -> Method:
+    @functools.wraps(original)
     async def method(serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
         outcome, connection = outcome_of(raw_request), raw_request.scope.get(SCOPE_KEY)
-        if outcome is not None and outcome.kept is None and connection is not None and is_plain(serving, request):
+        if outcome is not None and outcome.kept is None and connection is not None and is_text_only(serving, request):
             outcome.direct = FastPathStream(connection, name)
-        return await upstreams(serving, adapted, request, raw_request)
+        return await original(serving, adapted, request, raw_request)
 
     return method
 
 
-def _is_plain(request: Any) -> bool:
+def _is_text_only(request: Any) -> bool:
     options = request.stream_options
     return (request.n or 1) == 1 and not (options and options.continuous_usage_stats)
 
 
-def _is_plain_chat(serving: Any, request: Any) -> bool:
+def _is_text_only_chat(serving: Any, request: Any) -> bool:
     return (
-        _is_plain(request)
+        _is_text_only(request)
         and not request.logprobs
         and not (serving.reasoning_parser and request.separate_reasoning)
         and not serving._tool_call_parsing_active(request)
@@ -54,5 +54,5 @@ def _is_plain_chat(serving: Any, request: Any) -> bool:
     )
 
 
-def _is_plain_completion(_: Any, request: Any) -> bool:
-    return _is_plain(request) and request.logprobs is None and not request.return_token_ids
+def _is_text_only_completion(_: Any, request: Any) -> bool:
+    return _is_text_only(request) and request.logprobs is None and not request.return_token_ids

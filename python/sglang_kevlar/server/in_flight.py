@@ -25,7 +25,7 @@ TokenizedRequest: TypeAlias = TokenizedGenerateReqInput | TokenizedEmbeddingReqI
 
 
 class TextMismatchError(Exception):
-    """The new group of a moved request decoded the earlier tokens to another text. So the text cannot go on exactly."""
+    """The new group decoded a request's earlier tokens to another text, so the text cannot resume exactly."""
 
 
 def _has_stop_texts(message: TokenizedRequest) -> bool:
@@ -144,13 +144,13 @@ class SglangRequest(InFlight):
 
 
 def _journalled(message: TokenizedRequest, interval: int, continuable: bool) -> TokenizedRequest:
-    """Turn a request whose client does not stream into a stream, so that the journal gets its tokens as they are made.
+    """Turn a non-streaming request into a stream, so that the journal gets its tokens as they are generated.
 
-    Upstream reports a request without a stream every 50 tokens only, and includes text that may later turn out to be
-    part of a stop string. In a stream it holds such text back, so the journal gets only text that stays.
+    SGLang reports a non-streaming request only every 50 tokens, and includes text that may later turn out to be part of
+    a stop string. In a stream it holds such text back, so the journal gets only text that stays.
 
-    A request that cannot be continued elsewhere stays as it is, and reports nothing before its end (`worker.rank` turns
-    upstream's interval off). If its group is lost, its client has seen nothing, and the request simply runs again.
+    A request that cannot be resumed stays as it is, and reports nothing before its end (`worker.rank` turns SGLang's
+    interval off). If its group is lost, its client has seen nothing, and the request runs again.
     """
     message = copy.copy(message)
     if isinstance(message, TokenizedGenerateReqInput) and not message.stream and continuable:

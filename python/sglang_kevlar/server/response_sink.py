@@ -1,4 +1,4 @@
-"""The interface through which `core.failover` and its helpers reach the clients."""
+"""The interface through which `server.failover` and the output processor reach clients."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ BatchOutput: TypeAlias = BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOut
 
 
 class ResponseSink(Clients, Protocol):
-    """What `core.failover` tells the clients' side.
-
-    `KevlarTokenizerManager` implements it, and tests have fakes.
-    """
+    """`KevlarTokenizerManager` implements it, and tests have fakes."""
 
     async def deliver(self, batch: BatchOutput) -> None:
         """Give clients a batch of outputs. The batch has the clients' request ids, not those of attempts."""
@@ -27,11 +24,11 @@ class ResponseSink(Clients, Protocol):
     def delivered_text(self, rid: str) -> str:
         """All text that a request's client has so far."""
 
-    #: counts further tokens of an answer in SGLang's metrics; None without metrics
+    #: counts further tokens of a response in SGLang's metrics; None without metrics
     count_tokens: CountTokens = None
 
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
-        """Take a group's answer to a control request."""
+        """Take a group's reply to a control request."""
 
     def redirect_through(self, rid: str, redirect: Redirect) -> None:
-        """To be called when a request that was moved has got its first token from its new group."""
+        """Called when a migrated request has got its first token from its new group."""

@@ -21,7 +21,7 @@ def test_holding_twice_is_an_error_and_removing_twice_is_not():
     assert queue.remove("a") is None
 
 
-def test_the_first_of_those_that_are_alike_speaks_for_all():
+def test_only_the_head_of_each_queue_key_is_examined():
     queue_key = {"a": 1, "b": 2, "c": 1, "d": 2}
     queue = HoldQueue(KevlarArgs(hold_queue=9), queue_key.__getitem__)
     for now, rid in enumerate(queue_key):
@@ -55,7 +55,7 @@ def test_a_new_request_waits_behind_others_and_after_a_loss_of_capacity(room, de
         st.tuples(st.sampled_from(["hold", "remove", "expire", "first"]), st.integers(0, 8), st.booleans()), max_size=60
     )
 )
-def test_nobody_is_lost_doubled_or_held_too_long(script):
+def test_no_request_is_lost_duplicated_or_held_too_long(script):
     queue = HoldQueue(ARGS)
     model: dict[str, tuple[bool, float]] = {}
     now = 0.0

@@ -14,7 +14,7 @@ FIRST, LONGEST = 300.0, 86400.0
 _TRIES = st.lists(st.tuples(st.floats(0.0, 1e6), st.booleans()), max_size=60)
 
 
-def test_it_opens_for_twice_as_long_each_time_and_closes_for_good_when_it_worked() -> None:
+def test_breaker_backs_off_exponentially_and_resets_after_a_success() -> None:
     breaker = CircuitBreaker(2, FIRST, LONGEST)
     now, lengths = 0.0, []
     for _ in range(12):
@@ -31,7 +31,7 @@ def test_it_opens_for_twice_as_long_each_time_and_closes_for_good_when_it_worked
 
 
 @given(_TRIES, st.integers(1, 3))
-def test_it_is_open_only_after_so_many_failures_in_a_row_and_never_for_long(
+def test_breaker_opens_after_consecutive_failures_for_a_bounded_time(
     tries: list[tuple[float, bool]], failures: int
 ) -> None:
     breaker = CircuitBreaker(failures, FIRST, LONGEST)
@@ -53,7 +53,7 @@ def test_it_is_open_only_after_so_many_failures_in_a_row_and_never_for_long(
 
 
 @given(st.lists(st.floats(0.0, 3600.0), min_size=1, max_size=200))
-def test_what_never_works_is_tried_a_few_times_and_then_once_in_the_longest_time(pauses: list[float]) -> None:
+def test_permanent_failure_is_retried_once_per_longest_interval(pauses: list[float]) -> None:
     """Whenever something dies: it is tried, or not."""
     breaker = CircuitBreaker(2, FIRST, LONGEST)
     now, tries = 0.0, 0

@@ -15,7 +15,7 @@ from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END
 from sglang_kevlar.core.journal import Journal
 
 
-def test_moved_requests_go_on_behind_their_last_token_and_the_old_group_is_not_listened_to() -> None:
+def test_drained_requests_resume_after_their_last_token_and_the_old_attempt_is_fenced() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -35,7 +35,7 @@ def test_moved_requests_go_on_behind_their_last_token_and_the_old_group_is_not_l
     play(script)
 
 
-def test_with_nobody_to_take_them_they_end_where_they_are() -> None:
+def test_requests_finish_on_a_draining_group_if_no_other_group_serves() -> None:
     async def script(world: World) -> None:
         await world.ready(0)
         world.submit("a")
@@ -49,7 +49,7 @@ def test_with_nobody_to_take_them_they_end_where_they_are() -> None:
     play(script)
 
 
-def test_what_cannot_be_continued_stays_and_the_others_go() -> None:
+def test_non_resumable_request_stays_while_the_others_migrate() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         group = None
@@ -75,7 +75,7 @@ def test_what_cannot_be_continued_stays_and_the_others_go() -> None:
     play(script)
 
 
-def test_what_reports_nothing_before_its_end_is_not_begun_anew_elsewhere() -> None:
+def test_started_request_without_partial_outputs_is_not_restarted_by_a_drain() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -121,7 +121,7 @@ def _on(world: World, rid: str, group: int) -> bool:
     return world.attempt(rid).group == group
 
 
-def test_maintenance_does_not_use_up_the_moves_that_failures_may_take() -> None:
+def test_drains_do_not_count_against_max_redirects() -> None:
     journal = Journal(KevlarArgs(max_redirects=1), "i")
     entry = journal.open("a", 3, 10)
     for epoch in range(5):
@@ -160,7 +160,7 @@ def test_a_group_that_leaves_serves_until_another_one_has_its_requests() -> None
     play(script)
 
 
-def test_a_drain_moves_at_its_deadline_and_tries_again_as_long_as_something_is_left() -> None:
+def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
@@ -184,7 +184,7 @@ def test_a_drain_moves_at_its_deadline_and_tries_again_as_long_as_something_is_l
     play(script)
 
 
-def test_an_error_while_moving_ends_the_frontend() -> None:
+def test_error_during_migration_ends_the_frontend() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.actor.drainer.move_away = None  # type: ignore[assignment, method-assign]

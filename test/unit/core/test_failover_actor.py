@@ -48,7 +48,7 @@ def test_outputs_reach_the_client_under_its_id():
     play(script)
 
 
-def test_what_is_not_of_a_current_attempt_is_blanked():
+def test_outputs_of_ended_attempts_are_skipped():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a")
@@ -85,7 +85,7 @@ def test_other_messages_are_control_replies():
 # ---- losses
 
 
-def test_a_lost_group_s_requests_go_on_elsewhere_behind_their_last_token():
+def test_requests_of_a_lost_group_resume_after_their_last_token():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a")
@@ -108,7 +108,7 @@ def test_a_lost_group_s_requests_go_on_elsewhere_behind_their_last_token():
 
 
 @pytest.mark.parametrize(("stop", "stood_still"), [([], 9.0), (["stop"], 1.8)])
-def test_a_stream_does_not_stand_still_while_its_text_may_become_a_stop_string(stop, stood_still):
+def test_text_held_back_for_a_stop_string_is_not_counted_as_a_stall(stop, stood_still):
     params = SamplingParams(max_new_tokens=100)
     params.stop_strs = stop  # as upstream does with its tokenizer
 
@@ -131,7 +131,7 @@ def test_a_stream_does_not_stand_still_while_its_text_may_become_a_stop_string(s
     play(script)
 
 
-def test_what_is_computed_again_before_the_first_token_counts_as_that():
+def test_prefill_lost_before_the_first_token_counts_as_recomputed():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a", prompt=10), w.submit("waiting", prompt=10)
@@ -155,7 +155,7 @@ def test_what_is_computed_again_before_the_first_token_counts_as_that():
     play(script)
 
 
-def test_what_arrived_before_the_fence_is_delivered_in_order():
+def test_outputs_that_arrived_before_the_fence_are_delivered_in_order():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a")
@@ -174,7 +174,7 @@ def test_what_arrived_before_the_fence_is_delivered_in_order():
     play(script)
 
 
-def test_a_request_that_came_between_the_loss_and_its_turn_goes_to_a_survivor():
+def test_request_submitted_between_crash_and_failover_goes_to_a_survivor():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.lose(0)
@@ -187,7 +187,7 @@ def test_a_request_that_came_between_the_loss_and_its_turn_goes_to_a_survivor():
     play(script)
 
 
-def test_what_must_not_run_again_is_refused_by_name():
+def test_request_that_must_not_run_again_is_refused_with_its_id():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         outcome = RequestOutcome()
@@ -249,7 +249,7 @@ def test_requests_of_a_group_that_is_checked_again_move_when_it_is_lost():
     play(script)
 
 
-def test_a_frontend_with_too_many_clients_for_another_socket_goes_on(monkeypatch: pytest.MonkeyPatch):
+def test_frontend_survives_running_out_of_file_descriptors_for_a_channel(monkeypatch: pytest.MonkeyPatch):
     """Each client takes a descriptor. A group that comes back then must not cost them their answers."""
 
     def full(*_: object) -> None:
@@ -373,7 +373,7 @@ def test_an_exception_in_any_task_ends_the_actor():
 # ---- prefixes
 
 
-def test_what_keeps_radix_trees_apart_keeps_prefixes_apart():
+def test_routing_prefixes_have_the_namespaces_of_the_radix_cache():
     def blocks(**fields: Any) -> array[int]:
         message = tokenized("a", [1] * 200, **fields)
         return SglangRequest(Journal(ARGS, "i").open("a", 200, 10), message, None, 4).blocks
@@ -424,7 +424,7 @@ def in_flight() -> InFlight:
         (["x", "y"], "", ["x", "y"]),
     ],
 )
-def test_text_that_comes_again_is_stripped(chunks, delivered, new):
+def test_text_repeated_by_the_new_group_is_stripped(chunks, delivered, new):
     request = in_flight()
     assert request.replaying
     assert [request.new_text(chunk, delivered) for chunk in chunks] == new
@@ -455,7 +455,7 @@ def test_a_mismatch_ends_the_request_by_name_and_on_the_group():
     play(script)
 
 
-def test_a_moved_request_goes_to_the_group_that_has_its_shadow() -> None:
+def test_migrated_request_goes_to_the_group_that_has_its_shadow() -> None:
     """Also when something was routed anew between the loss and its turn."""
 
     async def script(world: World) -> None:

@@ -37,7 +37,7 @@ def test_a_full_hold_queue_refuses_after_the_call():
     play(script)
 
 
-def test_a_batch_that_was_let_in_finds_room_for_all_its_prompts():
+def test_admitted_batch_is_held_completely_beyond_the_queue_limit():
     async def script(w: World) -> None:
         batch, late = Call(), Call()
         for call, rid in [(batch, "a"), (batch, "b"), (batch, "c"), (late, "d")]:
@@ -65,7 +65,7 @@ def test_a_held_request_ends_after_its_time(noise):
     play(script)
 
 
-def test_after_a_loss_new_requests_wait_for_room_behind_redirected_ones():
+def test_after_a_crash_new_requests_wait_for_capacity_behind_migrated_ones():
     async def script(w: World) -> None:
         await w.ready(0, capacity=60)
         w.submit("a", prompt=30, max_new_tokens=10)
@@ -88,7 +88,7 @@ def test_an_idle_group_takes_a_request_larger_than_it():
     play(script)
 
 
-def test_whatever_frees_room_lets_others_in():
+def test_freed_capacity_dispatches_held_requests():
     async def script(w: World) -> None:
         await w.ready(0, capacity=60)
         for rid, prompt in (("a", 40), ("b", 40), ("c", 5)):
@@ -107,7 +107,7 @@ def test_whatever_frees_room_lets_others_in():
 # ---- aborts
 
 
-def test_a_refusal_takes_its_siblings_with_it_and_nobody_else():
+def test_refusal_aborts_only_the_sibling_requests():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         batch, others = RequestOutcome(), RequestOutcome()
@@ -127,7 +127,7 @@ def test_a_refusal_takes_its_siblings_with_it_and_nobody_else():
     play(script)
 
 
-def test_a_refusal_of_a_large_batch_gives_way():
+def test_refusal_of_a_large_batch_yields_to_the_event_loop():
     async def script(w: World) -> None:
         await w.ready(0, capacity=1 << 30)
         outcome = RequestOutcome()
@@ -159,7 +159,7 @@ def test_abort_of_a_held_request():
 
 
 @pytest.mark.parametrize("aborted", [True, False])
-def test_no_turn_ends_all_that_are_held(aborted):
+def test_held_requests_are_ended_over_several_loop_iterations(aborted):
     async def script(w: World) -> None:
         held = w.actor.dispatcher.in_flight
         for number in range(1000):

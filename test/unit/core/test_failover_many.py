@@ -9,10 +9,10 @@ from actor_world import World, play
 
 from frontend_fakes import AbortReq, str_batch, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.dispatcher import GIVEN_AT_ONCE, REQUEST_COST
+from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST
 from sglang_kevlar.core.failover import MESSAGES_PER_ITERATION
 
-MANY = 3 * GIVEN_AT_ONCE // REQUEST_COST
+MANY = 3 * DISPATCH_TOKENS_PER_ITERATION // REQUEST_COST
 #: two that serve and a standby: after a loss as many serve as before
 ARGS = KevlarArgs(worker_groups=3, standby_groups=1, hold_queue=MANY, hold_timeout=10.0)
 RIDS = [f"r{number:03d}" for number in range(MANY)]
@@ -45,7 +45,7 @@ def moved(w: World) -> list[str]:
     ]
 
 
-def test_tokens_of_other_groups_pass_between_two_goes():
+def test_other_streams_get_tokens_between_portions_of_a_migration():
     async def script(w: World) -> None:
         await many(w)
         await begun(w)
@@ -65,11 +65,11 @@ def test_tokens_of_other_groups_pass_between_two_goes():
     play(script, ARGS)
 
 
-def test_long_contexts_are_fewer_in_a_go():
+def test_portion_has_fewer_requests_if_contexts_are_long():
     async def script(w: World) -> None:
         await w.ready(0, 1, 2, capacity=10_000_000)
         for rid in RIDS[:3]:
-            w.actor.submit(*_request(rid, GIVEN_AT_ONCE), pinned_group=0)
+            w.actor.submit(*_request(rid, DISPATCH_TOKENS_PER_ITERATION), pinned_group=0)
         w.lose(0)
         seen = set()
         while len(moved(w)) < 3:
@@ -95,7 +95,7 @@ def test_a_new_request_waits_behind_those_that_are_being_moved():
     play(script, ARGS)
 
 
-def test_groups_that_are_lost_between_two_goes():
+def test_group_may_crash_between_portions_of_a_migration():
     async def script(w: World) -> None:
         await many(w)
         await begun(w)
@@ -113,7 +113,7 @@ def test_groups_that_are_lost_between_two_goes():
     play(script, ARGS)
 
 
-def test_many_that_must_not_run_again_are_refused_in_goes_and_none_goes_on():
+def test_many_non_resumable_requests_are_refused_in_portions():
     async def script(w: World) -> None:
         await w.ready(0, 1, 2)
         for rid in RIDS:
@@ -130,7 +130,7 @@ def test_many_that_must_not_run_again_are_refused_in_goes_and_none_goes_on():
     play(script, ARGS)
 
 
-def test_without_a_group_what_must_not_run_again_is_refused_at_once():
+def test_without_a_serving_group_non_resumable_requests_are_refused_at_once():
     async def script(w: World) -> None:
         await w.ready(0)
         w.actor.submit(*_request("a", 3, return_hidden_states=True), pinned_group=0)
@@ -142,7 +142,7 @@ def test_without_a_group_what_must_not_run_again_is_refused_at_once():
     play(script, ARGS)
 
 
-def test_each_turn_of_the_loop_acts_on_some_messages_and_not_on_all():
+def test_each_loop_iteration_handles_a_bounded_number_of_messages():
     async def script(w: World) -> None:
         await w.ready(*range(50))
         channels = list(w.actor.groups.channels.values())

@@ -19,7 +19,7 @@ async def lose_again(w: World, after: float, kind: Any = "exit") -> None:
     await w.ready(attempt.group, epoch=attempt.epoch + 1)
 
 
-def test_it_is_refused_by_name_after_three_deaths():
+def test_poison_request_is_refused_after_three_crashes():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit()
@@ -36,7 +36,7 @@ def test_it_is_refused_by_name_after_three_deaths():
     play(script)
 
 
-def test_groups_that_are_killed_at_once_are_nobody_s_fault():
+def test_simultaneous_kills_make_no_request_a_suspect():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit()
@@ -55,7 +55,7 @@ def test_groups_that_are_killed_at_once_are_nobody_s_fault():
     play(script)
 
 
-def test_a_group_that_hangs_or_is_restarted_was_not_ended_by_what_waits_there():
+def test_hang_or_restart_makes_no_queued_request_a_suspect():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit()

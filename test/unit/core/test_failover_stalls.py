@@ -10,7 +10,7 @@ from frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.core.activity_log import UNKNOWN
 
 
-def test_a_stream_that_stands_still_is_told_of():
+def test_stalled_stream_is_reported():
     async def script(w: World) -> None:
         await w.ready(0)
         for rid in "abc":
@@ -30,7 +30,7 @@ def test_a_stream_that_stands_still_is_told_of():
     play(script)
 
 
-def test_slow_tokens_and_moves_are_no_standstill():
+def test_slow_tokens_and_migrations_are_not_reported_as_stalls():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit()
@@ -46,7 +46,7 @@ def test_slow_tokens_and_moves_are_no_standstill():
     play(script)
 
 
-def test_a_request_that_was_set_aside_is_told_of():
+def test_retraction_is_named_as_the_cause_of_a_stall():
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit()

@@ -18,7 +18,7 @@ def abort(status: int, message: str = "boom") -> dict[str, object]:
     return {"type": "abort", "status_code": status, "message": message}
 
 
-def test_internal_errors_count_and_what_the_client_did_does_not() -> None:
+def test_internal_errors_count_against_a_group_and_client_errors_do_not() -> None:
     assert is_internal_error(abort(500))
     assert not any(map(is_internal_error, (None, {"type": "length"}, abort(400), abort(503))))
 

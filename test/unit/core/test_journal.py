@@ -91,7 +91,7 @@ def lose(journal: Journal, entry: Entry, group: int, planned: bool = False):
     return journal.refusal(entry)
 
 
-def test_poison_after_deaths_without_progress(journal):
+def test_poison_after_crashes_without_progress(journal):
     entry = running(journal)
     assert lose(journal, entry, 0) is None
     refusal = lose(journal, entry, 1)
@@ -116,7 +116,7 @@ def crash(journal: Journal, entry: Entry, group: int, after: float):
     return journal.refusal(entry)
 
 
-def test_a_request_that_ends_whatever_receives_it_is_poison_too_one_death_later(journal):
+def test_request_that_crashes_groups_on_intake_is_poison_one_crash_later(journal):
     entry = running(journal)
     assert crash(journal, entry, 0, 0.1) is None
     assert crash(journal, entry, 1, 0.1) is None
@@ -125,12 +125,12 @@ def test_a_request_that_ends_whatever_receives_it_is_poison_too_one_death_later(
 
 
 @pytest.mark.parametrize("after", [0.0001, 60.0])
-def test_deaths_at_once_or_long_after_arrival_are_not_held_against_what_waits(journal, after):
+def test_crash_right_at_or_long_after_dispatch_makes_no_queued_request_a_suspect(journal, after):
     entry = running(journal)
     assert [crash(journal, entry, group, after) for group in range(ARGS.max_redirects)] == [None] * ARGS.max_redirects
 
 
-def test_what_some_group_began_to_run_is_not_suspected_by_its_arrival(journal):
+def test_request_that_was_scheduled_once_is_not_suspected_of_an_intake_crash(journal):
     entry = running(journal)
     assert lose(journal, entry, 0) is None
     assert [crash(journal, entry, group, 0.1) for group in (1, 0)] == [None, None]
@@ -147,7 +147,7 @@ def test_progress_clears_the_suspicion_and_an_empty_delivery_does_not(journal):
     assert lose(journal, entry, 2).kind == "poison"
 
 
-def test_planned_fences_are_no_deaths_but_count_as_moves(journal):
+def test_planned_fences_are_no_crashes_but_count_as_migrations(journal):
     entry = running(journal)
     for group in range(ARGS.max_redirects):
         assert lose(journal, entry, group, planned=True) is None

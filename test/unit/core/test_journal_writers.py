@@ -1,4 +1,4 @@
-"""`Journal.deliver` is the only code that writes tokens to `Entry.delivered`.
+"""`Journal.deliver` is the only code that writes tokens to `Entry.delivered`, and only the journal writes other fields.
 
 The check reads the source. It follows local aliases, but not an array that is passed to another function.
 """
@@ -6,12 +6,14 @@ The check reads the source. It follows local aliases, but not an array that is p
 from __future__ import annotations
 
 import ast
+import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import sglang_kevlar
+from sglang_kevlar.core.journal import Entry
 
 MUTATORS = {
     "append", "byteswap", "clear", "extend", "frombytes", "fromfile", "fromlist", "insert", "pop", "remove", "reverse",
@@ -63,6 +65,20 @@ def writes_tokens(function: ast.AST) -> bool:
 def writers(source: str) -> list[str]:
     functions = (n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
     return [function.name for function in functions if writes_tokens(function)]
+
+
+def written_fields(source: str) -> set[str]:
+    """Assignments to a field of `Entry` on a variable or attribute whose name ends in ``entry``."""
+    fields = {field.name for field in dataclasses.fields(Entry)}
+    stores = (n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store))
+    return {node.attr for node in stores if node.attr in fields and ast.unparse(node.value).endswith("entry")}
+
+
+def test_only_the_journal_writes_entries() -> None:
+    package = Path(sglang_kevlar.__file__).parent
+    found = [path for path in package.rglob("*.py") if "core" in path.parts or "core.journal" in path.read_text()]
+    found += [path for path in package.rglob("*.py") if ".entry." in path.read_text()]
+    assert {path.name for path in found if written_fields(path.read_text())} == {"journal.py"}
 
 
 def test_only_journal_deliver_writes_tokens() -> None:

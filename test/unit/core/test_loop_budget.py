@@ -11,7 +11,7 @@ from sglang_kevlar.core.loop_budget import PerTickLimiter
 
 
 @pytest.mark.parametrize("left", [0, 300])
-def test_no_turn_lets_more_than_a_few_pass(left) -> None:
+def test_no_loop_iteration_exceeds_the_budget(left) -> None:
     passed: list[int] = []
     gate = PerTickLimiter(16)
 
@@ -37,7 +37,7 @@ def test_no_turn_lets_more_than_a_few_pass(left) -> None:
         asyncio.run(come())
 
 
-def test_few_do_not_wait() -> None:
+def test_actions_within_the_budget_run_at_once() -> None:
     async def come() -> None:
         gate = PerTickLimiter(16)
         for _ in range(5):
@@ -47,7 +47,7 @@ def test_few_do_not_wait() -> None:
     asyncio.run(come())
 
 
-def test_without_an_event_loop_nobody_waits() -> None:
+def test_without_an_event_loop_actions_run_at_once() -> None:
     passed: list[int] = []
     gate = PerTickLimiter(1)
     for number in range(3):

@@ -81,7 +81,7 @@ def test_ready_once_per_epoch_and_roles():
     assert membership.on_report(report(1, "ready"), 101) == []
 
 
-def test_a_group_has_one_life_at_a_time():
+def test_group_has_one_epoch_at_a_time():
     table: GroupTable[KnownGroup] = GroupTable(ARGS)
     group = table.groups[0] = KnownGroup(0, "active", ARGS)
     assert table.begins(group, {}, 100) == [GroupReady(group.lifecycle, {})]
@@ -127,7 +127,7 @@ def test_supervisor_reports_the_end(phase):
     assert events == [GroupLost(0, 1, "rank0: signal 11", "report", 0.0)]
 
 
-def test_next_epoch_without_word_of_the_last():
+def test_report_of_a_later_epoch_ends_the_current_one():
     membership = ready()
     events = membership.on_report(report(3, "starting"), 101)
     assert [type(e) for e in events] == [GroupLost, KillGroupMessage]
@@ -137,7 +137,7 @@ def test_next_epoch_without_word_of_the_last():
     assert events == [ready_now(membership, 0, 5)]
 
 
-def test_frontend_that_starts_late_sees_what_is():
+def test_frontend_that_starts_late_learns_the_current_state():
     membership = GroupMembership(ARGS)
     assert membership.on_report(report(7, "down", cause="no memory", retry_in=4), 100) == []
     group = membership.groups[0]
@@ -298,7 +298,7 @@ def test_a_group_that_does_not_serve_needs_a_supervisor_that_reports(phase):
     assert look(SUPERVISOR_HANGS + 1, OBSERVE_INTERVAL)
 
 
-def test_a_group_that_serves_needs_none():
+def test_serving_group_needs_no_supervisor():
     membership = ready()
     assert not any(membership.needs_another_supervisor(0, 100 + 0.1 * tick) for tick in range(10_000))
 
@@ -337,7 +337,7 @@ def test_phases_without_deadline(phase):
     assert watcher.events == []
 
 
-def test_an_idle_rank_whose_loop_does_not_turn_is_hung():
+def test_idle_rank_without_heartbeats_is_hung():
     watcher = Watcher(ready())
     idle_for_long = Heartbeat(Phase.IDLE, 0, 0, int(watcher.now * 1e9), 1)
     event = watcher.watch(20, beats={"rank0": idle_for_long, "detokenizer": watcher.beat(Phase.WAITING)})
@@ -345,7 +345,7 @@ def test_an_idle_rank_whose_loop_does_not_turn_is_hung():
     assert 3.0 < event.detect_s < 3.2
 
 
-def test_an_idle_rank_whose_loop_turns_is_none():
+def test_idle_rank_with_heartbeats_is_not_hung():
     watcher = Watcher(ready())
     for _ in range(100):
         beat = Heartbeat(Phase.IDLE, 0, 0, int(watcher.now * 1e9), 1)
@@ -383,7 +383,7 @@ def test_a_detokenizer_that_does_not_listen_is_hung_however_busy_the_ranks_are()
     assert 3.0 < event.detect_s < 3.2
 
 
-def test_what_its_supervisor_alone_can_know_is_the_kind_of_the_loss():
+def test_kind_of_loss_is_taken_from_the_supervisors_report():
     events = ready().on_report(report(1, "down", cause="node 1 (b): silent", kind="network"), 101)
     assert [(e.kind, e.cause) for e in events] == [("network", "node 1 (b): silent")]
 
@@ -477,7 +477,7 @@ def test_error_budget():
     assert membership.on_internal_error(0, 2, 130) == []  # the new incarnation has a budget of its own
 
 
-def test_errors_of_requests_that_are_alike_count_once():
+def test_errors_of_requests_with_a_common_fingerprint_count_once():
     membership = ready(KevlarArgs(worker_groups=1, error_budget=3, error_window=10.0))
     for prompt in range(20):  # a batch
         assert membership.on_internal_error(0, 1, 101, frozenset(("call", prompt))) == []

@@ -31,7 +31,7 @@ async def end_of(w: World, rid: str) -> None:
     await asyncio.sleep(0.01)
 
 
-def test_the_others_go_on_at_once_and_are_not_suspected() -> None:
+def test_other_requests_resume_at_once_when_the_poison_request_is_known() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         for rid in ("a", "culprit", "b"):
@@ -66,7 +66,7 @@ def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None
     play(script)
 
 
-def test_so_many_are_remembered_and_the_oldest_is_forgotten(monkeypatch: Any) -> None:
+def test_poison_cache_is_bounded_and_evicts_the_oldest(monkeypatch: Any) -> None:
     monkeypatch.setattr(poison_cache, "MOST", 3)
     known = poison_cache.PoisonCache(digest_of)
     for length in range(1, 5):
@@ -74,7 +74,7 @@ def test_so_many_are_remembered_and_the_oldest_is_forgotten(monkeypatch: Any) ->
     assert [known.find(tokenized("new", [1] * length), 0.0) for length in range(1, 5)] == [None, "2", "3", "4"]
 
 
-def test_a_moved_request_that_cannot_be_sent_on_is_no_mistake_of_its_client() -> None:
+def test_migrated_request_that_cannot_be_sent_is_a_server_error() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("moved")
@@ -96,7 +96,7 @@ def test_a_moved_request_that_cannot_be_sent_on_is_no_mistake_of_its_client() ->
     play(script)
 
 
-def test_a_culprit_with_images_is_known_by_them() -> None:
+def test_poison_request_is_identified_by_its_images() -> None:
     def about(image: int) -> Any:
         feature = threading.Lock()  # cannot be encoded, like what a frontend keeps of images
         return tokenized(

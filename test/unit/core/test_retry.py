@@ -28,7 +28,7 @@ def reasons(world: World) -> list[Any]:
     return [reason for rid, reason in rows if reason is not None and rid != SKIPPED_RID]
 
 
-def test_a_group_is_blamed_for_a_request_that_another_one_answers() -> None:
+def test_group_is_blamed_if_the_retry_succeeds_elsewhere() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -121,7 +121,7 @@ def test_a_client_that_leaves_meanwhile_gets_its_end() -> None:
     play(script)
 
 
-def test_a_broken_group_is_given_up_at_its_eighth_error_and_nobody_for_one_client_s_requests() -> None:
+def test_group_is_restarted_at_its_eighth_error_unless_the_requests_are_alike() -> None:
     async def script(world: World) -> None:
         membership = GroupMembership(KevlarArgs(worker_groups=2))
         for group in (0, 1):

@@ -82,7 +82,7 @@ def test_namespaces_are_kept_apart():
     assert r.choose(prompt(3)) == 0
 
 
-def test_a_full_group_is_not_followed_while_another_has_room():
+def test_cached_prefix_is_ignored_if_only_another_group_has_capacity():
     r = router(capacity=100)
     r.started(1, 80, prompt(1))
     assert r.choose(prompt(1), tokens=20) == 1
@@ -124,7 +124,7 @@ def test_finished_of_another_epoch_or_a_gone_group_changes_nothing():
         r.finished(0, 2, 10)
 
 
-def test_room_is_in_one_group_not_in_the_sum():
+def test_capacity_is_counted_per_group():
     r = router(2, capacity=100)
     r.started(0, 60, [])
     r.started(1, 60, [])
@@ -145,7 +145,7 @@ def test_only_groups_with_the_weights_of_a_request_are_asked():
     assert not r.has_room(1 << 40, "new")
 
 
-def test_an_heir_with_other_weights_has_nothing_of_it():
+def test_affinity_is_not_transferred_to_a_group_with_other_weights():
     r = router()
     r.started(1, 10, prompt(3))
     give(r, 0, "new")
@@ -153,7 +153,7 @@ def test_an_heir_with_other_weights_has_nothing_of_it():
     assert not r.groups[0].prompts.blocks
 
 
-def test_what_was_cached_of_other_weights_is_forgotten():
+def test_prefixes_are_forgotten_after_a_weight_update():
     r = router()
     r.started(1, 10, prompt(3))
     for group in list(r.groups):
@@ -183,7 +183,7 @@ calls = st.one_of(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(calls, max_size=50), st.booleans(), st.integers(0, 2))
-def test_loads_are_those_of_what_runs(script, spread, seed):
+def test_loads_equal_the_running_requests(script, spread, seed):
     r = RequestRouter(KevlarArgs())
     epochs = dict.fromkeys(range(4), 0)
     work: list[tuple[int, int, int]] = []
@@ -207,7 +207,7 @@ def test_loads_are_those_of_what_runs(script, spread, seed):
             assert r.groups[chosen].tokens == min(load.tokens for load in r.groups.values())
 
 
-def test_what_only_some_continue_exactly_goes_there_while_they_have_room():
+def test_exact_groups_are_preferred_while_they_have_capacity():
     r = router(3)
     r.groups[0].lifecycle.known.exact = False
     r.started(1, 400, [])
@@ -243,7 +243,7 @@ def test_random_takes_each_as_often():
     assert min(chosen.values()) > 70 and len(chosen) == 3
 
 
-def test_halves_of_pairs_may_have_policies_of_their_own():
+def test_prefill_and_decode_workers_may_have_their_own_policies():
     args = KevlarArgs(policy="round_robin", prefill_policy="random")
     prompts, answers = RequestRouter(args, Random(5), for_prompts=True), RequestRouter(args)
     for group in range(3):

@@ -18,7 +18,7 @@ def asked(world: World) -> list[int]:
     return [order.group for order in orders if order.urgent]
 
 
-def test_only_a_group_that_had_delivered_tokens_and_only_while_no_group_serves():
+def test_backoff_is_skipped_only_after_delivered_tokens_and_while_no_group_serves():
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit()

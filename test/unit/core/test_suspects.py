@@ -6,7 +6,7 @@ import asyncio
 
 from actor_world import World, play
 
-from sglang_kevlar.core.admission import FIRST_DEATH, LONGEST_TRIAL, SuspectTrials
+from sglang_kevlar.core.admission import FIRST_CRASH_TRIAL_S, MAX_TRIAL_S, SuspectTrials
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.worker.messages import StartedReqOutput
@@ -38,7 +38,7 @@ async def step(w: World) -> list[int]:
     return died
 
 
-def test_only_the_guilty_one_is_refused_and_it_costs_two_groups() -> None:
+def test_only_the_poison_request_is_refused_and_it_crashes_two_groups() -> None:
     async def script(w: World) -> None:
         await w.ready(0, 1)
         streams = [f"s{number}" for number in range(10)]
@@ -60,13 +60,15 @@ def suspect(rid: str, deaths: int) -> Entry:
     return Entry(rid, 1, 1, weights="", deaths_without_progress=list(range(deaths)), suspect=True)
 
 
-def test_after_a_first_death_a_suspect_waits_a_second_at_most() -> None:
+def test_after_a_first_crash_a_suspect_waits_a_second_at_most() -> None:
     trials = SuspectTrials()
     entry = suspect("a", deaths=1)
     trials.hold(entry)
     assert not trials.may_go(entry, settled=False, now=5.0), "however long no group could take it"
-    assert not trials.may_go(entry, settled=False, now=5.0 + FIRST_DEATH) and trials.may_go(entry, True, now=5.0)
-    assert trials.may_go(entry, settled=False, now=5.1 + FIRST_DEATH)
+    assert not trials.may_go(entry, settled=False, now=5.0 + FIRST_CRASH_TRIAL_S) and trials.may_go(
+        entry, True, now=5.0
+    )
+    assert trials.may_go(entry, settled=False, now=5.1 + FIRST_CRASH_TRIAL_S)
     new = Entry("new", 1, 1, weights="")
     assert trials.may_go(new, settled=False, now=0.0), "others do not wait for it"
 
@@ -80,12 +82,12 @@ def test_a_trial_keeps_others_back_until_it_has_a_token_or_its_time_is_over() ->
     entry.attempt = Attempt("a~1", group=0, epoch=1, reserved_tokens=1, sent_at=1.0)
     trials.begin(entry)
     assert trials.alone(now=2.0) and not trials.may_go(new, True, now=2.0) and not trials.may_go(other, True, now=2.0)
-    assert trials.may_go(new, True, now=1.1 + LONGEST_TRIAL)
+    assert trials.may_go(new, True, now=1.1 + MAX_TRIAL_S)
     entry.suspect = False  # as its first token does
     assert not trials.alone(now=2.0) and trials.may_go(other, True, now=2.0)
 
 
-def test_however_many_suspects_wait_all_requests_are_looked_at_once_for_each_message() -> None:
+def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         for number in range(40):

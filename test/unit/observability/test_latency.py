@@ -9,7 +9,7 @@ from sglang_kevlar.observability.latency import ROLLING, WINDOW, RollingLatency
 NOTHING = {"p50": None, "p99": None, "max": None}
 
 
-def test_first_tokens_and_later_ones_are_told_apart() -> None:
+def test_ttft_and_itl_are_counted_separately() -> None:
     latency = RollingLatency()
     latency.tokens(100.2, 0.5, 1, first=True)
     latency.tokens(100.4, 0.02, 1, first=False)
@@ -48,7 +48,7 @@ def test_a_quantile_is_at_most_a_quarter_too_much() -> None:
     assert row[6] == round(waits[-1] * 1e3, 2)
 
 
-def test_what_is_longer_than_all_classes_is_shown_as_it_was() -> None:
+def test_latency_beyond_the_last_bucket_is_shown_exactly() -> None:
     latency = RollingLatency()
     latency.tokens(1.0, 400.0, 1, first=True)
     assert latency.rolling(2.0)["first_token_ms"] == {"p50": 400_000.0, "p99": 400_000.0, "max": 400_000.0}
@@ -65,7 +65,7 @@ def test_the_rolling_minute_forgets() -> None:
     assert latency.rolling(90.0 + ROLLING)["inter_token_ms"] == NOTHING, "nothing came in the last minute"
 
 
-def test_it_is_bounded_and_old_seconds_are_not_shown() -> None:
+def test_history_is_bounded_and_old_seconds_are_not_shown() -> None:
     latency = RollingLatency()
     for second in range(3 * WINDOW):
         latency.tokens(float(second), 0.01, 1, first=False)

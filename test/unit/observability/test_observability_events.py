@@ -135,7 +135,7 @@ def test_metrics_of_a_failover(world: World) -> None:
     assert world.metrics.of("refused") == [("poison",)]
 
 
-def test_a_redirect_that_is_through_is_told_once_with_all_about_it(world: World) -> None:
+def test_completed_migration_is_reported_once_with_all_details(world: World) -> None:
     world.lose("a", "b")
     world.events.redirected("a", group=1, epoch=7, delivered_tokens=1)
     world.now += 0.5
@@ -145,7 +145,7 @@ def test_a_redirect_that_is_through_is_told_once_with_all_about_it(world: World)
     assert world.events.history()[0]["pending"] == 1
 
 
-def test_stalls_of_a_failover_while_it_goes_on_and_after(world: World) -> None:
+def test_stalls_are_reported_during_and_after_a_failover(world: World) -> None:
     rids = [str(i) for i in range(5)]
     world.lose(*rids)
     assert world.events.history()[0]["stall_ms"] is None

@@ -64,7 +64,7 @@ def test_every_metric_is_exported(tmp_path: Path) -> None:
     assert {name: got[f"sglang_kevlar_{name}"] for name in expected} == expected
 
 
-def test_what_can_happen_is_zero_before_it_happens(tmp_path: Path) -> None:
+def test_labelled_counters_start_at_zero(tmp_path: Path) -> None:
     """With `increase()` Prometheus sees no event of a counter that appears with it. Group 7 joins, 8 stands by."""
     (tmp_path / "before").mkdir()
     before = values(["start", "join_groups"], tmp_path / "before")

@@ -33,7 +33,7 @@ def test_the_parts_add_up_to_the_time_since_the_loss() -> None:
 
 
 @pytest.mark.parametrize("said", [{}, {"startup_time": None}, {"startup_time": {"cuda_graph": 20.0}}, STARTUP])
-def test_what_was_done_before_the_loss_does_not_count(said: dict[str, object]) -> None:
+def test_startup_work_before_the_crash_is_not_part_of_the_outage(said: dict[str, object]) -> None:
     outages = Outages()
     outages.lost(1, 100)
     outages.ready(1, 101, 30, said)  # a spare took over

@@ -21,7 +21,7 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
     """Ten looks a second, each at ``what(time)``."""
     doings = ActivityLog()
     for tenth in range(round(begin * 10), round(end * 10) + 1):
-        doings.look(tenth / 10, what(tenth / 10))
+        doings.record(tenth / 10, what(tenth / 10))
     return doings
 
 
@@ -38,47 +38,47 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
         (lambda at: seen(Phase.IDLE), "it had nothing to compute for 2.0 s"),
     ],
 )
-def test_what_took_the_time_is_named(what, told):
+def test_outage_names_its_slow_phases(what, told):
     assert watched(what).between(100.0, 102.0, requests=5) == told
 
 
-def test_what_took_the_most_of_the_time_counts():
+def test_stall_is_explained_by_the_longest_activity():
     doings = watched(lambda at: seen(Phase.FORWARD, 4096 if at < 101.5 else 3, at))
     assert doings.between(100.0, 102.0, 3) == "it computed prompts for 1.5 s, up to 4096 tokens at a time"
 
 
-def test_a_frontend_that_does_not_look_stood_still_itself():
+def test_gap_in_the_observations_blames_the_frontend():
     doings = watched(lambda at: seen(Phase.FORWARD, 3, at), end=100.3)
-    doings.look(102.0, seen(Phase.FORWARD, 3, 102.0))
+    doings.record(102.0, seen(Phase.FORWARD, 3, 102.0))
     assert doings.between(100.0, 102.0, 3) == "this frontend itself stood still for 1.7 s"
 
 
-def test_nothing_is_made_up_about_groups_that_others_watch():
+def test_stall_of_an_unobserved_group_has_no_explanation():
     assert ActivityLog().between(100.0, 102.0, 3) == UNKNOWN
 
 
 def told(gap: float, waited: float, tokens: int = 1) -> bool:
     """Whether a stream stood still that got so many tokens after ``waited`` seconds, where ``gap`` is usual."""
     stalls = StallDetector(lambda now: gap)
-    stalls.went_on(object(), "a", 100.0 - waited, 100.0, tokens, set_aside=False)
+    stalls.went_on(object(), "a", 100.0 - waited, 100.0, tokens, retracted=False)
     return bool(stalls.over(100.0 + 2 * STALL_MERGE_WINDOW_S))
 
 
-def test_what_is_usual_is_no_standstill():
+def test_usual_itl_is_no_stall():
     assert told(0.02, STALL_MIN_S + 0.1) and not told(0.02, STALL_MIN_S)
     assert told(0.5, 0.5 + 0.5 * STALL_ITL_FACTOR + 0.1) and not told(0.5, 0.5 * STALL_ITL_FACTOR), "a slow model"
     assert not told(0.1, 3.0, tokens=25), "they come together"
     assert not told(float("inf"), 60.0), "nobody knows yet what is usual"
 
 
-def test_streams_that_go_on_together_are_told_of_once():
+def test_streams_that_continue_together_are_reported_once():
     stalls, one, other = StallDetector(lambda now: 0.01), object(), object()
-    stalls.went_on(one, "a", 98.0, 100.0, 1, set_aside=False)
-    stalls.went_on(other, "b", 98.0, 100.0, 1, set_aside=False)
-    stalls.went_on(one, "c", 97.5, 100.2, 1, set_aside=True)
+    stalls.went_on(one, "a", 98.0, 100.0, 1, retracted=False)
+    stalls.went_on(other, "b", 98.0, 100.0, 1, retracted=False)
+    stalls.went_on(one, "c", 97.5, 100.2, 1, retracted=True)
     assert stalls.over(100.5) == []
     first, second = stalls.over(100.1 + STALL_MERGE_WINDOW_S)
-    assert (first.lifecycle, first.rids, first.since, first.until, first.set_aside) == (
+    assert (first.lifecycle, first.rids, first.since, first.until, first.retracted) == (
         one,
         ["a", "c"],
         97.5,

@@ -143,14 +143,14 @@ def test_a_client_sees_no_difference(served: Any, manager: Manager, path: str, b
         {"stream_options": {"include_usage": True, "continuous_usage_stats": True}},
     ],
 )
-def test_the_endpoint_writes_what_has_more_than_text(served: Any, manager: Manager, more: Any) -> None:
+def test_streams_with_more_than_text_bypass_the_fast_path(served: Any, manager: Manager, more: Any) -> None:
     path, body = CHAT
     with httpx.stream("POST", served[0] + path, json={**body, **more}) as response:
         next(response.iter_lines(), None)
     assert manager.past == 0
 
 
-def test_each_token_is_looked_at_if_its_weights_matter(
+def test_request_with_a_weight_version_bypasses_the_fast_path(
     models: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager = manager_of(models / "llama-f32", tmp_path)
@@ -195,7 +195,7 @@ def test_stream_of_a_finished_request_does_not_attach_to_a_new_request_with_its_
     assert synced_state(finished, states, journal) is None
 
 
-def test_a_token_waits_for_those_of_its_own_answer_alone() -> None:
+def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     written: list[str] = []
     journal = Journal(KevlarArgs(), "i")
     entry = journal.open("r", 3, 9)

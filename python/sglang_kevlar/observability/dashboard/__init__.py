@@ -1,8 +1,8 @@
-"""Serves the page ``/kevlar/``, which shows the worker groups live. Its files lie beside this module.
+"""Serves the dashboard at ``/kevlar/``, which shows the worker groups live. Its files lie beside this module.
 
-The page asks for /kevlar/status and /kevlar/history, and shows the answers. The files themselves are served without a
-key, because a browser cannot send one when it opens a page, and they contain nothing secret. If the server wants a key,
-the page asks its reader for it, and sends it as a header.
+The dashboard polls /kevlar/status and /kevlar/history. The files themselves are served without a key, because a browser
+cannot send one when it opens a page, and they contain nothing secret. If the server wants a key, the dashboard asks the
+user for it, and sends it as a header.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ HEADERS = {
 
 
 class PageFiles:
-    """ASGI middleware that answers GET and HEAD requests for the page's files, and passes all others on."""
+    """ASGI middleware that serves GET and HEAD requests for the dashboard's files, and passes all others on."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -52,10 +52,10 @@ class PageFiles:
             self._files[path] = (content, {**HEADERS, "content-type": kind, "etag": etag})
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        response = self._answer(scope) if scope["type"] == "http" and scope["method"] in ("GET", "HEAD") else None
+        response = self._response(scope) if scope["type"] == "http" and scope["method"] in ("GET", "HEAD") else None
         await (self._app if response is None else response)(scope, receive, send)
 
-    def _answer(self, scope: Scope) -> Response | None:
+    def _response(self, scope: Scope) -> Response | None:
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path == PATH.rstrip("/"):
             # The address is relative, so that it is also right behind a proxy that uses another path.
@@ -69,9 +69,9 @@ class PageFiles:
 
 
 def install(app: FastAPI) -> None:
-    """Add the page to the app. To be called before the app serves.
+    """Add the dashboard to the app, before the app serves.
 
-    The page is put around the whole middleware stack, whose outermost part is upstream's key check.
+    It wraps the whole middleware stack, whose outermost layer is SGLang's key check.
     """
     if app.middleware_stack is not None:
         raise RuntimeError("the HTTP app serves already: the page cannot be added")
