@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Which of our seams and patches still hold in another SGLang release, and what is new there.
+"""Check our seams (the SGLang internals that we use) and patches against an SGLang release, and list what is new.
 
-    scripts/check_upstream.py 1.0.2               download that wheel (without its dependencies) and read it
-    scripts/check_upstream.py --wheel FILE        read this wheel
-    scripts/check_upstream.py --installed         read what is installed
-    ... --base 0.5.21                             against the declarations of another supported version
-    ... --markdown FILE                           write the report too, as docs/upstream has it
+    scripts/check_upstream.py 1.0.2               download that wheel (without its dependencies) and check it
+    scripts/check_upstream.py --wheel FILE        check this wheel
+    scripts/check_upstream.py --installed         check the installed SGLang
+    ... --base 0.5.21                             compare with the declarations of another supported version
+    ... --markdown FILE                           also write the report as Markdown, as in docs/upstream
 
-Reads source only, imports nothing of SGLang. Exit status 1 when something moved, or is new and unlisted.
+Only reads source files, and does not import SGLang. The exit status is 1 if anything changed, or is new and unlisted.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from sglang_kevlar.upstream.contract import Seam, declarations, judge
 from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED, UpstreamMismatchError
 from source_tree import SourceTree
 
-#: An index that does not answer is an error, not a wait.
-PIP_TIMEOUT = 600
+#: An unresponsive package index must cause an error instead of a hang.
+PIP_TIMEOUT_S = 600
 
 
 class Section(NamedTuple):
@@ -45,19 +45,19 @@ class Report(NamedTuple):
     version: str
     base: str
     sections: list[Section]
-    #: nothing moved; flags that came or went need a judgement all the same, so they count
+    #: True if nothing changed. Added and removed flags count as changes, because a maintainer must review them.
     holds: bool
 
     @property
     def conclusion(self) -> str:
-        return "everything holds" if self.holds else f"something moved against {self.base}"
+        return "no changes found" if self.holds else f"changes found against {self.base}"
 
     def text(self) -> str:
         lines = [line for title, found in self.sections for line in (title, *(f"  {each}" for each in found))]
         return "\n".join([*lines, self.conclusion])
 
     def markdown(self) -> str:
-        """The same for ``docs/upstream``."""
+        """Render the report for ``docs/upstream``."""
         command = f"scripts/check_upstream.py {self.version} --base {self.base}"
         lines = [f"# SGLang {self.version}, read against what is declared for {self.base}", ""]
         lines += [f"`{command}`: {self.conclusion}."]
@@ -70,9 +70,9 @@ class Report(NamedTuple):
 
 
 def download(version: str, directory: Path) -> Path:
-    """The wheel of ``version`` from the package index pip is set up for."""
+    """Download the wheel of ``version`` from pip's configured package index."""
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-cache-dir", "--only-binary=:all:"]
-    subprocess.run([*command, "--dest", str(directory), f"sglang=={version}"], check=True, timeout=PIP_TIMEOUT)
+    subprocess.run([*command, "--dest", str(directory), f"sglang=={version}"], check=True, timeout=PIP_TIMEOUT_S)
     return next(directory.glob("sglang-*.whl"))
 
 
@@ -96,14 +96,14 @@ def check_release(version: str, base: str | None) -> Report:
 def check_installed(base: str | None) -> Report:
     spec = importlib.util.find_spec("sglang")
     if spec is None or spec.origin is None:
-        raise SystemExit("SGLang is not installed here")
+        raise SystemExit("SGLang is not installed in this environment; pass a version or --wheel")
     return compare(Path(spec.origin).parents[1], installed_distribution("sglang"), base)
 
 
 def compare(root: Path, version: str, base: str | None) -> Report:
-    """What moved in ``root`` (which contains ``sglang/``) against what ``base`` declares.
+    """Compare the source in ``root`` (which contains ``sglang/``) with the declarations for release ``base``.
 
-    None: its own declarations, and those of the newest supported version for one that has none.
+    ``base`` defaults to ``version`` if that is supported, and otherwise to the newest supported release.
     """
     base = base or (version if version in SUPPORTED else SUPPORTED[-1])
     tree = SourceTree(root)
@@ -129,7 +129,10 @@ def compare(root: Path, version: str, base: str | None) -> Report:
         Section(f"Patched files: {len(files) - len(stale)} of {len(files)} apply", stale),
         Section(f"Flags added: {len(added)}", added),
         Section(f"Flags removed: {len(gone)}", gone),
-        Section(f"Request fields, attributes of Req, message types and routes without a listed fate: {len(new)}", new),
+        Section(
+            f"Request fields, attributes of Req, message types and routes without a listed recovery mode: {len(new)}",
+            new,
+        ),
     ]
     return Report(version, base, sections, holds=not (moved or stale or added or gone or new))
 
@@ -155,10 +158,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("version", nargs="?", help="an SGLang version, downloaded with pip")
-    what.add_argument("--wheel", type=Path, help="a wheel of SGLang")
-    what.add_argument("--installed", action="store_true", help="the installed SGLang")
-    parser.add_argument("--base", choices=SUPPORTED, help="whose declarations (default: its own, else the newest)")
-    parser.add_argument("--markdown", type=Path, metavar="FILE", help="write the report here too")
+    what.add_argument("--wheel", type=Path, help="check this SGLang wheel")
+    what.add_argument("--installed", action="store_true", help="check the installed SGLang")
+    parser.add_argument(
+        "--base",
+        choices=SUPPORTED,
+        help="the supported release to compare with (default: the checked release if supported, else the newest)",
+    )
+    parser.add_argument("--markdown", type=Path, metavar="FILE", help="also write the report to this file")
     args = parser.parse_args()
     if args.installed:
         found = check_installed(args.base)

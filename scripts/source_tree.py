@@ -1,4 +1,4 @@
-"""Looks SGLang up in source files and imports nothing, so that `contract` can check a release that is not installed."""
+"""Look up SGLang's definitions in its source files, so that `contract` can check a release that is not installed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ROUTE = re.compile(r"""^@(?:app|router)\.(?!exception_handler|middleware)\w+\(\
 
 
 class SourceTree:
-    """Answers like ``contract.InstalledSource``. ``root`` is a directory that contains ``sglang/``."""
+    """Has the interface of ``contract.InstalledSource``. ``root`` is a directory that contains ``sglang/``."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -57,7 +57,7 @@ class SourceTree:
                     isinstance(node, ast.AnnAssign)
                     and isinstance(node.target, ast.Name)
                     and "ClassVar" not in (text := ast.unparse(node.annotation))
-                    # SGLang computes `Derived` values, which are no fields.
+                    # SGLang computes `Derived` values, which are not fields.
                     and "Derived(" not in text
                     and "Derived(" not in (ast.unparse(node.value) if node.value else "")
                 ):
@@ -98,7 +98,7 @@ class SourceTree:
         }
 
     def _routes(self) -> Iterator[str]:
-        """The paths of the HTTP server's routes, but for those that an environment variable sets."""
+        """The paths of the HTTP server's routes, except those that an environment variable sets."""
         for file in sorted((self._root / "sglang/srt/entrypoints").glob("*.py")):
             if "FastAPI(" not in (text := file.read_text()) or file.name == "http_server.py":
                 yield from _ROUTE.findall(text)
@@ -140,7 +140,7 @@ class SourceTree:
                 for alias in node.names:
                     if (alias.asname or alias.name) == name:
                         known = source.partition(".")[0] == module.partition(".")[0]
-                        # What comes from another package is there as long as it is imported.
+                        # A name from another package is assumed to exist as long as it is imported.
                         imported = self._top_level(source, alias.name, hops + 1) if known else (module, node)
                     elif alias.name == "*":
                         imported = self._top_level(source, name, hops + 1)
@@ -203,7 +203,7 @@ class SourceTree:
 
 
 def _parse(file: Path) -> ast.Module:
-    """Syntax trees are no garbage, and a search for it would take half of the time."""
+    """Parse with the garbage collector off: it would free nothing, and take half of the time."""
     enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""For a scheduled job: check the SGLang releases that are newer than those we support, and write a report of each.
+"""Check the SGLang releases that are newer than the supported ones, and write a report for each. For a scheduled job.
 
-    .venv/bin/python scripts/watch_upstream.py [--reports DIR]     DIR/VERSION.md of each; default: docs/upstream
-    ... --base 0.5.21                             those that are newer than this one, against its declarations
+    .venv/bin/python scripts/watch_upstream.py [--reports DIR]    write DIR/VERSION.md; default: docs/upstream
+    ... --base 0.5.21                                             compare the releases after this one with it
 
-Releases are those of the package index that pip is set up for (pip.conf, PIP_INDEX_URL, PIP_FIND_LINKS, proxies).
-Exit status 0: there is none, or nothing moved in any. 1: something moved. 2: a release could not be looked at, of which
-nothing is known then.
+Releases come from pip's configured package index (pip.conf, PIP_INDEX_URL, PIP_FIND_LINKS, proxies).
+Exit status: 0 if there is no newer release or nothing changed, 1 if something changed, 2 if the index or a release
+could not be read.
 """
 
 from __future__ import annotations
@@ -21,41 +21,48 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 try:
     from packaging.version import Version
 
-    from check_upstream import PIP_TIMEOUT, SUPPORTED, check_release
+    from check_upstream import PIP_TIMEOUT_S, SUPPORTED, check_release
 except ImportError as missing:
-    print(f"{missing}: run it with .venv/bin/python, which scripts/setup makes", file=sys.stderr)
+    print(f"{missing}: run it with .venv/bin/python, which scripts/setup creates", file=sys.stderr)
     raise SystemExit(2) from None
 
-#: The newest ones, when there are more: a job that was off for a year is not to load every wheel of it.
-MOST = 5
+#: Only the newest releases are checked, so that a job that was off for a year does not download every wheel.
+MAX_RELEASES = 5
 
 
-class Unreachable(Exception):
-    """The index could not be asked. The message says why."""
+class PackageIndexError(Exception):
+    """The package index could not be queried."""
 
 
 def releases() -> list[Version]:
     """All final releases that the index has for this Python and platform."""
     command = [sys.executable, "-m", "pip", "index", "versions", "sglang", "--only-binary=:all:"]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PIP_TIMEOUT)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PIP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
-        raise Unreachable(f"no answer from the index in {PIP_TIMEOUT} s") from None
+        raise PackageIndexError(f"the package index did not respond within {PIP_TIMEOUT_S} s") from None
     label = "Available versions: "
     listed = next((line for line in done.stdout.splitlines() if line.startswith(label)), None)
     if done.returncode or listed is None:
-        raise Unreachable(f"pip could not list the releases of sglang:\n{done.stderr.strip()}")
+        raise PackageIndexError(f"pip could not list the releases of sglang:\n{done.stderr.strip()}")
     return sorted(Version(each) for each in listed.removeprefix(label).split(", "))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--reports", type=Path, default=Path(__file__).resolve().parents[1] / "docs" / "upstream")
-    parser.add_argument("--base", choices=SUPPORTED, default=SUPPORTED[-1])
+    parser.add_argument(
+        "--reports",
+        type=Path,
+        default=Path(__file__).resolve().parents[1] / "docs" / "upstream",
+        help="the folder for the reports",
+    )
+    parser.add_argument(
+        "--base", choices=SUPPORTED, default=SUPPORTED[-1], help="the supported release to compare with"
+    )
     args = parser.parse_args()
     try:
-        found = [each for each in releases() if each > Version(args.base)][-MOST:]
-    except Unreachable as error:
+        found = [each for each in releases() if each > Version(args.base)][-MAX_RELEASES:]
+    except PackageIndexError as error:
         print(error, file=sys.stderr)
         return 2
     if not found:
@@ -65,7 +72,7 @@ def main() -> int:
     for version in map(str, found):
         try:
             report = check_release(version, args.base)
-        except Exception as error:  # whatever it is, nothing is known of this release
+        except Exception as error:  # any failure leaves this release unchecked
             print(f"SGLang {version} could not be read: {type(error).__name__}: {error}", file=sys.stderr)
             status = 2
             continue

@@ -1,7 +1,7 @@
-"""A real server, load, a killed rank: what somebody sees who watches the page meanwhile.
+"""What the dashboard shows when a rank of a real server is killed under load.
 
-`KEVLAR_SCREENSHOT=docs/img/page-failover.png ./scripts/test test/browser/test_page.py` takes the picture of the docs,
-after half a minute of load.
+`KEVLAR_SCREENSHOT=docs/img/page-failover.png ./scripts/test test/browser/test_page.py` takes the screenshot for the
+docs, after half a minute of load.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def state_of(group: int) -> str:
 
 
 @pytest.mark.timeout(300)
-def test_a_killed_rank_as_the_page_shows_it(server: Server, page: chromium.Page, tmp_path: Path) -> None:
+def test_the_dashboard_shows_a_killed_rank(server: Server, page: chromium.Page, tmp_path: Path) -> None:
     page.size(1200, 1260)
     page.go(f"{server.url}/kevlar/")
     page.wait("document.querySelector('#connection').innerText === 'live'")

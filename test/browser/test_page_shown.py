@@ -1,4 +1,4 @@
-"""The page in a real browser, over groups that are made up."""
+"""The dashboard in a real browser, with mock worker groups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def show(page: Page, server: FakeServer) -> None:
     page.wait(LIVE)
 
 
-def test_a_failover_from_loss_to_return(page: Page) -> None:
+def test_a_failover_is_shown_from_crash_to_recovery(page: Page) -> None:
     groups = FakeGroups()
     with FakeServer(groups, free_port()) as server:
         show(page, server)
@@ -45,7 +45,7 @@ def test_a_failover_from_loss_to_return(page: Page) -> None:
         assert page.js("document.querySelectorAll('#first polyline, #inter polyline').length") >= 5
 
 
-def test_what_others_name_is_text(page: Page) -> None:
+def test_untrusted_names_are_rendered_as_text(page: Page) -> None:
     groups = FakeGroups(cause=HOSTILE, name=HOSTILE)
     with FakeServer(groups, free_port()) as server:
         show(page, server)
@@ -58,7 +58,7 @@ def test_what_others_name_is_text(page: Page) -> None:
         assert page.js("[window.taken ?? null, document.querySelectorAll('main img, main script').length]") == [None, 0]
 
 
-def test_the_key_is_asked_for_and_never_in_an_address(page: Page) -> None:
+def test_the_key_is_prompted_for_and_never_in_a_url(page: Page) -> None:
     with FakeServer(FakeGroups(), free_port(), api_key="right one") as server:
         assert httpx.get(f"{server.url}/kevlar/status").status_code == 401
         assert httpx.get(f"{server.url}/kevlar/history").status_code == 401
@@ -79,7 +79,7 @@ def test_the_key_is_asked_for_and_never_in_an_address(page: Page) -> None:
         assert stored == [0, 0, ""]
 
 
-def test_a_server_that_is_gone_is_said_and_comes_back(page: Page) -> None:
+def test_an_unreachable_server_is_reported_until_it_returns(page: Page) -> None:
     port = free_port()
     with FakeServer(FakeGroups(), port) as server:
         show(page, server)
@@ -94,7 +94,7 @@ def test_a_server_that_is_gone_is_said_and_comes_back(page: Page) -> None:
 
 
 @pytest.mark.parametrize("dark", [False, True])
-def test_a_telephone_shows_it_without_scrolling_sideways(page: Page, dark: bool) -> None:
+def test_a_phone_screen_needs_no_horizontal_scrolling(page: Page, dark: bool) -> None:
     groups = FakeGroups(cause="x" * 300)
     groups.lose()
     with FakeServer(groups, free_port()) as server:
@@ -107,7 +107,7 @@ def test_a_telephone_shows_it_without_scrolling_sideways(page: Page, dark: bool)
         assert (sum(map(int, back.removeprefix("rgb(").removesuffix(")").split(","))) < 150) == dark
 
 
-def test_tables_and_controls_have_names(page: Page) -> None:
+def test_tables_and_controls_have_accessible_names(page: Page) -> None:
     groups = FakeGroups()
     groups.lose()
     with FakeServer(groups, free_port()) as server:
@@ -122,7 +122,7 @@ def test_tables_and_controls_have_names(page: Page) -> None:
         assert page.js("[...document.querySelectorAll('tbody tr')].every((e) => e.cells[0].scope === 'row')")
 
 
-def test_the_page_asks_nobody_else() -> None:
+def test_the_dashboard_contacts_no_other_host() -> None:
     with FakeServer(FakeGroups(), free_port(), api_key="k") as server:
         answer = httpx.get(f"{server.url}/kevlar/")
         assert answer.status_code == 200 and "http" not in answer.text, "an address of another server"

@@ -1,6 +1,6 @@
-"""A server of ours as a worker of sglang-router and of smg: they find what they ask for, and do not notice a kill.
+"""Our server as a worker of sglang-router and of smg: it has the routes they use, and they do not notice a kill.
 
-`scripts/setup --full` installs both into an environment of their own. ``KEVLAR_ROUTERS`` names another environment.
+`scripts/setup --full` installs both into a separate environment. ``KEVLAR_ROUTERS`` names another environment.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def _workers(url: str) -> list[dict]:
     return [worker for worker in httpx.get(url + "/workers", timeout=5).json()["workers"] if worker["is_healthy"]]
 
 
-def test_a_worker_has_what_routers_ask_for(server: Server) -> None:
+def test_a_worker_serves_the_routes_that_routers_use(server: Server) -> None:
     answers = {path: server.get(path, timeout=30) for path in ("/health", "/health_generate")}
     assert {path: answer.status_code for path, answer in answers.items()} == dict.fromkeys(answers, 200)
     info = server.get("/get_server_info").json()

@@ -1,4 +1,4 @@
-"""`python -m sglang.benchmark.serving` against a server whose groups are killed all the time: it does not notice.
+"""`python -m sglang.benchmark.serving` sees no error while the server's groups are killed repeatedly.
 
 ./scripts/test test/clients/test_bench_serving.py -m slow -s
 """
@@ -46,7 +46,7 @@ def bench(server: Server, models: Path, file: Path, backend: str) -> dict[str, A
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("backend", ["sglang", "sglang-oai"])
-def test_every_request_is_whole(server: Server, models: Path, tmp_path: Path, backend: str) -> None:
+def test_every_request_completes(server: Server, models: Path, tmp_path: Path, backend: str) -> None:
     undisturbed = bench(server, models, tmp_path / "undisturbed", backend)
     watched = Watched.at(server.url)
     watched.wait_whole()

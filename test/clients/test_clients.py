@@ -1,6 +1,6 @@
-"""Clients as they are, through the death of the group that works for them: what they see is what they would have seen.
+"""Unmodified clients get the responses of a failure-free run although their worker group crashes.
 
-Each program is run undisturbed and again through a SIGKILL of a rank at a random moment; docs/clients.md lists them.
+Each program runs once as a baseline, and again with a rank killed at a random moment. docs/clients.md lists them.
 
     ./scripts/test test/clients/test_clients.py -m "slow or not slow"
 """
@@ -54,17 +54,17 @@ def names(programs: dict[str, Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", names(openai_programs.PROGRAMS))
-def test_openai(server: Server, watched: Watched, name: str) -> None:
+def test_openai_sdk_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     same_through_a_kill(watched, lambda: openai_programs.PROGRAMS[name](server.url), seed(name))
 
 
 @pytest.mark.parametrize("name", names(anthropic_programs.PROGRAMS))
-def test_anthropic(server: Server, watched: Watched, name: str) -> None:
+def test_anthropic_sdk_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     same_through_a_kill(watched, lambda: anthropic_programs.PROGRAMS[name](server.url), seed(name))
 
 
 @pytest.mark.parametrize("name", names(language_programs.PROGRAMS))
-def test_the_frontend_language(server: Server, watched: Watched, name: str) -> None:
+def test_frontend_language_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     language_programs.sgl.set_default_backend(language_programs.sgl.RuntimeEndpoint(server.url))
     try:
         same_through_a_kill(watched, language_programs.PROGRAMS[name], seed(name))
@@ -74,7 +74,7 @@ def test_the_frontend_language(server: Server, watched: Watched, name: str) -> N
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 @pytest.mark.parametrize("stream", [True, pytest.param(False, marks=pytest.mark.slow)], ids=["stream", "whole"])
-def test_curl(server: Server, watched: Watched, stream: bool) -> None:
+def test_curl_survives_a_kill(server: Server, watched: Watched, stream: bool) -> None:
     body = {"text": "def main():", "stream": stream}
     body["sampling_params"] = {"temperature": 0, "max_new_tokens": 300, "ignore_eos": True}
 

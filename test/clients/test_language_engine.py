@@ -1,4 +1,4 @@
-"""SGLang's frontend language on our Engine, through the death of a group."""
+"""SGLang's frontend language on our Engine, through a group crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROGRAM = Path(__file__).with_name("programs") / "language_on_engine.py"
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_programs_on_an_engine(models: Path) -> None:
+def test_programs_on_an_engine_survive_a_group_crash(models: Path) -> None:
     from language_programs import PROGRAMS
 
     command = [sys.executable, str(PROGRAM), str(models / "llama-f32"), str(Path(__file__).resolve().parent)]

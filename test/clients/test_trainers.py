@@ -1,4 +1,4 @@
-"""Trainers change the weights at each step, and ranks die: each sample is whole, each token of the version it names.
+"""Trainers update the weights every step while ranks crash: samples are complete, with correct weight versions.
 
 ./scripts/test test/clients/test_trainers.py -m "slow or not slow" -s        (KEVLAR_TRAINER_STEPS=200 for an hour)
 """
@@ -62,7 +62,7 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
         *(pytest.param(kind, marks=pytest.mark.slow) for kind in (Areal, Miles, Colocated, Publisher, Verl)),
     ],
 )
-def test_samples_through_kills(kind: type[Trainer], models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_samples_survive_kills(kind: type[Trainer], models: Path, other_weights: Path, tmp_path: Path) -> None:
     run(kind, [models / "llama-f32", other_weights], tmp_path)
 
 
@@ -107,7 +107,7 @@ def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weight
 
 
 @pytest.mark.slow
-def test_a_trainer_that_never_comes_does_not_hold_up_the_end(models: Path, tmp_path: Path) -> None:
+def test_a_trainer_that_never_connects_does_not_delay_shutdown(models: Path, tmp_path: Path) -> None:
     """Neither the processes that join over Gloo, nor the ranks that do so over NCCL."""
     flags = ("--drain-timeout", "10")
     with (
@@ -134,7 +134,9 @@ def test_a_trainer_that_never_comes_does_not_hold_up_the_end(models: Path, tmp_p
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", ["slime", "miles", "areal", "verl"])
-def test_their_own_clients_through_kills(name: str, models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_rollout_clients_of_rl_frameworks_survive_kills(
+    name: str, models: Path, other_weights: Path, tmp_path: Path
+) -> None:
     if f"KEVLAR_{name.upper()}" not in os.environ:
         pytest.skip(f"KEVLAR_{name.upper()} names no checkout of {name}")
     import own_trainers
@@ -144,7 +146,7 @@ def test_their_own_clients_through_kills(name: str, models: Path, other_weights:
 
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
-def test_a_trainer_that_holds_an_engine(models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_a_trainer_with_an_embedded_engine(models: Path, other_weights: Path, tmp_path: Path) -> None:
     checkpoints = [models / "llama-f32", other_weights]
     command = [sys.executable, str(HERE / "engine_trainer.py"), *map(str, checkpoints), str(STEPS)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "KEVLAR_TEST_TRAINER": str(tmp_path)}

@@ -1,4 +1,4 @@
-"""The framing of every endpoint, whole and streamed, and every way a server can break it."""
+"""The conformance client parses every endpoint, streamed or not, and detects every way a server can break framing."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def native(text: str, ids: list[int], finish: Any = None, **meta: Any) -> dict[s
     return {"text": text, "output_ids": ids, "meta_info": meta}
 
 
-def test_generate(url: str) -> None:
+def test_generate_responses_are_parsed(url: str) -> None:
     logprobs = [[-1.0, 1, None]]
     first, second = native("a", [1], output_token_logprobs=logprobs), native("ab", [1, 2], "length")
     answer = streamed(url, "/generate", first, second | {"index": 0}, native("x", [7], "stop") | {"index": 1}, DONE)
@@ -94,12 +94,12 @@ def test_generate(url: str) -> None:
         native("ab", [1, 2], input_token_logprobs=[[-3.0, 1, None]]),
     ],
 )
-def test_what_a_stream_takes_back_is_noticed(url: str, later: dict[str, Any]) -> None:
+def test_a_stream_that_retracts_output_is_detected(url: str, later: dict[str, Any]) -> None:
     first = native("a", [1], input_token_logprobs=[[-2.0, 1, None]])
     assert streamed(url, "/generate", first, later, DONE).retracted
 
 
-def test_completions(url: str) -> None:
+def test_completion_responses_are_parsed(url: str) -> None:
     def event(text: str, finish: str | None, **more: Any) -> dict[str, Any]:
         return {"choices": [{"index": 0, "text": text, "finish_reason": finish, **more}]}
 
@@ -112,7 +112,7 @@ def test_completions(url: str) -> None:
     assert (whole.choices, whole.usage, whole.done) == (answer.choices, answer.usage, True)
 
 
-def test_chat(url: str) -> None:
+def test_chat_responses_are_parsed(url: str) -> None:
     def event(finish: str | None, **delta: Any) -> dict[str, Any]:
         return {"choices": [{"index": 0, "delta": delta, "finish_reason": finish}]}
 
@@ -148,7 +148,7 @@ def test_chat(url: str) -> None:
     assert at_once(url, "/v1/chat/completions", body).choices == answer.choices
 
 
-def test_messages(url: str) -> None:
+def test_anthropic_messages_are_parsed(url: str) -> None:
     answer = streamed(
         url,
         "/v1/messages",
@@ -163,14 +163,14 @@ def test_messages(url: str) -> None:
     assert at_once(url, "/v1/messages", body).choices == answer.choices
 
 
-def test_ollama(url: str) -> None:
+def test_ollama_responses_are_parsed(url: str) -> None:
     lines = [json.dumps({"response": "a", "done": False})]
     lines.append(json.dumps({"response": "", "done": True, "done_reason": "length", "eval_count": 1}))
     answer = streamed(url, "/api/generate", *lines)
     assert answer.choices == [Choice("a", finish="length")] and answer.usage == [0, 1] and answer.done
 
 
-def test_responses(url: str) -> None:
+def test_responses_api_is_parsed(url: str) -> None:
     content = [{"type": "output_text", "text": "ab"}]
     response = {"status": "completed", "output": [{"content": content}], "usage": None}
     deltas = [{"type": "response.output_text.delta", "delta": text} for text in "ab"]
@@ -187,7 +187,7 @@ def test_responses(url: str) -> None:
 ERROR = {"error": {"message": "lost"}}
 
 
-def test_errors(url: str) -> None:
+def test_errors_are_detected(url: str) -> None:
     assert at_once(url, "/generate", "gone", status=503).error.strip() == "gone"
     assert at_once(url, "/generate", "gone", status=503).status == 503
     whole = at_once(url, "/generate", ERROR)
@@ -201,7 +201,7 @@ def test_errors(url: str) -> None:
     assert "not JSON" in streamed(url, "/generate", "data: {half").error
 
 
-def test_cuts(url: str) -> None:
+def test_truncated_responses_are_detected(url: str) -> None:
     cut = streamed(url, "/generate", native("a", [1]), end="abrupt")
     assert cut.broken and not cut.done and not cut.hung and cut.choices[0].text == "a"
     ended = streamed(url, "/generate", native("a", [1]))
@@ -210,7 +210,7 @@ def test_cuts(url: str) -> None:
     assert ask("http://127.0.0.1:9", "/generate", {}, 5.0).broken
 
 
-def test_hangs(url: str) -> None:
+def test_hangs_are_detected(url: str) -> None:
     assert streamed(url, "/generate", native("a", [1]), end="silence", hang=0.2).hung
     assert streamed(url, "/generate", native("a", [1]), end="noise", hang=0.2).hung
 

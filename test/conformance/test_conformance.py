@@ -1,4 +1,4 @@
-"""The whole run against a server of ours: every feature goes on exactly.
+"""The complete conformance run against our server: every feature resumes exactly.
 
 ./scripts/test test/conformance/test_conformance.py -m slow        (about 5 minutes on two idle cores)
 
@@ -20,7 +20,7 @@ HERE = Path(__file__).resolve().parent
 
 @pytest.mark.slow
 @pytest.mark.timeout(5400)
-def test_every_feature_goes_on(models: Path, tmp_path: Path) -> None:
+def test_every_feature_resumes(models: Path, tmp_path: Path) -> None:
     command = [sys.executable, str(HERE / "systems.py"), "--run", "sglang-kevlar"]
     subprocess.run([*command, "--models", str(models), "--out", str(tmp_path)], check=True)
     results = json.loads((tmp_path / "sglang-kevlar.json").read_text())

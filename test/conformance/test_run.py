@@ -1,4 +1,4 @@
-"""The run itself, against a server that counts, with a fault that is a file: every verdict comes out at its end."""
+"""The conformance runner against a mock server that counts, with a file as the fault: every verdict can result."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def url(tmp_path: Path) -> Iterator[str]:
     thread.join()
 
 
-def test_every_verdict_comes_out(url: str, tmp_path: Path) -> None:
+def test_every_verdict_is_produced(url: str, tmp_path: Path) -> None:
     wanted = {
         "go on": Verdict.EXACT,
         "cut": Verdict.CUT,
@@ -109,7 +109,7 @@ def test_every_verdict_comes_out(url: str, tmp_path: Path) -> None:
     assert table(["a", "b"], [["x|y", "z"]]) == "| a | b |\n| --- | --- |\n| x\\|y | z |"
 
 
-def test_a_fault_that_comes_too_late_is_repeated_and_then_said(url: str, tmp_path: Path) -> None:
+def test_a_fault_that_comes_too_late_is_repeated_and_then_reported(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     suite = Suite(url, fault=f"sleep 0.4; echo x >> {log}", recover=None, at=8, hang=1.0)
     (result,) = suite.run([Feature("fast", "/generate", {"behaviour": "fast", "stream": True})])
@@ -117,7 +117,7 @@ def test_a_fault_that_comes_too_late_is_repeated_and_then_said(url: str, tmp_pat
     assert len(log.read_text().split()) == 4
 
 
-def test_a_fault_command_that_fails_is_no_success(url: str) -> None:
+def test_a_failing_fault_command_is_not_a_success(url: str) -> None:
     suite = Suite(url, fault="echo nothing runs; exit 3", recover=None, at=3, hang=1.0)
     (result,) = suite.run([Feature("fast", "/generate", {"behaviour": "fast", "stream": True})])
     assert result.verdict == Verdict.NOT_HIT
@@ -126,7 +126,7 @@ def test_a_fault_command_that_fails_is_no_success(url: str) -> None:
         Suite(url, fault="true", recover="false", at=3, hang=1.0).recover()
 
 
-def test_requests_that_share_a_fault(url: str, tmp_path: Path) -> None:
+def test_a_request_that_finishes_before_a_shared_fault_is_rerun_alone(url: str, tmp_path: Path) -> None:
     """One that was over too soon has it again, alone."""
     names = ["go on", "cut", "skip"]
     features = [Feature(name, "/generate", {"behaviour": name, "stream": True}) for name in names]
@@ -153,7 +153,7 @@ def test_a_fault_waits_until_all_streams_have_begun(url: str, tmp_path: Path) ->
     assert log.read_text().split() == ["2"]
 
 
-def test_only_what_probably_shares_a_worker_shares_a_fault() -> None:
+def test_only_requests_likely_on_one_worker_share_a_fault() -> None:
     def feature(endpoint: str, **body: object) -> Feature:
         return Feature("f", endpoint, body)
 

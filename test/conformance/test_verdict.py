@@ -1,4 +1,4 @@
-"""Every way an answer can end, and the verdict on it."""
+"""The verdict for every way in which a response can end."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ ABORT = {"type": "abort", "message": "gave up"}
         (whole(after_end="data: more"), Verdict.DIFFERENT, "after the end"),
     ],
 )
-def test_ends_that_need_no_comparison(disturbed: Answer, verdict: Verdict, words: str, exact: bool) -> None:
+def test_outcomes_that_need_no_comparison(disturbed: Answer, verdict: Verdict, words: str, exact: bool) -> None:
     judgement = judge(whole(), disturbed, exact)
     assert judgement.verdict == verdict
     assert words in judgement.detail
@@ -86,7 +86,7 @@ def test_ends_that_need_no_comparison(disturbed: Answer, verdict: Verdict, words
         (with_choice(text="bcdef"), Verdict.DIFFERENT, "text"),
     ],
 )
-def test_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
+def test_identical_responses_are_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
     judgement = judge(whole(), disturbed, exact=True)
     assert judgement.verdict == verdict
     assert words in judgement.detail
@@ -102,7 +102,7 @@ def test_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
         (whole(choices=whole().choices[:1]), Verdict.DIFFERENT, "1 sequences"),
     ],
 )
-def test_not_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
+def test_differing_responses_are_not_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
     judgement = judge(whole(), disturbed, exact=False)
     assert judgement.verdict == verdict
     assert words in judgement.detail
@@ -125,9 +125,9 @@ def test_tokens_come_from_the_usage_of_the_request_where_sequences_have_none() -
         whole(retracted="text"),
     ],
 )
-def test_nothing_is_judged_without_an_undisturbed_answer(undisturbed: Answer) -> None:
+def test_no_verdict_without_a_baseline_response(undisturbed: Answer) -> None:
     assert judge(undisturbed, whole(), exact=True).verdict == Verdict.UNSUPPORTED
 
 
-def test_times_and_events_are_no_difference() -> None:
+def test_timing_and_event_boundaries_are_not_differences() -> None:
     assert first_difference(whole(), whole(events=9, started=1.0, first_event=2.0, ended=3.0)) is None

@@ -1,4 +1,4 @@
-"""Who may call SGLang 1.0's admin routes, and which of them nobody may call."""
+"""Access control for SGLang 1.0's admin routes, and the routes that are always refused."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_reachable_server_without_an_admin_key_refuses_admin_routes(models: Pa
     assert server.log.read_text().count("other admin routes answer 403") == 1
 
 
-def test_with_the_old_rule_only_routes_that_would_split_the_groups_are_refused(models: Path, tmp_path: Path) -> None:
+def test_legacy_access_rule_refuses_only_routes_that_would_make_groups_diverge(models: Path, tmp_path: Path) -> None:
     flags = ("--host", "0.0.0.0", "--admin-key-optional")
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
         for path in ("/pause_generation", "/continue_generation"):

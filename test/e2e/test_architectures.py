@@ -1,4 +1,4 @@
-"""A tiny model of each architecture answers as in transformers, and goes on exactly when its rank is killed."""
+"""A tiny model of each architecture matches transformers, and resumes exactly when its rank is killed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def check_goes_on(model: Path, *flags: str, recomputed: int = 1, env: dict[str, 
 
 
 @pytest.mark.parametrize("model_type", KNOWN)
-def test_answers_are_those_of_transformers(model_type: str, tmp_path: Path) -> None:
+def test_outputs_match_transformers_and_survive_a_kill(model_type: str, tmp_path: Path) -> None:
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
     fields: dict[str, Any] = {"num_hidden_layers": 2, **KNOWN[model_type]}
@@ -51,7 +51,7 @@ def test_answers_are_those_of_transformers(model_type: str, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("architecture", REMOTE)
-def test_models_with_a_config_of_their_own_go_on(architecture: str, tmp_path: Path) -> None:
+def test_models_with_a_custom_config_resume_exactly(architecture: str, tmp_path: Path) -> None:
     fields = REMOTE[architecture]
     model = tmp_path / "model"
     model.mkdir()

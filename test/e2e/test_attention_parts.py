@@ -1,4 +1,4 @@
-"""Data-parallel attention (``--attn-dp-size``): each part of a group has requests and KV of its own."""
+"""DP attention (``--attn-dp-size``): each DP rank of a group has its own requests and KV cache."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         yield server
 
 
-def test_requests_go_on_exactly_when_a_rank_dies(server: Server) -> None:
+def test_requests_resume_exactly_when_a_rank_crashes(server: Server) -> None:
     expected = run_all(server, CASES)
     flush(server)
     answers = run_through_a_kill(server, CASES)
@@ -34,7 +34,7 @@ def test_requests_go_on_exactly_when_a_rank_dies(server: Server) -> None:
     assert max(answer.recomputed for answer in answers) <= 2, [answer.recomputed for answer in answers]
 
 
-def test_both_parts_compute(server: Server) -> None:
+def test_both_dp_ranks_serve_requests(server: Server) -> None:
     case = request(tokens(300, 1), 8)
     for part in (0, 1):
         flush(server)

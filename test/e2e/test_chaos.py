@@ -1,4 +1,4 @@
-"""The fault injector against a real server: every kind of fault bites, and no client notices."""
+"""The fault injector against a real server: every fault type takes effect, and no client notices."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def new_prompts(server: Server) -> Iterator[list[int]]:
 
 
 @pytest.mark.timeout(600)
-def test_every_fault_bites_and_no_client_notices(server: Server, tmp_path: Path) -> None:
+def test_every_fault_takes_effect_and_no_client_notices(server: Server, tmp_path: Path) -> None:
     scenario = tmp_path / "scenario.yaml"
     scenario.write_text(SCENARIO)
     with new_prompts(server) as redirects:

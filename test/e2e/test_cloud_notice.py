@@ -1,4 +1,4 @@
-"""A cloud, which is a stand-in on loopback, takes back the machine of a group. Its streams go on in another one."""
+"""Spot preemption: a mock cloud on loopback reclaims a group's machine, and the group's streams migrate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LINE = os.environ.get("KEVLAR_LINE", "0")
 
 
 @pytest.mark.timeout(900)
-def test_streams_leave_a_machine_that_is_taken_back(models: Path, tmp_path: Path) -> None:
+def test_streams_migrate_off_a_preempted_machine(models: Path, tmp_path: Path) -> None:
     cloud, cluster = Cloud(), Cluster(tmp_path)
     cloud.items = {ITEM: (HEADER, "FALSE")}
     server = Server(models / "llama-f32", tmp_path / "log", *cluster.listen, groups=1)
@@ -63,7 +63,7 @@ def test_streams_leave_a_machine_that_is_taken_back(models: Path, tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_long_contexts_go_on_at_a_standby_that_has_copies(models: Path, tmp_path: Path) -> None:
+def test_long_contexts_resume_on_a_standby_with_replicated_kv(models: Path, tmp_path: Path) -> None:
     cloud, cluster = Cloud(), Cluster(tmp_path)
     cloud.items = {ITEM: (HEADER, "FALSE")}
     room = ("--max-total-tokens", str(STREAMS * (CONTEXT + 1000)), "--max-running-requests", str(STREAMS))

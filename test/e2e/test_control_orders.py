@@ -1,6 +1,6 @@
-"""Control calls in any order, state and form end no group and block nobody.
+"""Control calls in any order, state and form crash no group and block no client.
 
-Streams run beside them all the time. They may wait, and end only where a call is meant to end them.
+Streams run throughout. They may stall, and are aborted only by a call that is meant to abort them.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def play(server: Server, streams: Streams, calls: list[Call], at_once: int = 1, 
         pytest.param(1800, marks=[pytest.mark.soak, pytest.mark.timeout(3600)]),
     ],
 )
-def test_no_order_of_control_calls_ends_a_group_or_blocks_anybody(
+def test_no_order_of_control_calls_crashes_a_group_or_blocks_a_client(
     server: Server, calls: list[Call], seconds: float
 ) -> None:
     end = time.monotonic() + seconds

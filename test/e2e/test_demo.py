@@ -1,4 +1,4 @@
-"""The demo's real model, fetched from the Hugging Face hub, answers a question through the death of its group."""
+"""The demo's real model, downloaded from the Hugging Face hub, completes a response although its group crashes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def ask(server: Server, kill: bool) -> str:
     return text
 
 
-def test_the_answer_is_paris(tmp_path: Path) -> None:
+def test_demo_model_responds_correctly_through_a_group_crash(tmp_path: Path) -> None:
     flag, folder, *flags = demo.flags()
     assert flag == "--model-path"
     with Server(Path(folder), tmp_path / "log", *flags) as server:

@@ -1,4 +1,4 @@
-"""KV is kept and copied with speculative decoding, too: that of the model, and that of its drafts."""
+"""KV cache persistence and replication with speculative decoding, for both the target model and the draft model."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def check_drafts(server: Server) -> None:
 @pytest.mark.parametrize(
     ("algorithm", "page"), [("EAGLE", 1), ("EAGLE", 16), ("NEXTN", 1), ("STANDALONE", 1), ("NGRAM", 1)]
 )
-def test_drafts_leave_kv_that_is_found(models: Path, tmp_path: Path, algorithm: str, page: int) -> None:
+def test_kv_is_reused_after_a_crash_with_speculative_decoding(
+    models: Path, tmp_path: Path, algorithm: str, page: int
+) -> None:
     flags = [*command_line(models, algorithm), "--page-size", str(page)]
     for groups, check in ((1, check_alone), (2, check_moved)):
         log = tmp_path / f"log{groups}"
@@ -58,7 +60,7 @@ def test_drafts_leave_kv_that_is_found(models: Path, tmp_path: Path, algorithm: 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_next_ranks_have_the_corpora_of_ngram(models: Path, tmp_path: Path) -> None:
+def test_restarted_ranks_have_the_ngram_corpora(models: Path, tmp_path: Path) -> None:
     flags = command_line(models, "NGRAM")
     with Server(models / ALGORITHMS["NGRAM"].target, tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         corpus = {"corpus_id": "one", "documents": ["The capital of France is Paris."]}

@@ -1,4 +1,4 @@
-"""A server that makes embeddings: those that a dead group was making are made again."""
+"""An embedding server retries the requests that were in flight on a crashed group."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HITS = 5
 
 
 @pytest.mark.timeout(900)
-def test_embeddings_are_run_again(models: Path, tmp_path: Path) -> None:
+def test_embedding_requests_are_retried_after_a_crash(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--is-embedding", "--chunked-prefill-size", "64") as server:
         body = {"model": "m", "input": [f"{LONG_PROMPT} {PROMPT} {i}" for i in range(12)]}
 

@@ -1,4 +1,4 @@
-"""sglang_kevlar.Engine, offline: the same calls as sglang.Engine, through the death of a group."""
+"""The offline `sglang_kevlar.Engine` accepts the calls of `sglang.Engine`, and survives a group crash."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ASYNC_PROGRAM = PROGRAMS / "engine_in_event_loop.py"
     ("made", "then"),
     [("inside", "already running"), ("outside", "another")],
 )
-def test_the_engine_in_an_event_loop(models: Path, made: str, then: str) -> None:
+def test_engine_works_in_one_event_loop_and_rejects_a_second(models: Path, made: str, then: str) -> None:
     """Made inside a running loop or before it, as upstream's; a call from a second loop is an error, not a hang."""
     result = warm.program(ASYNC_PROGRAM, str(models / "llama-f32"), made)
     assert result.returncode == 0, result.stderr[-4000:]

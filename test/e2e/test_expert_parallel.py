@@ -1,4 +1,4 @@
-"""Groups whose ranks share the experts of a model out: the answers of one rank, also when a rank dies."""
+"""Expert parallelism: outputs match those of a single rank, also when a rank crashes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GREEDY = [
 
 
 @pytest.mark.timeout(900)
-def test_experts_on_two_ranks_answer_as_on_one(models: Path, tmp_path: Path) -> None:
+def test_two_expert_parallel_ranks_match_a_single_rank(models: Path, tmp_path: Path) -> None:
     with Server(models / "moe-f32", tmp_path / "alone", groups=1) as alone:
         expected = answered(alone.url, GREEDY)
     with Server(models / "moe-f32", tmp_path / "log", "--tp-size", "2", "--ep-size", "2") as server:

@@ -1,4 +1,4 @@
-"""A worker group dies while it serves; every client gets exactly the answer it would have got."""
+"""A worker group crashes under load; every client gets exactly the response of a failure-free run."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def with_suppress_kill(pid: int, sig: int) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("fraction", [0.02, 0.3, 0.95])
-def test_at_every_point_of_a_request(server: Server, fraction: float) -> None:
+def test_failover_is_exact_in_every_phase_of_a_request(server: Server, fraction: float) -> None:
     """Queued, in chunked prefill, before the first token, in decode, at the last token: the same answer."""
     case = native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 48})
     server.wait_ready()
@@ -116,7 +116,7 @@ def test_at_every_point_of_a_request(server: Server, fraction: float) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_debugger_on_a_rank_moves_its_requests_and_leaves_the_process_alive(server: Server) -> None:
+def test_a_debugger_on_a_rank_migrates_its_requests_and_leaves_the_process_alive(server: Server) -> None:
     case = native("debugged", sampling={"max_new_tokens": 150})
     server.wait_ready()
     expected = case.run(server.url)
@@ -132,7 +132,7 @@ def test_a_debugger_on_a_rank_moves_its_requests_and_leaves_the_process_alive(se
 
 
 @pytest.mark.timeout(600)
-def test_an_unseeded_request_keeps_what_was_delivered(server: Server) -> None:
+def test_an_unseeded_request_keeps_its_delivered_tokens(server: Server) -> None:
     """Sampling without a seed cannot be repeated; what the client has seen stands (`_native` asserts it)."""
     server.wait_ready()
     answers = through_a_kill(server, [native("hot", sampling={"temperature": 1.0, "max_new_tokens": 150})] * 8)
@@ -142,7 +142,7 @@ def test_an_unseeded_request_keeps_what_was_delivered(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_abort_and_disconnect_during_a_failover(server: Server) -> None:
+def test_abort_and_disconnect_during_a_failover_leak_nothing(server: Server) -> None:
     """A request aborted or abandoned while it moves ends, and nothing of it stays behind."""
     server.wait_ready()
     long = {"text": LONG_PROMPT, "sampling_params": {"max_new_tokens": 400, "ignore_eos": True}, "stream": True}
@@ -172,7 +172,7 @@ def test_abort_and_disconnect_during_a_failover(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_both_groups_die(server: Server) -> None:
+def test_requests_wait_and_resume_when_both_groups_crash(server: Server) -> None:
     """With no group left requests wait, and go on when one is back."""
     case = native("both", sampling={"max_new_tokens": 80})
     server.wait_ready()
@@ -189,7 +189,7 @@ def test_both_groups_die(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_one_group_after_the_other_and_one_that_is_starting(server: Server) -> None:
+def test_requests_survive_cascading_crashes_and_a_crash_during_startup(server: Server) -> None:
     """The second group dies while it runs the first one's requests, and the first again while it starts."""
     server.wait_ready()
     case = native("moved twice", sampling={"max_new_tokens": 600})
@@ -213,6 +213,6 @@ def test_one_group_after_the_other_and_one_that_is_starting(server: Server) -> N
 
 
 @pytest.mark.timeout(600)
-def test_nothing_is_left_behind_when_the_launcher_is_killed(server: Server, leftovers: Leftovers) -> None:
+def test_nothing_leaks_when_the_launcher_is_killed(server: Server, leftovers: Leftovers) -> None:
     """The last test of this server. The same after Ctrl-C: test_operation.py."""
     leftovers.check_end(server, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""One client sends every field of every route at and past its bounds, and harms nobody but itself."""
+"""One client sends every field of every route at and past its bounds, and affects no other client."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_request_with_an_unknown_metric_label_is_served_and_counted(server: Se
     assert (counted(), server.frontend_pid()) == (before + 1, frontend)
 
 
-def test_a_request_without_a_possible_token_costs_nobody_else_an_answer(server: Server) -> None:
+def test_a_request_with_no_possible_token_does_not_affect_other_requests(server: Server) -> None:
     def ask(params: dict[str, Any]) -> httpx.Response:
         return httpx.post(server.url + "/generate", json={"text": "Hi", "sampling_params": params}, timeout=60)
 
@@ -141,14 +141,14 @@ WRONG_GRAMMARS: list[tuple[str, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_grammar_that_cannot_be_used_is_refused(server: Server, stream: bool) -> None:
+def test_an_unusable_grammar_is_refused(server: Server, stream: bool) -> None:
     for path, body in WRONG_GRAMMARS:
         answer = httpx.post(server.url + path, json={**body, "stream": stream}, timeout=60)
         assert answer.status_code == 400 and "grammar" in answer.json()["error"]["message"], (path, answer.text)
 
 
 @pytest.mark.parametrize("share", [SHARE, pytest.param(1.0, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
-def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(server: Server, share: float) -> None:
+def test_no_field_value_crashes_a_group_or_changes_another_clients_response(server: Server, share: float) -> None:
     everything = list(every_field(server.get("/openapi.json").json(), _sampling(), VOCABULARY, CONTEXT))
     before = epochs(server)
     cases = [
@@ -165,7 +165,7 @@ def test_no_value_of_any_field_ends_a_group_or_changes_another_client_s_answer(s
 
 
 @pytest.mark.parametrize("count", [60, pytest.param(None, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
-def test_fields_that_are_fine_alone_are_fine_together(server: Server, count: int | None) -> None:
+def test_individually_valid_fields_are_safe_in_combination(server: Server, count: int | None) -> None:
     before = epochs(server)
     cases = [native("stream", sampling_params={"temperature": 0, "max_new_tokens": 60, "ignore_eos": True})]
     requests = list(every_combination()) if count is None else some_of(count, SEED)

@@ -1,4 +1,4 @@
-"""Ranks die at random moments, and the KV that they leave is used: no answer may differ."""
+"""Ranks crash at random moments and their persistent KV cache is reused: no response may change."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ STAGES = ("--pp-size", "2")
         ("llama-f32", HOST_TIER),
     ],
 )
-def test_answers_stay_the_same(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...], kills: int) -> None:
+def test_responses_are_unchanged_by_repeated_rank_crashes(
+    models: Path, tmp_path: Path, model: str, flags: tuple[str, ...], kills: int
+) -> None:
     """Each kill hits either rank of either group."""
     chance = random.Random(5)
     with Server(models / model, tmp_path / "log", *flags, "--restart-backoff", "0.1", *MANY, env=CHECKS) as server:

@@ -1,4 +1,4 @@
-"""Flags about a server's surroundings, and what comes beside tokens, while groups are lost: as the table of flags says.
+"""Flags for deployment and for extra outputs behave through a failover as the flag support table says.
 
 `sglang_kevlar/config/support_served.py` names this file for each flag that it starts.
 """
@@ -92,7 +92,7 @@ def lose_the_groups_under(server: Server, **request: Any) -> str:
 
 
 @pytest.mark.timeout(600)
-def test_requests_go_on_exactly(server: Server) -> None:
+def test_requests_resume_exactly(server: Server) -> None:
     expected = Streams(server, CASES).answers()
     answers = through_a_kill(server, CASES)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
@@ -135,7 +135,7 @@ def test_a_session_ends_with_its_group(server: Server, streaming: bool) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_each_group_publishes_at_its_own_port(server: Server, ports: Ports) -> None:
+def test_each_group_publishes_on_its_own_port(server: Server, ports: Ports) -> None:
     described = server.get("/server_info").json()["kv_events"]
     assert (described["dp_size"], described["endpoint_port_base"]) == (2, ports.events)
     assert described["load_endpoint_port_base"] == ports.load
@@ -160,7 +160,7 @@ def test_each_group_publishes_at_its_own_port(server: Server, ports: Ports) -> N
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_token_ids_alone_go_on_exactly(models: Path, tmp_path: Path) -> None:
+def test_token_id_only_requests_resume_exactly(models: Path, tmp_path: Path) -> None:
     flags = f"""--skip-tokenizer-init --disable-radix-cache --enable-metrics --extra-metric-labels {{"site":"here"}}
         --debug-tensor-dump-output-folder {tmp_path} --debug-tensor-dump-layers 1"""
     server = Server(models / "llama-f32", tmp_path / "log", *flags.split())

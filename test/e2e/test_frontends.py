@@ -1,4 +1,4 @@
-"""Two frontends of the same groups behind a load balancer: whichever dies, with whatever group, nobody notices."""
+"""Two frontends share their groups behind a load balancer: clients notice no crash of a frontend, a group or both."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any 
     return last
 
 
-def test_a_stream_goes_on_at_the_other_frontend(whole: Cluster) -> None:
+def test_a_stream_resumes_on_the_other_frontend(whole: Cluster) -> None:
     """Sampled without a seed: whoever made a token anew would make another."""
     body = greedy(0, 200)
     body["sampling_params"]["temperature"] = 1.0
@@ -167,7 +167,7 @@ def test_a_stream_goes_on_at_the_other_frontend(whole: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_every_feature_through_the_death_of_its_frontend(whole: Cluster, balancer: Balancer) -> None:
+def test_every_feature_survives_a_frontend_crash(whole: Cluster, balancer: Balancer) -> None:
     balancer.wait({"a": "UP", "b": "UP"})
     cases = [case for case in catalogue(balancer.url, seeded=True) if continued(case)]
     expected = answered(balancer.url, cases)
@@ -199,7 +199,7 @@ def run(case: Case, url: str) -> Answer:
 
 @pytest.mark.slow
 @pytest.mark.timeout(500)
-def test_frontends_and_groups_that_die_together(whole: Cluster, balancer: Balancer) -> None:
+def test_streams_survive_simultaneous_frontend_and_group_crashes(whole: Cluster, balancer: Balancer) -> None:
     die(whole, balancer, streams=24, rounds=1, seed=7, groups_too=lambda number: True)
 
 
@@ -241,7 +241,7 @@ def die(
         print(f"round {number}: frontend {frontend}{f' and {group}' if groups_too(number) else ''}, all answers exact")
 
 
-def test_what_would_change_one_frontend_only_is_refused(whole: Cluster) -> None:
+def test_updates_that_would_reach_only_one_frontend_are_refused(whole: Cluster) -> None:
     response = httpx.post(f"{whole.frontends['a'].url}/update_weights_from_disk", json={"model_path": "x"}, timeout=60)
     assert response.status_code == 400 and "--peers" in response.text
 
@@ -260,7 +260,7 @@ ROUTES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.timeout(300)
-def test_the_end_of_a_frontend_is_no_cut_connection(whole: Cluster) -> None:
+def test_frontend_shutdown_ends_streams_without_cutting_connections(whole: Cluster) -> None:
     """What takes longer than --drain-timeout ends with an error, and goes on at the other one if it is kept."""
     ending, other = (whole.frontends[name] for name in NAMES)
     ROUTES["/v1/responses"]["model"] = ending.get("/v1/models").json()["data"][0]["id"]

@@ -1,6 +1,6 @@
-"""Two frontends on hosts of their own that lose each other, or everything: their clients go on, token for token.
+"""Two frontends on separate hosts are partitioned from each other or from everything: streams resume exactly.
 
-Each host is a network namespace (`net.hosts`): the frontends', that of the group which they share, and the clients'.
+Each host is a network namespace (`net.hosts`): one for each frontend, one for the shared group, one for the clients.
 """
 
 from __future__ import annotations
@@ -142,7 +142,9 @@ def part(hosts: Hosts, *, both_ways: bool = True) -> None:
         pytest.param(False, id="one way"),
     ],
 )
-def test_frontends_that_lose_each_other_keep_their_clients(world: World, running: Running, both_ways: bool) -> None:
+def test_frontends_partitioned_from_each_other_keep_their_clients(
+    world: World, running: Running, both_ways: bool
+) -> None:
     running.wait_tokens()
     part(world.hosts, both_ways=both_ways)
     world.wait_lost(*NAMES)
@@ -153,7 +155,7 @@ def test_frontends_that_lose_each_other_keep_their_clients(world: World, running
 
 
 @pytest.mark.timeout(240)
-def test_clients_of_a_frontend_that_is_cut_off_go_on_at_the_other(world: World, running: Running) -> None:
+def test_clients_of_an_isolated_frontend_resume_on_the_other(world: World, running: Running) -> None:
     running.wait_tokens()
     world.hosts["a"].down()
     world.wait_lost("b")
@@ -165,7 +167,7 @@ def test_clients_of_a_frontend_that_is_cut_off_go_on_at_the_other(world: World, 
 
 
 @pytest.mark.timeout(400)
-def test_frontends_that_lose_each_other_again_and_again(world: World, running: Running) -> None:
+def test_streams_stay_consistent_through_repeated_partitions(world: World, running: Running) -> None:
     """Each goes on with what the other one has, again and again; the clients get what their own frontend makes."""
     running.wait_tokens()
     for _ in range(3):  # the streams may end before the last

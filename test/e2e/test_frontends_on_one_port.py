@@ -1,4 +1,4 @@
-"""Several frontends behind one port (``--tokenizer-worker-num``): a client cannot tell them from one."""
+"""Several frontends on one port (``--tokenizer-worker-num``) look like a single frontend to clients."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def run_at_both(server: TwoFrontends) -> list[Answer]:
 
 
 @pytest.mark.timeout(600)
-def test_streams_of_both_frontends_go_on_when_a_group_dies(server: TwoFrontends) -> None:
+def test_streams_of_both_frontends_resume_when_a_group_crashes(server: TwoFrontends) -> None:
     expected = [answer for case in CASES for answer in [case.run(server.url)] * 2]
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(run_at_both, server)
@@ -96,7 +96,7 @@ def change_group_by_group(server: TwoFrontends, client: httpx.Client, model: Pat
 
 
 @pytest.mark.timeout(600)
-def test_changes_hold_for_both_whoever_gets_them(server: TwoFrontends, models: Path, other_weights: Path) -> None:
+def test_updates_sent_to_either_frontend_apply_to_both(server: TwoFrontends, models: Path, other_weights: Path) -> None:
     server.wait_whole()
     with server.at(0) as first, server.at(1) as second:
         old = [CASES[0].run("", client=client).token_ids for client in (first, second)]
@@ -118,7 +118,7 @@ def run_resuming(server: TwoFrontends, case: Case) -> Answer:
 
 
 @pytest.mark.timeout(600)
-def test_one_frontend_dies(server: TwoFrontends) -> None:
+def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontends) -> None:
     """Kept requests of both go on, the port answers, and the frontend comes back."""
     server.wait_whole()
     expected = [case.run(server.url) for case in CASES]
@@ -135,7 +135,7 @@ def test_one_frontend_dies(server: TwoFrontends) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_one_frontend_hangs(server: TwoFrontends, models: Path) -> None:
+def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends, models: Path) -> None:
     """It is replaced. Its kept requests go on in the other one, and new weights wait for its end."""
     server.wait_whole()
     expected = [case.run(server.url) for case in CASES]
@@ -156,7 +156,7 @@ def test_one_frontend_hangs(server: TwoFrontends, models: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_first_frontend_dies_while_weights_change_group_by_group(
+def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
     server: TwoFrontends, models: Path, other_weights: Path
 ) -> None:
     """That frontend carries out the change. Requests of the other one keep to one version, or end with the reason."""
@@ -202,7 +202,7 @@ def test_first_frontend_dies_while_weights_change_group_by_group(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_adapters_and_pauses_hold_for_both(models: Path, tmp_path: Path) -> None:
+def test_adapters_and_pauses_apply_to_both_frontends(models: Path, tmp_path: Path) -> None:
     lora = ("--enable-lora", "--max-lora-rank", "16", "--lora-target-modules", "all")
     server = TwoFrontends(models / "llama-f32", tmp_path, *lora)
     adapted = native("adapted", lora_path="late", sampling={"max_new_tokens": 300})

@@ -1,4 +1,4 @@
-"""Requests that name adapters, processors, embeddings and sessions: wrong ones are refused, and harm no group."""
+"""Requests with adapters, logit processors, embeddings and sessions: invalid ones are refused and crash no group."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_harmful_request_is_refused_with_the_reason(server: Server, fields: di
 PROCESSOR = PROGRAMS / "raising_logit_processor.py"
 
 
-def test_a_processor_that_raises_ends_its_own_request_alone(server: Server) -> None:
+def test_a_logit_processor_that_raises_fails_only_its_own_request(server: Server) -> None:
     program: dict[str, Any] = {"__name__": "__main__"}
     exec(PROCESSOR.read_text(), program)  # not imported: the class must be pickled by value
     processor = program["Raises"].to_str()
@@ -83,7 +83,7 @@ ADAPTERS: dict[str, tuple[dict[str, Any], Callable[[str, torch.Tensor], tuple[st
 
 
 @pytest.mark.parametrize("what", ADAPTERS)
-def test_an_adapter_that_does_not_fit_is_not_loaded(server: Server, models: Path, tmp_path: Path, what: str) -> None:
+def test_an_incompatible_adapter_is_not_loaded(server: Server, models: Path, tmp_path: Path, what: str) -> None:
     changes, change = ADAPTERS[what]
     config = json.loads((models / "lora" / "adapter_config.json").read_text())
     (tmp_path / "adapter_config.json").write_text(json.dumps(config | changes))
@@ -95,7 +95,7 @@ def test_an_adapter_that_does_not_fit_is_not_loaded(server: Server, models: Path
     assert fits.status_code == 200 and ask(server, text="a", lora_path=f"not {what}").status_code == 200
 
 
-def test_embeddings_of_tokens_get_the_answer_to_the_tokens(server: Server, models: Path) -> None:
+def test_input_embeddings_give_the_same_response_as_their_tokens(server: Server, models: Path) -> None:
     """In one batch with prompts of tokens."""
     weights = load_file(next((models / "llama-f32").glob("*.safetensors")))
     embeddings = weights["model.embed_tokens.weight"]
@@ -148,14 +148,14 @@ def test_a_refused_turn_changes_nothing_in_a_streaming_session(server: Server) -
 
 
 @only_on("v0_5", "later releases refuse `replace`")
-def test_a_session_begins_anew(server: Server) -> None:
+def test_a_session_can_be_restarted(server: Server) -> None:
     session = Session(server, streaming=False)
     first = session.turn().json()
     session.turn(rid=first["meta_info"]["id"])
     assert session.turn(replace=True).json()["output_ids"] == first["output_ids"]
 
 
-def test_a_session_can_go_on_without_new_text(server: Server) -> None:
+def test_a_session_can_continue_without_new_text(server: Server) -> None:
     session = Session(server, streaming=True)
     answer = session.turn(sampling={"max_new_tokens": 12}).json()["output_ids"]
     other = Session(server, streaming=True)

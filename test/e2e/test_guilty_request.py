@@ -1,4 +1,4 @@
-"""A request that kills each group that runs it is found among those that ran beside it, and is the only one refused."""
+"""A poison request, which crashes every group that runs it, is identified in its batch and is the only one refused."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from test_images import IMAGE, png, url_of
         pytest.param("vision-f32", 1, marks=pytest.mark.slow),
     ],
 )
-def test_an_unknown_fault_in_a_scheduler_ends_one_group_once(
+def test_an_unknown_scheduler_fault_crashes_one_group_once(
     models: Path, tmp_path: Path, model: str, ranks: int
 ) -> None:
     broken = {"KEVLAR_TEST_BROKEN": "raises_for_token_778"}
@@ -48,7 +48,7 @@ def test_an_unknown_fault_in_a_scheduler_ends_one_group_once(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_only_the_guilty_one_is_refused(models: Path, tmp_path: Path) -> None:
+def test_only_the_poison_request_is_refused(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", env={"KEVLAR_TEST_BROKEN": "killed_by_token_777"}) as server:
         cases = [native(f"{n}", prompt=f"{n}: def main(", sampling={"max_new_tokens": 150}) for n in range(8)]
         with ThreadPoolExecutor(len(cases)) as pool:

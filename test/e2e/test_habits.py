@@ -1,4 +1,4 @@
-"""What operators do to a server that runs, beside streams: no answer is cut, and none differs.
+"""Routine operator actions on a running server neither cut nor change any stream.
 
 Also in test_failover.py (a debugger on a rank), test_operation.py (drains and restarts) and test_nodes.py.
 """
@@ -121,7 +121,9 @@ def little_cpu(*pids: int) -> Iterator[None]:
 
 
 @pytest.mark.timeout(600)
-def test_signals_debuggers_limits_and_a_log_that_blocks(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
+def test_streams_survive_signals_debuggers_limits_and_a_blocked_log(
+    server: LookedAfter, load: Callable[[], MeasuredLoad]
+) -> None:
     processes = server.identities()
     with load() as streams:
         for number in (signal.SIGHUP, signal.SIGUSR1):
@@ -148,7 +150,7 @@ def test_signals_debuggers_limits_and_a_log_that_blocks(server: LookedAfter, loa
 
 
 @pytest.mark.timeout(600)
-def test_a_second_server_at_the_same_port(
+def test_a_second_server_on_the_same_port_does_not_disturb_the_first(
     server: LookedAfter, load: Callable[[], MeasuredLoad], tmp_path: Path, models: Path
 ) -> None:
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(models / "llama-f32")]
@@ -163,7 +165,7 @@ def test_a_second_server_at_the_same_port(
 
 
 @pytest.mark.timeout(600)
-def test_a_logout_and_a_full_disk(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
+def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
     """systemd deletes what a user who logs out has in shared memory. Then there is no room there, nor for metrics."""
 
     def resize(size: object) -> None:

@@ -1,4 +1,4 @@
-"""KV in HiCache's storage outlives weights and servers, and is found again only with equal weights."""
+"""KV in HiCache storage outlives weight updates and server restarts, and is reused only with identical weights."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LORA = ("--enable-lora", "--max-lora-rank", "16", "--lora-paths", "adapter={mode
 @pytest.mark.parametrize(
     "layout", [LORA, *(pytest.param((flag, "2"), marks=pytest.mark.slow) for flag in ("--tp-size", "--pp-size"))]
 )
-def test_stored_kv_serves_equal_weights_alone(
+def test_stored_kv_is_reused_only_with_identical_weights(
     models: Path, other_weights: Path, tmp_path: Path, layout: tuple[str, ...]
 ) -> None:
     def answer(server: Server) -> tuple[list, int]:

@@ -1,6 +1,6 @@
-"""Hosts of one server that lose each other: no client notices more than a pause, and every token is the right one.
+"""Network faults between the hosts of one server: clients see at most a stall, and every token is correct.
 
-Each host is a network namespace (`net.hosts`): the frontend's, with the clients, and two with a worker group each.
+Each host is a network namespace (`net.hosts`): one for the frontend and the clients, and one for each of two groups.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ def cut_off_and_take_back(world: World, expected: Expected, cut: Cut) -> None:
 @pytest.mark.parametrize(
     "cut", [pull_cable, pytest.param(mute, marks=pytest.mark.slow), pytest.param(deafen, marks=pytest.mark.slow)]
 )
-def test_a_host_that_is_cut_off_is_given_up_and_taken_back(world: World, expected: Expected, cut: Cut) -> None:
+def test_a_partitioned_host_is_dropped_and_rejoins(world: World, expected: Expected, cut: Cut) -> None:
     cut_off_and_take_back(world, expected, cut)
 
 
@@ -218,7 +218,7 @@ def test_a_host_that_is_cut_off_is_given_up_and_taken_back(world: World, expecte
         pytest.param(Faults(blocked=True), LEASE / 3, id="outage"),
     ],
 )
-def test_what_passes_within_the_lease_changes_nothing(
+def test_faults_shorter_than_the_lease_cause_no_failover(
     world: World, expected: Expected, fault: Faults, seconds: float
 ) -> None:
     with world.load(expected) as load:
@@ -235,7 +235,7 @@ def test_what_passes_within_the_lease_changes_nothing(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_group_comes_back_under_load_after_an_outage_longer_than_the_lease(world: World, expected: Expected) -> None:
+def test_a_group_rejoins_under_load_after_an_outage_longer_than_the_lease(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
         known, before = world.busiest(), world.failovers()
         world.hosts[known["name"]].down()
@@ -248,7 +248,7 @@ def test_a_group_comes_back_under_load_after_an_outage_longer_than_the_lease(wor
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_frontend_that_is_cut_off_holds_its_requests_until_groups_are_back(world: World, expected: Expected) -> None:
+def test_a_partitioned_frontend_holds_its_requests_until_groups_rejoin(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
         known, before = [world.status(name) for name in WORKERS], world.failovers()
         world.hosts[FRONT].down()
@@ -265,7 +265,7 @@ def test_a_frontend_that_is_cut_off_holds_its_requests_until_groups_are_back(wor
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_frontend_that_stood_still_finds_its_groups_gone_and_gets_them_back(world: World, expected: Expected) -> None:
+def test_groups_rejoin_after_a_frontend_stall(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
         known, before = [world.status(name) for name in WORKERS], world.failovers()
         frontend = world.server.frontend_pid()
@@ -284,7 +284,7 @@ def test_a_frontend_that_stood_still_finds_its_groups_gone_and_gets_them_back(wo
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World, expected: Expected) -> None:
+def test_a_stalled_gateway_rejoins_without_stale_state(world: World, expected: Expected) -> None:
     with world.load(expected) as load:
         known, before = world.busiest(), world.failovers()
         gateway = known["pids"]["gateway"]
@@ -305,7 +305,7 @@ def test_a_gateway_that_stood_still_goes_on_with_nothing_of_before(world: World,
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_groups_that_lose_each_other_lose_their_shadows_and_nothing_else(world: World, expected: Expected) -> None:
+def test_a_partition_between_groups_interrupts_only_kv_replication(world: World, expected: Expected) -> None:
     def linked(status: dict[str, Any]) -> list[bool]:
         return [group["shadow"]["to"] is not None for group in status["groups"]]
 
@@ -332,14 +332,14 @@ def test_groups_that_lose_each_other_lose_their_shadows_and_nothing_else(world: 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_groups_of_several_ranks(models: Path, tmp_path: Path) -> None:
+def test_multi_rank_groups_survive_host_faults(models: Path, tmp_path: Path) -> None:
     with world_of(models, tmp_path, "--tp-size", "2") as world:
         cut_off_and_take_back(world, undisturbed(world.server), pull_cable)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_lost_host_costs_little_although_copiers_die(world: World) -> None:
+def test_host_loss_recomputes_little_despite_copier_crashes(world: World) -> None:
     """KV goes to the other host by processes of its own. Each of them is killed again and again."""
 
     def lag(status: dict[str, Any]) -> list[int]:

@@ -1,4 +1,4 @@
-"""Real models, served by their names on the Hugging Face hub as a user would. transformers gives the right answers."""
+"""Real models, served by their Hugging Face hub names as a user would. transformers gives the reference outputs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def post(server: Server, path: str, **body: Any) -> Any:
     return response.json()
 
 
-def test_embeddings_of_an_encoder(tmp_path: Path) -> None:
+def test_encoder_embeddings_match_transformers(tmp_path: Path) -> None:
     name = "sentence-transformers/all-MiniLM-L6-v2"
     tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModel.from_pretrained(name, dtype=torch.float32)
     with served(tmp_path, name) as server:
@@ -50,7 +50,7 @@ def test_embeddings_of_an_encoder(tmp_path: Path) -> None:
         assert refused.status_code == 400 and "makes embeddings" in refused.text, refused.text
 
 
-def test_scores_of_a_reranker(tmp_path: Path) -> None:
+def test_reranker_scores_match_transformers(tmp_path: Path) -> None:
     name, query = "cross-encoder/ms-marco-MiniLM-L6-v2", "When did the ship leave?"
     tokenizer = AutoTokenizer.from_pretrained(name)
     model = AutoModelForSequenceClassification.from_pretrained(name, dtype=torch.float32)
@@ -64,7 +64,7 @@ def test_scores_of_a_reranker(tmp_path: Path) -> None:
             torch.testing.assert_close(torch.tensor([scores[n] for n in range(4)]), expected, atol=1e-4, rtol=0)
 
 
-def test_an_answer_outlives_a_kill(tmp_path: Path) -> None:
+def test_a_response_survives_a_kill(tmp_path: Path) -> None:
     name, prompt, length = "distilbert/distilgpt2", "The capital of France is", 120
     tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModelForCausalLM.from_pretrained(name)
     asked = tokenizer(prompt, return_tensors="pt")
@@ -75,7 +75,7 @@ def test_an_answer_outlives_a_kill(tmp_path: Path) -> None:
     assert answer.texts == [tokenizer.decode(expected[0, asked.input_ids.shape[1] :])]
 
 
-def test_speech_to_text(tmp_path: Path) -> None:
+def test_whisper_transcribes_a_recording(tmp_path: Path) -> None:
     recording = tmp_path / "bell.wav"
     with wave.open(str(recording), "wb") as file:
         file.setnchannels(1)

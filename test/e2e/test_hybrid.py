@@ -1,4 +1,4 @@
-"""Models with recurrent states on the CPU platform: against transformers and against themselves."""
+"""Models with recurrent states on the CPU platform, compared with transformers and with failure-free runs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[Resu
 
 
 @pytest.mark.slow
-def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path]) -> None:
+def test_greedy_output_matches_transformers(started: tuple[ResumeEngine, Path]) -> None:
     engine, model = started
     expected = reference(model)
     for _ in range(2):
@@ -55,7 +55,7 @@ def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path
 
 
 @pytest.mark.slow
-def test_a_resumed_request_goes_on_exactly(started: tuple[ResumeEngine, Path]) -> None:
+def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path]) -> None:
     check_goes_on(started[0])
 
 
@@ -67,7 +67,7 @@ def test_a_resumed_request_goes_on_exactly(started: tuple[ResumeEngine, Path]) -
         *(pytest.param(f, marks=pytest.mark.slow) for f in OTHERS),
     ],
 )
-def test_moved_requests_find_their_state(models: Path, tmp_path: Path, family: str) -> None:
+def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no flag that has to do with the kind of model."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:
         check_moved(server, MOST, 1)
@@ -79,7 +79,7 @@ def test_moved_requests_find_their_state(models: Path, tmp_path: Path, family: s
     "flags",
     [(), ("--page-size", "16"), ("--tp-size", "2"), ("--mamba-radix-cache-strategy", "no_buffer", NO_OVERLAP)],
 )
-def test_the_next_rank_has_them_too(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
+def test_a_restarted_rank_reuses_recurrent_states(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     with Server(models / "qwen3-next-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         # Each prompt ends a few tokens before a page does. Before the first such end there is no state to be found.
         cases = [request(tokens(length, length), 200) for length in (44, 300, 908)]

@@ -1,4 +1,4 @@
-"""Requests with images: answers through kills, all ways to send an image, and nothing left in shared memory."""
+"""Requests with images: failover, every way to send an image, and no leaks in shared memory."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def through_kill(server: Server, case: Case, tokens: int = BEFORE) -> Answer:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("images", [pytest.param(0, marks=pytest.mark.slow), 2])
-def test_an_answer_outlives_a_kill(server: Server, images: int) -> None:
+def test_a_response_survives_a_kill(server: Server, images: int) -> None:
     case = about(*[png(112, 56 + 28 * number, number) for number in range(images)], tokens=200)
     expected = case.run(server.url)
     moved = through_kill(server, case)
@@ -106,7 +106,7 @@ def test_an_answer_outlives_a_kill(server: Server, images: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_kill_in_the_prefill_of_an_image(server: Server) -> None:
+def test_a_response_survives_a_kill_during_image_prefill(server: Server) -> None:
     case = about(png(*LARGE, 3))
     expected = case.run(server.url)
     moved = through_kill(server, case, 0)
@@ -117,7 +117,7 @@ def test_a_kill_in_the_prefill_of_an_image(server: Server) -> None:
     wait_for_nothing_kept(server)
 
 
-def test_the_shape_of_an_image_counts(server: Server) -> None:
+def test_images_that_differ_only_in_shape_are_distinguished(server: Server) -> None:
     wide, square = about(png(224, 56)), about(png(112, 112))
     flush(server)
     alone = square.run(server.url)
@@ -126,7 +126,7 @@ def test_the_shape_of_an_image_counts(server: Server) -> None:
     assert square.run(server.url).difference(alone) is None
 
 
-def test_the_memory_for_images(server: Server) -> None:
+def test_image_memory_limit_is_enforced(server: Server) -> None:
     """One large image fits exactly."""
     wait_for_nothing_kept(server)
     for seed in range(3):
@@ -150,7 +150,7 @@ def test_the_memory_for_images(server: Server) -> None:
     assert too_large.status_code == 400 and "--media-memory" in too_large.text
 
 
-def test_nothing_is_left_when_a_client_leaves(server: Server) -> None:
+def test_nothing_leaks_when_a_client_disconnects(server: Server) -> None:
     case = about(png(112, 112, 1), tokens=2000)
     with httpx.stream("POST", server.url + "/generate", json=case.body, timeout=60) as response:
         lines = response.iter_lines()  # without a name it would end here, and the request with it
@@ -167,7 +167,7 @@ def test_nothing_is_left_when_a_client_leaves(server: Server) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_nothing_is_left_when_the_frontend_is_killed(server: Server) -> None:
+def test_nothing_leaks_when_the_frontend_is_killed(server: Server) -> None:
     case = about(png(112, 112, 1), tokens=2000)
     with httpx.stream("POST", server.url + "/generate", json=case.body, timeout=60) as response:
         lines = response.iter_lines()
@@ -206,7 +206,7 @@ def picture(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
         thread.join()
 
 
-def test_every_way_to_name_an_image(server: Server, picture: dict[str, str]) -> None:
+def test_every_image_source_is_accepted(server: Server, picture: dict[str, str]) -> None:
     case = about(png(140, 84, 9), tokens=12)
     expected = case.run(server.url)
     for way, image in picture.items():
@@ -247,7 +247,7 @@ def ask(server: Server, api: str, url: str) -> str:
     return (said["content"] if api == "/v1/messages" else said["output"][-1]["content"])[0]["text"]
 
 
-def test_every_api_that_takes_images(server: Server, picture: dict[str, str]) -> None:
+def test_every_api_that_takes_images_serves_them(server: Server, picture: dict[str, str]) -> None:
     expected = about(png(140, 84, 9), tokens=12).run(server.url).texts[0]
     for api in ("/v1/chat/completions", "/v1/messages", "/v1/responses"):
         for way in ("data", "http"):
@@ -258,7 +258,7 @@ def test_every_api_that_takes_images(server: Server, picture: dict[str, str]) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_group_on_another_host_gets_images(models: Path, tmp_path: Path) -> None:
+def test_a_remote_group_receives_images(models: Path, tmp_path: Path) -> None:
     """By value: that host has shared memory of its own. The features are larger than a frame between hosts."""
     cluster = Cluster(tmp_path)
     server = Server(models / "vision-f32", tmp_path / "log", *FLAGS[2:], *cluster.listen, groups=1)
@@ -298,7 +298,7 @@ def test_a_group_on_another_host_gets_images(models: Path, tmp_path: Path) -> No
         """--mm-process-config {"image":{"max_pixels":9000}} --limit-mm-data-per-request {"image":2}""",
     ],
 )
-def test_flags_and_the_end_of_the_server(models: Path, tmp_path: Path, flags: str) -> None:
+def test_failover_and_shutdown_leak_nothing_with_other_flags(models: Path, tmp_path: Path, flags: str) -> None:
     with Server(models / "vision-f32", tmp_path / "log", *flags.split()) as server:
         case = about(png(112, 84, 1), png(56, 140, 2), tokens=300)
         expected = case.run(server.url)

@@ -1,4 +1,4 @@
-"""A worker group that joined over the network is lost, leaves, and comes back; every client gets its exact answer."""
+"""A remote worker group crashes, leaves and rejoins; every client gets its exact response."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def run_all(
     ],
 )
 @pytest.mark.timeout(300)
-def test_requests_of_a_joined_group_go_on_exactly(world, undisturbed, process, sig, kind) -> None:
+def test_requests_of_a_remote_group_resume_exactly(world, undisturbed, process, sig, kind) -> None:
     other = world.up()
     known = other.group(world.server)
     pid = other.pid(world.server, process)
@@ -125,13 +125,13 @@ def test_requests_of_a_joined_group_go_on_exactly(world, undisturbed, process, s
 
 
 @pytest.mark.timeout(300)
-def test_requests_of_a_local_group_go_on_exactly_in_the_joined_one(world, undisturbed) -> None:
+def test_requests_of_a_local_group_resume_exactly_on_the_remote_group(world, undisturbed) -> None:
     world.up()
     run_all(world, undisturbed, lambda: 0, lambda: world.server.kill(0), seed=1)
 
 
 @pytest.mark.timeout(300)
-def test_each_keeps_the_shadow_of_the_other(world) -> None:
+def test_local_and_remote_groups_replicate_kv_to_each_other(world) -> None:
     """Over TCP, with the cluster's key: a request that is moved computes little again."""
     other = world.up()
 
@@ -168,7 +168,7 @@ def test_each_keeps_the_shadow_of_the_other(world) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_joined_group_is_drained_and_restarted_by_the_operator(world, undisturbed) -> None:
+def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, undisturbed) -> None:
     known = world.up().group(world.server)
     case, reference = undisturbed[0]
     assert httpx.post(f"{world.server.url}/kevlar/groups/0/drain").status_code == 202
@@ -186,7 +186,7 @@ def test_a_joined_group_is_drained_and_restarted_by_the_operator(world, undistur
 
 @pytest.mark.slow  # what is refused, and how it is said, is in test/unit/cluster/test_fingerprint.py
 @pytest.mark.timeout(300)
-def test_what_does_not_fit_is_refused_by_name(world, models, tmp_path) -> None:
+def test_an_incompatible_group_is_refused_with_the_mismatch_named(world, models, tmp_path) -> None:
     world.up()
     model = tmp_path / "model"
     shutil.copytree(models / "llama-f32", model)

@@ -1,4 +1,4 @@
-"""Two servers without groups of their own share one that joined both; each has its clients' exact answers."""
+"""Two servers without local groups share one remote group; the clients of each get their exact responses."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def run(server: Server, undisturbed: list[tuple[Case, Answer]]) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_each_server_has_its_own_answers(world, undisturbed) -> None:
+def test_each_server_receives_only_its_own_responses(world, undisturbed) -> None:
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda server: run(server, undisturbed), world.servers))
     for server in world.servers:
@@ -77,7 +77,7 @@ def test_each_server_has_its_own_answers(world, undisturbed) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_rank_dies_under_requests_of_both(world, undisturbed) -> None:
+def test_requests_of_both_servers_survive_a_rank_crash(world, undisturbed) -> None:
     pid = world.group.pid(world.servers[1], "rank")
 
     def hit() -> None:
@@ -96,7 +96,7 @@ def test_a_rank_dies_under_requests_of_both(world, undisturbed) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_the_first_server_alone_may_change_the_group(world) -> None:
+def test_only_the_first_server_may_update_the_group(world) -> None:
     first, second = world.servers
     assert httpx.post(f"{first.url}/flush_cache", timeout=30).status_code == 200
     refused = httpx.post(f"{second.url}/flush_cache", timeout=30)
@@ -114,7 +114,7 @@ def test_the_first_server_alone_may_change_the_group(world) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_when_the_first_server_dies_the_second_gets_the_group_without_its_changes(world, undisturbed) -> None:
+def test_when_the_first_server_crashes_the_second_gets_the_group_without_its_updates(world, undisturbed) -> None:
     first, second = world.servers
     first.stop(signal.SIGKILL)
     second.wait_ready(1)

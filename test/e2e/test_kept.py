@@ -1,4 +1,4 @@
-"""Requests that outlive their connection, on real worker groups: cut anywhere, moved meanwhile, the same answer."""
+"""Resumable streams on real worker groups: the response is the same after any disconnect, also with a failover."""
 
 from __future__ import annotations
 
@@ -94,7 +94,9 @@ def redirected_since(server: Server, failovers: int) -> int:
 
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.timeout(600)
-def test_cut_anywhere_every_endpoint_gives_the_undisturbed_answer(server: Server, undisturbed: Any, kill: bool) -> None:
+def test_every_endpoint_resumes_exactly_after_a_disconnect_at_any_point(
+    server: Server, undisturbed: Any, kill: bool
+) -> None:
     for delay in DELAYS if kill else (0.0,):
         server.wait_ready()
         failovers = len(server.status()["failovers"])
@@ -125,7 +127,7 @@ def counted(server: Server, name: str) -> float:
 
 
 @pytest.mark.timeout(300)
-def test_what_nobody_comes_back_for_is_aborted(server: Server) -> None:
+def test_a_stream_is_aborted_if_its_client_never_reconnects(server: Server) -> None:
     server.wait_ready()
     aborted = counted(server, "num_aborted_requests_total")
     with streamed(server, "left", 20_000) as response:

@@ -1,4 +1,4 @@
-"""A router finds what a plain server has cached for others: in the right data-parallel rank."""
+"""From KV events, the router learns which DP rank of an external worker has cached the prompts of other clients."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def cached(url: str, prompt: list[int], **fields: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_prompts_of_others_are_found(models: Path, tmp_path: Path) -> None:
+def test_requests_are_routed_to_prefixes_cached_by_other_clients(models: Path, tmp_path: Path) -> None:
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{free_port()}"})
     flags = ("--dp-size", "2", "--page-size", "16", "--kv-events-config", events)
     server = PlainServer(models / "llama-f32", free_port(), tmp_path / "server", *flags)

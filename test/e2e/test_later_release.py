@@ -1,4 +1,4 @@
-"""A release that nobody has tested serves on its first day, without the optional features whose seams have moved."""
+"""An untested SGLang release is served, without the optional features whose seams have changed."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_check_upstream_names_both_changes(later: Path) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_the_server_says_what_is_off_and_survives_a_kill(later: Path, models: Path, tmp_path: Path) -> None:
+def test_the_server_reports_disabled_features_and_survives_a_kill(later: Path, models: Path, tmp_path: Path) -> None:
     path = os.pathsep.join(filter(None, [str(later), os.environ.get("PYTHONPATH")]))
     with Server(models / "llama-f32", tmp_path / "log", env={"PYTHONPATH": path}) as server:
         case = native("a later release", sampling={"max_new_tokens": 200})

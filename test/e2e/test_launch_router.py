@@ -1,4 +1,4 @@
-"""`launch_router` in front of SGLang servers that nobody touched."""
+"""`launch_router` in front of unmodified SGLang servers."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFacto
             server.stop()
 
 
-def test_what_the_frontend_lacks_is_served_by_a_server(servers: list[PlainServer], tmp_path: Path) -> None:
+def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
+    servers: list[PlainServer], tmp_path: Path
+) -> None:
     plain = servers[1]
     two = ("--tokenizer-worker-num", "2")  # processes answer, and the status has what all of them say
     with Server(None, tmp_path / "log", *two, behind=[plain.url], env={BROKEN: "knows_no_qwen_tools"}) as router:
@@ -68,7 +70,7 @@ def test_what_the_frontend_lacks_is_served_by_a_server(servers: list[PlainServer
         assert unprotected["requests"] == 3 and "--chat-template" in router.log.read_text()
 
 
-def test_engines_register_at_a_router_without_servers(servers: list[PlainServer], tmp_path: Path) -> None:
+def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainServer], tmp_path: Path) -> None:
     """As slime does: it starts the router, and each engine adds itself when it serves, and removes itself."""
     router = Server(None, tmp_path / "log")
     try:
@@ -98,7 +100,7 @@ def test_engines_register_at_a_router_without_servers(servers: list[PlainServer]
         router.stop()
 
 
-def test_answers_go_on_when_a_server_dies(servers: list[PlainServer], tmp_path: Path) -> None:
+def test_responses_resume_when_a_worker_crashes(servers: list[PlainServer], tmp_path: Path) -> None:
     """It ends the second server."""
     with Server(None, tmp_path / "log", behind=[server.url for server in servers]) as router:
         through_a_kill(router, servers[0], servers[1].kill)
@@ -106,7 +108,9 @@ def test_answers_go_on_when_a_server_dies(servers: list[PlainServer], tmp_path: 
         assert httpx.get(f"{router.url}/health", timeout=60).status_code == 200
 
 
-def test_answers_move_between_a_group_and_a_server(servers: list[PlainServer], models: Path, tmp_path: Path) -> None:
+def test_responses_migrate_between_a_group_and_an_external_worker(
+    servers: list[PlainServer], models: Path, tmp_path: Path
+) -> None:
     """In both directions. It ends the first server."""
     flags = ("--enable-deterministic-inference", "--tool-call-parser", "qwen")
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1, behind=[servers[0].url]) as server:

@@ -1,5 +1,4 @@
-"""A group that starts again after an update that only live processes received: it serves the updated weights, and
-never the old ones in between."""
+"""A group that restarts after an in-memory weight update serves the updated weights, and never the old ones."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ def update(server: Server, tensors: list[tuple[str, torch.Tensor]], version: str
 
 
 @pytest.mark.timeout(300)
-def test_a_restarted_group_serves_what_only_live_processes_received(server: Server) -> None:
+def test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(server: Server) -> None:
     old = CASE.run(server.url)
     torch.manual_seed(3)
     norm = torch.rand(server.hidden_size) + 0.5
@@ -87,7 +86,9 @@ def roll(server: Server, path: Path, version: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_group_that_dies_while_weights_go_around(server: Server, models: Path, other_weights: Path) -> None:
+def test_a_rolling_update_survives_a_group_crash_at_any_stage(
+    server: Server, models: Path, other_weights: Path
+) -> None:
     """Whichever and whenever: with the old weights, with the new, or the last one that has the old."""
     server.wait_ready()
     where = {"one": models / "llama-f32", "two": other_weights}

@@ -1,4 +1,4 @@
-"""A group without another one to take its requests over: the rank that takes a dead one's place has its KV."""
+"""A single worker group without a failover target: the rank that replaces a crashed one reuses its KV cache."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ def check(server: Server, page: int, kills: int) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_running_requests_compute_one_token_again(server: Server) -> None:
+def test_running_requests_recompute_one_token(server: Server) -> None:
     check(server, 1, 1)
 
 
-def test_the_next_epoch_waits_with_the_same_weights(server: Server) -> None:
+def test_the_warm_standby_shares_the_weights(server: Server) -> None:
     cases = [request(tokens(length, length), 200) for length in (40, 900)]
     expected = run_all(server, cases)
     server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 60)
@@ -93,7 +93,7 @@ def pool_size(server: Server) -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_without_kept_kv_the_next_epoch_has_a_pool_of_its_own(models: Path, tmp_path: Path) -> None:
+def test_without_persistent_kv_the_warm_standby_has_its_own_pool(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--keep-kv", "off", groups=1, env=CHECKS) as server:
         cases = [request(tokens(length, length), 200) for length in (40, 900)]
         expected = run_all(server, cases)
@@ -123,14 +123,14 @@ def test_without_kept_kv_the_next_epoch_has_a_pool_of_its_own(models: Path, tmp_
         ("mla-f32", (*HOST_TIER, "--page-size", "16")),
     ],
 )
-def test_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
+def test_kv_persists_in_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
     with Server(models / model, tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         check(server, int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 1, 3)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_kv_that_came_back_from_the_host_tier_is_kept(models: Path, tmp_path: Path) -> None:
+def test_kv_loaded_back_from_the_host_tier_persists(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *HOST_TIER, groups=1, env=CHECKS) as server:
         case = request(tokens(900, 900), 200)
         expected = case.run(server.url)
@@ -140,7 +140,7 @@ def test_kv_that_came_back_from_the_host_tier_is_kept(models: Path, tmp_path: Pa
         assert answer.cached >= 899 and answer.recomputed <= 2
 
 
-def test_the_kv_outlives_the_supervisor_too(server: Server) -> None:
+def test_kv_survives_a_supervisor_crash(server: Server) -> None:
     case = request(tokens(PROMPT, 1), 20)
     answer = case.run(server.url)
     kill(server, "supervisor")
@@ -148,7 +148,7 @@ def test_the_kv_outlives_the_supervisor_too(server: Server) -> None:
     assert again.cached == PROMPT - 1 and again.token_ids == answer.token_ids
 
 
-def test_kv_is_found_by_whom_it_is_for(server: Server) -> None:
+def test_persistent_kv_is_reused_only_by_eligible_requests(server: Server) -> None:
     """Not by other tenants, nor with another adapter, after a flush, or where the request opted out of it."""
     flushed = request(tokens(PROMPT, 4), 20)
     flushed.run(server.url)
@@ -167,7 +167,7 @@ def test_kv_is_found_by_whom_it_is_for(server: Server) -> None:
     assert [answer.token_ids for answer in again] == [answer.token_ids for answer in before]
 
 
-def test_an_operators_restart_begins_without(server: Server) -> None:
+def test_an_operator_restart_discards_persistent_kv(server: Server) -> None:
     """It may be there to be rid of what is wrong."""
     case = request(tokens(PROMPT, 5), 20)
     case.run(server.url)
@@ -177,7 +177,7 @@ def test_an_operators_restart_begins_without(server: Server) -> None:
     assert case.run(server.url).cached == 0
 
 
-def test_the_kv_of_new_weights_is_kept_and_that_of_old_ones_is_not_found(
+def test_kv_of_new_weights_persists_and_kv_of_old_weights_is_not_reused(
     server: Server, models: Path, other_weights: Path
 ) -> None:
     case = request(tokens(PROMPT, 6), 20)

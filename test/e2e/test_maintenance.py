@@ -1,7 +1,7 @@
-"""Maintenance under load: drain, rolling restart, another version of the software, other weights in all groups.
+"""Maintenance under load: drain, rolling restart, software upgrade, and a weight update of all groups.
 
-Nothing is lost, doubled or changed, and no answer is of two weight versions. With ``-s`` it says what each request had
-to suffer.
+No token is lost, repeated or changed, and no response mixes two weight versions. ``-s`` prints the stalls of each
+request.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_nothing_is_lost_doubled_or_changed_by_maintenance(world: World, models: Path, other_weights: Path) -> None:
+def test_maintenance_loses_repeats_and_changes_no_token(world: World, models: Path, other_weights: Path) -> None:
     before = world.answers()
     world.update(other_weights, "two")
     after = world.answers()

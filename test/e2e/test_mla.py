@@ -1,6 +1,6 @@
-"""A model with latent attention (MLA) on the CPU platform, against transformers and against itself.
+"""A model with multi-head latent attention (MLA) on the CPU platform, compared with transformers and failure-free runs.
 
-Its shadow is in test_shadow.py.
+test_shadow.py tests its KV cache replication.
 """
 
 from __future__ import annotations
@@ -85,13 +85,13 @@ def reference(models: Path) -> dict[int, list[int]]:
     return answers
 
 
-def test_greedy_output_is_that_of_transformers(engine: ResumeEngine, reference: dict[int, list[int]]) -> None:
+def test_greedy_output_matches_transformers(engine: ResumeEngine, reference: dict[int, list[int]]) -> None:
     engine.forget()
     answers = engine.run([greedy(prompt(length, length)) for length in LENGTHS])
     assert {length: answer["output_ids"] for length, answer in zip(LENGTHS, answers, strict=True)} == reference
 
 
-def test_a_cached_prefix_does_not_change_the_answer(engine: ResumeEngine) -> None:
+def test_a_cached_prefix_does_not_change_the_response(engine: ResumeEngine) -> None:
     base = prompt(1, 700)
     requests = [greedy([*base[:cut], *prompt(2, 40)]) for cut in (1, 64, 100, 699)]
     cold = []
@@ -108,12 +108,12 @@ def test_a_cached_prefix_does_not_change_the_answer(engine: ResumeEngine) -> Non
     ]
 
 
-def test_a_resumed_request_goes_on_exactly(engine: ResumeEngine) -> None:
+def test_a_resumed_request_continues_exactly(engine: ResumeEngine) -> None:
     tested = cases(seeded=engine.server_args.enable_deterministic_inference)
     check_resumes(engine, tested, before_resume=engine.forget)
 
 
-def test_with_deterministic_inference_the_batch_does_not_show(engine: ResumeEngine) -> None:
+def test_deterministic_inference_is_batch_invariant(engine: ResumeEngine) -> None:
     if not engine.server_args.enable_deterministic_inference:
         pytest.skip(NOT_APPLICABLE + "this engine runs without --enable-deterministic-inference")
     requests = [greedy(prompt(40 + i, 20 + 31 * i), return_logprob=True) for i in range(6)]

@@ -1,4 +1,4 @@
-"""Groups of one launch copy KV from each other's pools: of a dead group for what it ran, and of one that lives."""
+"""Local groups copy KV from each other's pools: from a crashed peer for its requests, and from a live peer."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def check(server: Server, page: int, kills: int) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_moved_requests_compute_one_token_again(server: Server) -> None:
+def test_migrated_requests_recompute_one_token(server: Server) -> None:
     check(server, 1, 1)
 
 
@@ -61,7 +61,7 @@ def test_moved_requests_compute_one_token_again(server: Server) -> None:
         ("llama-f32", HOST_TIER),
     ],
 )
-def test_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
+def test_kv_is_copied_in_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
     with Server(models / model, tmp_path / "log", *flags, env=CHECKS) as server:
         check(server, int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 1, 3)
 
@@ -95,7 +95,7 @@ def copied_by_the_other(server: Server) -> tuple[Case, Answer]:
     return case, copied
 
 
-def test_a_prefix_that_only_the_other_group_has_is_not_computed(server: Server) -> None:
+def test_a_prefix_cached_only_by_the_peer_is_not_recomputed(server: Server) -> None:
     case, copied = copied_by_the_other(server)
     # What was copied has its names here, too, and so has what was computed behind it.
     longer = request([*case.body["input_ids"], *copied.token_ids[0], *tokens(20, 1)], 20)
@@ -107,7 +107,7 @@ def test_a_prefix_that_only_the_other_group_has_is_not_computed(server: Server) 
     assert run_in(server, 1, longer).cached == PROMPT + 39
 
 
-def test_tenants_and_adapters_stay_apart(server: Server) -> None:
+def test_tenants_and_adapters_stay_isolated(server: Server) -> None:
     salted = kept_in_one(server, cache_salt="one")
     plain = request(salted.body["input_ids"], 20)
     assert run_in(server, 1, plain).cached == 0
@@ -123,13 +123,13 @@ def test_a_request_can_opt_out(server: Server) -> None:
     assert run_in(server, 1, case).cached == 0
 
 
-def test_what_was_flushed_stays_away(server: Server) -> None:
+def test_flushed_kv_is_not_copied(server: Server) -> None:
     case = kept_in_one(server)
     flush(server)
     assert run_in(server, 1, case).cached == 0
 
 
-def test_a_flush_reaches_a_group_that_is_dead(server: Server) -> None:
+def test_a_flush_reaches_a_crashed_group(server: Server) -> None:
     """Neither the other group nor the next rank finds what it has left."""
     cases = [kept_in_one(server), kept_in_one(server)]
     server.kill(0)
@@ -139,7 +139,7 @@ def test_a_flush_reaches_a_group_that_is_dead(server: Server) -> None:
     assert run_in(server, 0, cases[1]).cached == 0
 
 
-def test_only_kv_of_the_same_weights_is_found(server: Server, models: Path, other_weights: Path) -> None:
+def test_only_kv_of_the_same_weights_is_copied(server: Server, models: Path, other_weights: Path) -> None:
     case = kept_in_one(server)
     old = run_in(server, 0, case)
     update(server, other_weights)

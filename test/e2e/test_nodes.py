@@ -1,7 +1,7 @@
-"""A worker group on several hosts (`--nnodes`): its ranks meet, die and come back together, and every token is right.
+"""A multi-node worker group (`--nnodes`): its ranks start, crash and restart together, and every token is correct.
 
-Each host is a network namespace (`net.hosts`), the second node's with shared memory of its own: the frontend's, with
-the clients, and two with a rank each.
+Each host is a network namespace (`net.hosts`): one for the frontend and the clients, and one for each of two ranks.
+The second node has its own shared memory.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def undisturbed(world: World) -> list[Any]:
 
 
 @pytest.mark.timeout(400)
-def test_a_rank_on_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
+def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
     before = world.group()["epoch"]
     assert len(world.group()["pids"]["ranks"]) == 1, "the other rank is on the other host"
     assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGKILL)) == undisturbed
@@ -124,7 +124,9 @@ def test_a_rank_on_the_second_host_is_killed(world: World, undisturbed: list[Any
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("process", ["rank0", "supervisor"])
-def test_processes_of_the_first_host_are_killed(world: World, undisturbed: list[Any], process: str) -> None:
+def test_requests_resume_when_processes_of_the_first_host_are_killed(
+    world: World, undisturbed: list[Any], process: str
+) -> None:
     before = world.group()["epoch"]
     assert world.answers_while(lambda: os.kill(world.process_of(0, f"g0.{process}"), signal.SIGKILL)) == undisturbed
     assert world.group()["epoch"] > before
@@ -132,7 +134,7 @@ def test_processes_of_the_first_host_are_killed(world: World, undisturbed: list[
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_supervisor_of_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
+def test_requests_resume_when_the_supervisor_of_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
     old = world.process_of(1, "g0.rank1")
     assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.supervisor"), signal.SIGKILL)) == undisturbed
     assert world.process_of(1, "g0.rank1") != old
@@ -140,7 +142,7 @@ def test_the_supervisor_of_the_second_host_is_killed(world: World, undisturbed: 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_a_rank_on_the_second_host_is_stopped(world: World, undisturbed: list[Any]) -> None:
+def test_requests_resume_when_a_rank_on_the_second_host_is_stopped(world: World, undisturbed: list[Any]) -> None:
     assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGSTOP)) == undisturbed
     assert "rank1 stopped" in world.server.status()["failovers"][-1]["cause"]
 
@@ -148,7 +150,7 @@ def test_a_rank_on_the_second_host_is_stopped(world: World, undisturbed: list[An
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_debugger_on_a_rank_of_either_host(world: World, undisturbed: list[Any], rank: int) -> None:
+def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, undisturbed: list[Any], rank: int) -> None:
     """Its requests wait, because no other group serves. Nobody ends it, and nobody who waits for it."""
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
 
@@ -162,7 +164,7 @@ def test_a_debugger_on_a_rank_of_either_host(world: World, undisturbed: list[Any
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_second_host_is_cut_off_and_comes_back(world: World, undisturbed: list[Any]) -> None:
+def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, undisturbed: list[Any]) -> None:
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
     ranks = [world.process_of(rank, f"g0.rank{rank}") for rank in (0, 1)]
 
@@ -184,7 +186,7 @@ def test_the_second_host_is_cut_off_and_comes_back(world: World, undisturbed: li
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_second_node_is_restarted_on_purpose(world: World, undisturbed: list[Any]) -> None:
+def test_the_group_recovers_from_a_planned_restart_of_the_second_node(world: World, undisturbed: list[Any]) -> None:
     def restart() -> None:
         assert world.nodes[1].stop() == 0
         world.nodes[1] = world.node(1)
@@ -196,7 +198,7 @@ def test_the_second_node_is_restarted_on_purpose(world: World, undisturbed: list
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_nodes_that_do_not_fit_are_refused_by_name(world: World) -> None:
+def test_incompatible_nodes_are_refused_with_the_mismatch_named(world: World) -> None:
     epoch = world.group()["epoch"]
     other = world.node(1, "--max-running-requests", "7", log="other")
     second = world.node(1, log="second")
@@ -213,7 +215,7 @@ def test_nodes_that_do_not_fit_are_refused_by_name(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_a_pipeline_over_two_hosts(models: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_pipeline_parallelism_works_across_two_hosts(models: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     with Hosts(FRONT, *NODES) as hosts:
         world = World(hosts, models, tmp_path_factory.mktemp("pipeline"), "--hold-timeout", "120", ranks="pp")
         try:
@@ -227,7 +229,7 @@ def test_a_pipeline_over_two_hosts(models: Path, tmp_path_factory: pytest.TempPa
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("lost", ["one", "two"])
-def test_shadows_between_a_group_on_one_host_and_one_on_two(
+def test_kv_is_replicated_between_single_node_and_multi_node_groups(
     models: Path, tmp_path_factory: pytest.TempPathFactory, lost: str
 ) -> None:
     """A request of either goes on where the KV of all its ranks is; the other one stands by."""

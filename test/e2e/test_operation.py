@@ -1,4 +1,4 @@
-"""Operating a server: control requests, maintenance, a dead frontend, refusals, and nothing left behind."""
+"""Operating a server: control requests, maintenance, a frontend crash, refusals, and cleanup at shutdown."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_status_health_and_metrics(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_planned_restart_moves_live_requests(server: Server, undisturbed: Answer) -> None:
+def test_planned_restart_migrates_live_requests(server: Server, undisturbed: Answer) -> None:
     server.wait_ready()
     streams = Streams(server, [LONG] * 6)
     streams.wait()
@@ -117,7 +117,7 @@ def ctl(server: Server, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.timeout(600)
-def test_a_drain_moves_live_requests_and_is_taken_back(server: Server, undisturbed: Answer) -> None:
+def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undisturbed: Answer) -> None:
     """By the command line, which waits until the group is empty: what it ran goes on exactly in the other."""
     server.wait_ready()
     epochs = [group["epoch"] for group in server.status()["groups"]]
@@ -141,7 +141,7 @@ def test_a_drain_moves_live_requests_and_is_taken_back(server: Server, undisturb
 
 
 @pytest.mark.timeout(600)
-def test_a_flushed_group_takes_nothing_over_from_a_busy_one(server: Server) -> None:
+def test_a_flushed_group_copies_no_kv_from_a_busy_group(server: Server) -> None:
     """The busy one is flushed later, and has KV from before until then."""
     server.wait_ready()
     cases = [request(tokens(200, seed), 20) for seed in (1, 2)]
@@ -165,7 +165,7 @@ def test_a_flushed_group_takes_nothing_over_from_a_busy_one(server: Server) -> N
 
 
 @pytest.mark.timeout(600)
-def test_run_time_changes_reach_a_group_that_starts_again(server: Server, models: Path, other_weights: Path) -> None:
+def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, models: Path, other_weights: Path) -> None:
     """Weights from disk and an adapter are loaded into all groups, and again into one that died."""
     server.wait_ready()
     before = CASE.run(server.url)
@@ -200,7 +200,9 @@ def test_run_time_changes_reach_a_group_that_starts_again(server: Server, models
 
 
 @pytest.mark.timeout(600)
-def test_weights_go_from_group_to_group(server: Server, models: Path, other_weights: Path) -> None:
+def test_rolling_update_gives_each_response_one_weight_version(
+    server: Server, models: Path, other_weights: Path
+) -> None:
     """Under load: each answer is of one version, whole, and says which; also one that is made in several parts."""
     server.wait_ready()
     cases = [
@@ -233,7 +235,7 @@ def test_weights_go_from_group_to_group(server: Server, models: Path, other_weig
 
 
 @pytest.mark.timeout(600)
-def test_with_no_group_requests_wait_and_then_end_clearly(server: Server) -> None:
+def test_without_a_group_requests_wait_and_then_fail_with_a_clear_error(server: Server) -> None:
     """Beyond the hold queue and beyond the hold time: 503 with Retry-After; after the first token no [DONE]."""
     server.wait_ready()
     streaming = native("cut", sampling={"max_new_tokens": 3000})
@@ -258,7 +260,7 @@ def test_with_no_group_requests_wait_and_then_end_clearly(server: Server) -> Non
 
 
 @pytest.mark.timeout(600)
-def test_bad_requests_during_a_failover(server: Server) -> None:
+def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Server) -> None:
     """A client's mistake is the client's, whatever else is going on; nothing accepted is lost by it."""
     server.wait_ready()
     failovers = len(server.status()["failovers"])
@@ -288,7 +290,7 @@ def test_bad_requests_during_a_failover(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_no_false_alarm(server: Server) -> None:
+def test_slowness_and_short_stops_cause_no_false_alarm(server: Server) -> None:
     """A starved machine, long prefills, and stops shorter than the grace are no failures."""
     server.wait_ready()
     failovers, epochs = server.status()["failovers"], [group["epoch"] for group in server.status()["groups"]]
@@ -314,7 +316,7 @@ def test_no_false_alarm(server: Server) -> None:
     assert status["failovers"] == failovers and [group["epoch"] for group in status["groups"]] == epochs
 
 
-def test_a_large_batch_is_answered_in_order(server: Server) -> None:
+def test_a_large_batch_is_returned_in_order(server: Server) -> None:
     """`server.large_batches` prepares more than 128 answers in portions."""
     server.wait_ready()
     prompts = [[100 + number, 200, 300] for number in range(150)]
@@ -340,7 +342,7 @@ def test_a_large_batch_is_answered_in_order(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_dead_frontend_finds_its_groups_running(server: Server) -> None:
+def test_a_restarted_frontend_finds_its_groups_running(server: Server) -> None:
     server.wait_ready()
     before = [group["pids"] for group in server.status()["groups"]]
     replace_frontend(server)
@@ -349,7 +351,7 @@ def test_a_dead_frontend_finds_its_groups_running(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_what_the_dashboard_and_the_alerts_ask_for_is_there(server: Server) -> None:
+def test_metrics_used_by_the_dashboard_and_alerts_are_exposed(server: Server) -> None:
     """After all of the above: what was never counted is not exposed. test_shadow.py asks for what is about shadows."""
     server.wait_ready()
     assert CASE.run(server.url).status == 200
@@ -368,7 +370,7 @@ def replace_frontend(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_nothing_is_left_behind_after_ctrl_c(server: Server, leftovers: Leftovers) -> None:
+def test_nothing_leaks_after_ctrl_c(server: Server, leftovers: Leftovers) -> None:
     """The last test of this server. The same when the launcher is killed: test_failover.py."""
     leftovers.check_end(server, signal.SIGINT)
 
@@ -386,7 +388,7 @@ def launch(log: Path, *flags: str) -> tuple[int, str]:
 
 
 @pytest.mark.timeout(600)
-def test_an_impossible_flag_is_refused_by_name(models: Path, tmp_path: Path) -> None:
+def test_an_unsupported_flag_is_refused_by_name(models: Path, tmp_path: Path) -> None:
     """All that are refused: test_config.py and test_support_matrix.py in test/unit."""
     status, log = launch(tmp_path / "log", "--model-path", str(models / "llama-f32"), "--grpc-port", "5000")
     assert status == 78 and "--grpc-port 5000" in log, log[-2000:]
@@ -397,7 +399,7 @@ AT_ONCE = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.1")
 
 
 @pytest.mark.timeout(600)
-def test_a_model_that_does_not_load_ends_the_start(models: Path, tmp_path: Path) -> None:
+def test_a_model_that_fails_to_load_aborts_startup(models: Path, tmp_path: Path) -> None:
     """Weights cut short: the launcher says which group failed and why, and ends."""
     broken = tmp_path / "broken"
     broken.mkdir()

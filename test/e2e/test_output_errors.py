@@ -1,4 +1,4 @@
-"""An exception that belongs to one request never leaves the loop that delivers everybody's outputs."""
+"""An exception caused by one request never escapes the loop that delivers the outputs of all requests."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def test_no_client_notices_a_failure_of_observability(report, step):
 
 
 @pytest.mark.parametrize("step", ["add_logprob_to_meta_info", "append_text", "set_finished_time", "_write_down"])
-def test_a_failure_in_making_a_response_ends_that_request_alone(report, step):
+def test_an_error_while_building_a_response_fails_only_that_request(report, step):
     before, faulty, after = report[step]
     assert before == after == report["none"][0]
     assert f"its output could not be processed: RuntimeError: injected into {step}" in faulty
 
 
-def test_no_request_is_left_behind(report):
+def test_no_request_is_leaked(report):
     assert report["left"] == []

@@ -1,4 +1,4 @@
-"""SGLang's own command for one model over several hosts, typed on each: the hosts become one worker group."""
+"""SGLang's own multi-node command, run on each host, makes the hosts one worker group."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def a_rank_of(world: World, host: str) -> int:
 
 
 @pytest.mark.timeout(400)
-def test_a_rank_on_the_second_host_is_killed(world: World) -> None:
+def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World) -> None:
     undisturbed = world.answers()
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(world.answers)
@@ -79,7 +79,7 @@ def test_a_rank_on_the_second_host_is_killed(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_lost_host_comes_back_and_a_third_one_serves_meanwhile(world: World, models: Path, tmp_path: Path) -> None:
+def test_a_lost_host_rejoins_and_a_third_host_serves_meanwhile(world: World, models: Path, tmp_path: Path) -> None:
     host, port = world.meeting.rsplit(":", 1)
     flags = ["--join", f"{host}:{int(port) + 1}", "--name", "third", "--host-label", "n2"]
     flags += ["--advertise", world.hosts["n2"].address]
@@ -101,7 +101,7 @@ def test_a_lost_host_comes_back_and_a_third_one_serves_meanwhile(world: World, m
     assert "leaked" not in third.log.read_text()
 
 
-def test_without_a_key_the_line_to_type_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_key_the_command_to_run_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", "m", "--nnodes", "2"]
     command += ["--node-rank", "1", "--dist-init-addr", "0.0.0.0:5000"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

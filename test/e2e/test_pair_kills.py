@@ -1,6 +1,6 @@
-"""Both halves of SGLang's own pairs die under load, behind a router: ``KEVLAR_DEATHS`` times in all.
+"""SGLang's own prefill and decode workers crash under load behind a router, ``KEVLAR_DEATHS`` times in total.
 
-The KV goes over TCP, by Mooncake, which needs shared libraries that not every machine has.
+Mooncake transfers the KV over TCP, and needs shared libraries that not every machine has.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def cases() -> list[Case]:
     "kills",
     [pytest.param(2, id="each role once"), *short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120)],
 )
-def test_halves_die_under_load(models: Path, tmp_path: Path, kills: int) -> None:
+def test_responses_survive_prefill_and_decode_worker_crashes(models: Path, tmp_path: Path, kills: int) -> None:
     halves = {kind: [half(kind, models, tmp_path / f"{kind}{i}") for i in range(2)] for kind in OF_HALF}
     servers = [*halves["prefill"], *halves["decode"]]
     named = [word for kind in halves for server in halves[kind] for word in (f"--{kind}", server.url)]

@@ -1,4 +1,4 @@
-"""Plain servers die again and again under mixed load: ``KEVLAR_DEATHS`` times."""
+"""External workers crash repeatedly under mixed load, ``KEVLAR_DEATHS`` times in total."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def drawn_catalogue() -> tuple[list[Case], list[Case]]:
     [("llama-f32", "float32", USUAL, catalogue), ("llama-bf16", "bfloat16", (), drawn_catalogue)],
     ids=["mixed load", "drawn in bf16"],
 )
-def test_deaths_under_load(
+def test_responses_survive_repeated_worker_crashes_under_load(
     models: Path,
     tmp_path: Path,
     model: str,

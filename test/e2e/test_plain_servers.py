@@ -1,4 +1,4 @@
-"""Requests go on in another plain SGLang server when theirs is killed, whatever they carry."""
+"""Requests of every type resume on another external worker (an unmodified SGLang server) when theirs is killed."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def difference(case: Case, expected: Answer, answer: Answer) -> str | None:
 
 
 @pytest.mark.timeout(600)
-def test_every_feature_survives_the_death_of_its_server(servers: list[PlainServer], router: Server) -> None:
+def test_every_feature_survives_the_crash_of_its_worker(servers: list[PlainServer], router: Server) -> None:
     undisturbed = answered(router.url, catalogue(router.url, seeded=True, lora="adapter"))
     with ThreadPoolExecutor(len(undisturbed)) as pool:
         answers = [pool.submit(case.run, router.url) for case, _ in undisturbed]
@@ -71,7 +71,7 @@ def test_every_feature_survives_the_death_of_its_server(servers: list[PlainServe
 
 
 @pytest.mark.timeout(300)
-def test_what_cannot_be_exact_goes_on_and_says_so(servers: list[PlainServer], router: Server) -> None:
+def test_a_request_that_cannot_be_exact_resumes_and_reports_it(servers: list[PlainServer], router: Server) -> None:
     """Drawn without a seed, with a penalty that model cards recommend."""
     for server in servers:
         if not server.lives():
@@ -89,7 +89,7 @@ def test_what_cannot_be_exact_goes_on_and_says_so(servers: list[PlainServer], ro
 
 
 @pytest.mark.timeout(300)
-def test_a_server_ends_under_load_when_it_is_told_to(servers: list[PlainServer], router: Server) -> None:
+def test_a_worker_shuts_down_gracefully_under_load(servers: list[PlainServer], router: Server) -> None:
     """SGLang waits until it has no request. Until then answers name the weights that the servers have now."""
     for server in servers:
         if not server.lives():

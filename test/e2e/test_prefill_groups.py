@@ -1,4 +1,4 @@
-"""One group computes prompts, the other one goes on with the answers: exactly, also when either of them dies."""
+"""PD disaggregation with one prefill and one decode group: responses are exact, also when either group crashes."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def kill_after_hand_over(server: Server, cases: list[Case], expected: list[Answe
 
 
 @pytest.mark.timeout(600)
-def test_answers_go_on_in_the_other_group_and_outlive_either(models: Path, tmp_path: Path) -> None:
+def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *FLAGS, env=CHECKS) as server:
         cases = [*LONG, native("whole", stream=False), native("log-probs", return_logprob=True, top_logprobs_num=2)]
         expected = undisturbed(server, cases)
@@ -102,7 +102,9 @@ def test_answers_go_on_in_the_other_group_and_outlive_either(models: Path, tmp_p
         ("llama-f32", 32, ("--enable-hierarchical-cache",)),
     ],
 )
-def test_other_kinds_of_kv(models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]) -> None:
+def test_handoff_works_with_other_kv_cache_types(
+    models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]
+) -> None:
     with Server(models / model, tmp_path / "log", *FLAGS, *flags, env=CHECKS) as server:
         expected = undisturbed(server, LONG)
         check_handed_over(server, LONG, expected, recomputed)
@@ -118,7 +120,9 @@ def test_other_kinds_of_kv(models: Path, tmp_path: Path, model: str, recomputed:
         pytest.param("llama-f32", 64, EAGLE, marks=pytest.mark.slow),
     ],
 )
-def test_sglangs_transfer(models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]) -> None:
+def test_handoff_works_with_sglangs_kv_transfer(
+    models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]
+) -> None:
     try:
         transport.require("mooncake")
     except transport.TransportError as error:

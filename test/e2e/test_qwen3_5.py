@@ -1,4 +1,4 @@
-"""Qwen3.5, whose architecture Qwen3.8-27B has: images before linear and full attention, answers through a kill."""
+"""Qwen3.5 (the architecture of Qwen3.8-27B) combines images with linear and full attention, and survives a kill."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CASES = [
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_images_and_recurrent_states_go_on_exactly(models: Path, tmp_path: Path) -> None:
+def test_requests_with_images_and_recurrent_states_resume_exactly(models: Path, tmp_path: Path) -> None:
     with Server(models / "qwen3.5-vision-f32", tmp_path / "log") as server:
         expected = answered(server.url, CASES)
         answers = through_a_kill(server, CASES)

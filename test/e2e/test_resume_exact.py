@@ -1,6 +1,6 @@
-"""A request that is taken up in the middle by another scheduler goes on exactly as it would have.
+"""A request that another scheduler resumes midway continues exactly as in a failure-free run.
 
-One engine per configuration; the whole answer and the continued ones come from the same float32 model.
+Each configuration has one engine, so the baseline and the resumed responses come from the same float32 model.
 """
 
 from __future__ import annotations
@@ -84,14 +84,14 @@ def tested(engine: ResumeEngine) -> list[Case]:
     return made
 
 
-def test_continues_exactly(engine: ResumeEngine, tested: list[Case]) -> None:
+def test_resumes_exactly_without_cached_state(engine: ResumeEngine, tested: list[Case]) -> None:
     """Nothing of the request is left in the group: no prefix, no compiled grammar."""
     assert check_resumes(engine, tested, before_resume=engine.forget) > 3 * len(tested)
     # The first ones at least; later ones find the prefixes of other cuts of the same request.
     assert engine.recomputed[0] > 24
 
 
-def test_continues_exactly_over_a_cached_prefix(engine: ResumeEngine, tested: list[Case]) -> None:
+def test_resumes_exactly_over_a_cached_prefix(engine: ResumeEngine, tested: list[Case]) -> None:
     engine.forget()
     engine.recomputed.clear()
     check_resumes(engine, tested, cuts_of=lambda length: sorted({1, length // 2, length - 1}))
@@ -100,7 +100,7 @@ def test_continues_exactly_over_a_cached_prefix(engine: ResumeEngine, tested: li
 
 
 @pytest.mark.slow
-def test_continues_exactly_behind_every_token(engine: ResumeEngine, tested: list[Case]) -> None:
+def test_resumes_exactly_after_every_token(engine: ResumeEngine, tested: list[Case]) -> None:
     for start in range(0, len(tested), 8):
         check_resumes(engine, tested[start : start + 8], cuts_of=every_cut)
 
@@ -123,7 +123,7 @@ def test_penalties_do_not_depend_on_the_batch(engine: ResumeEngine) -> None:
         assert [answer["output_ids"] for answer in engine.run(requests)] == alone
 
 
-def test_what_cannot_go_on_ends_that_request_only(engine: ResumeEngine) -> None:
+def test_a_request_that_cannot_resume_fails_alone(engine: ResumeEngine) -> None:
     greedy = {"temperature": 0.0, "max_new_tokens": 24}
     plain = Request(prompt(300), greedy)
     answer = engine.run([plain])[0]

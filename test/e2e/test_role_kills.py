@@ -1,6 +1,6 @@
-"""Ranks of prefill and decode groups die at random moments, many of them during hand-overs. Every answer is exact.
+"""Prefill and decode ranks crash at random moments, often during handoffs. Every response is exact.
 
-``KEVLAR_DEATHS`` says how many die. The test prints how many requests there were, and how many moved.
+``KEVLAR_DEATHS`` sets the number of crashes. The test prints how many requests ran, and how many migrated.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def kill_one(server: Server, role: str) -> bool:
 @pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120))
 @pytest.mark.parametrize("between_hosts", [False, True], ids=["one host", "two hosts"])
 @pytest.mark.parametrize("flags", [(), TRANSFER], ids=["without", "with SGLang's transfer"])
-def test_groups_of_either_role_die_at_random(
+def test_responses_survive_random_crashes_of_either_role(
     models: Path, tmp_path: Path, flags: tuple[str, ...], between_hosts: bool, kills: int
 ) -> None:
     if flags:

@@ -1,6 +1,6 @@
-"""A group on one host computes prompts, and one on another host goes on with the answers, also when either dies.
+"""PD disaggregation with the prefill and the decode group on separate hosts, also when either group crashes.
 
-Each host is a network namespace (`net.hosts`) with shared memory of its own.
+Each host is a network namespace (`net.hosts`) with its own shared memory.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: 
     "prompts",
     ["first", pytest.param("second", marks=pytest.mark.slow)],
 )
-def test_kv_goes_there_in_copies_that_run_ahead(models: Path, tmp_path: Path, prompts: str) -> None:
+def test_handoff_across_hosts_by_kv_replication(models: Path, tmp_path: Path, prompts: str) -> None:
     check(models, tmp_path, prompts, recomputed=64)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("prompts", ["first", "second"])
-def test_kv_goes_there_by_sglangs_transfer(models: Path, tmp_path: Path, prompts: str) -> None:
+def test_handoff_across_hosts_by_sglangs_kv_transfer(models: Path, tmp_path: Path, prompts: str) -> None:
     try:
         transport.require("mooncake")
     except transport.TransportError as error:

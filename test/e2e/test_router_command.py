@@ -1,4 +1,4 @@
-"""What sglang-router's flags do at `launch_router`, in front of a SGLang server that nobody touched."""
+"""sglang-router's flags on `launch_router`, in front of an unmodified SGLang server."""
 
 from __future__ import annotations
 
@@ -88,12 +88,12 @@ def test_sglangs_own_server_reads_the_body_of_a_request_that_offers_http2(plain:
     assert httpx.post(plain.url + "/generate", json=body, headers=headers, timeout=60).status_code == 200
 
 
-def test_operators_have_a_key_of_their_own(client: httpx.Client) -> None:
+def test_admin_routes_have_their_own_key(client: httpx.Client) -> None:
     assert client.post("/flush_cache").status_code == 401
     assert client.post("/flush_cache", headers={"Authorization": "Bearer other"}).status_code == 200
 
 
-def test_an_answer_has_the_id_of_its_request(client: httpx.Client) -> None:
+def test_a_response_carries_its_request_id(client: httpx.Client) -> None:
     assert generate(client, **{"x-trace-id": "mine"}).headers["x-request-id"] == "mine"
     assert len(generate(client).headers["x-request-id"]) == 32
 
@@ -103,7 +103,7 @@ def test_a_large_request_is_refused(client: httpx.Client) -> None:
     assert answer.status_code == 413 and "10000 bytes" in answer.text
 
 
-def test_only_named_pages_may_ask(client: httpx.Client) -> None:
+def test_cors_allows_only_the_listed_origins(client: httpx.Client) -> None:
     allowed = {
         origin: generate(client, origin=origin).headers.get("access-control-allow-origin")
         for origin in ("https://example.com", "https://example.org")
@@ -111,7 +111,7 @@ def test_only_named_pages_may_ask(client: httpx.Client) -> None:
     assert allowed == {"https://example.com": "https://example.com", "https://example.org": None}
 
 
-def test_metrics_have_a_port_of_their_own(client: httpx.Client, metrics_port: int) -> None:
+def test_metrics_have_their_own_port(client: httpx.Client, metrics_port: int) -> None:
     assert generate(client).status_code == 200
     url = f"http://127.0.0.1:{metrics_port}"
     metrics = httpx.get(f"{url}/metrics", timeout=60).text
@@ -121,7 +121,7 @@ def test_metrics_have_a_port_of_their_own(client: httpx.Client, metrics_port: in
     assert httpx.get(f"{url}/kevlar/status", timeout=60).status_code == 404
 
 
-def test_limits_hold_while_a_server_stands_still(client: httpx.Client, plain: PlainServer) -> None:
+def test_limits_hold_while_a_worker_stalls(client: httpx.Client, plain: PlainServer) -> None:
     plain.kill(signal.SIGSTOP)
     with ThreadPoolExecutor(3) as pool:
         answers = list(pool.map(lambda _: generate(client), range(3)))
@@ -152,7 +152,7 @@ def test_a_training_framework_starts_a_router(plain: PlainServer) -> None:
     assert process.exitcode == 0
 
 
-def test_the_log_says_what_became_of_the_flags(client: httpx.Client, logs: Path) -> None:
+def test_the_log_reports_how_the_flags_were_handled(client: httpx.Client, logs: Path) -> None:
     (copy,) = (logs / "copies").iterdir()
     log = (logs / "log").read_text()
     assert "--history-backend: keeps no conversations (without effect)" in log

@@ -64,7 +64,7 @@ def test_the_comparison_finds_differences() -> None:
 
 @pytest.mark.parametrize("every", [pytest.param(5, id="part"), pytest.param(1, id="all", marks=pytest.mark.slow)])
 @pytest.mark.timeout(900)
-def test_responses_are_the_workers_own(tricky, every: int) -> None:
+def test_responses_equal_those_of_the_worker(tricky, every: int) -> None:
     assert_same(*tricky, every)
 
 
@@ -81,7 +81,7 @@ def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tr
     assert UNPROTECTED not in through.headers
 
 
-def test_stored_responses_are_found_wherever_they_are(tricky) -> None:
+def test_stored_responses_are_found_on_the_router_or_the_worker(tricky) -> None:
     worker, router = tricky
     body = {
         "model": httpx.get(f"{worker.url}/v1/models").json()["data"][0]["id"],
@@ -142,7 +142,7 @@ def test_a_request_waits_while_its_worker_is_paused_beyond_the_hang_timeout(tric
         ),
     ],
 )
-def test_responses_are_the_workers_own_with_other_flags(models: Path, tmp_path: Path, flags, env) -> None:
+def test_responses_equal_those_of_a_worker_with_other_flags(models: Path, tmp_path: Path, flags, env) -> None:
     with routed(models, tmp_path, *flags, env=env) as (worker, router):
         assert_same(worker, router)
 

@@ -1,4 +1,4 @@
-"""The shadow on real engines: what a dead group had computed is found by the group that takes over."""
+"""KV cache replication (shadows) on real engines: the group that takes over reuses the KV of the crashed group."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 @pytest.mark.parametrize("each", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.timeout(900)
-def test_little_is_recomputed_whatever_the_context(server: Server, each: int) -> None:
+def test_little_is_recomputed_at_any_context_length(server: Server, each: int) -> None:
     """With requests of three lengths, and so many kills."""
     cases = [
         request(tokens(length, seed), 250)
@@ -142,7 +142,7 @@ def test_little_is_recomputed_whatever_the_context(server: Server, each: int) ->
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_one_group_after_the_other(server: Server) -> None:
+def test_kv_is_replicated_again_after_a_failover(server: Server) -> None:
     """The group that took requests over shadows them to the one that comes back, which then takes them over again."""
     wait_linked(server)
     cases = [request(tokens(1000, seed), 3000) for seed in range(30, 34)]
@@ -222,7 +222,7 @@ def store(status: dict[str, Any], group: int) -> dict[str, int]:
     return found
 
 
-def test_what_the_dashboard_asks_of_shadows_is_there(server: Server) -> None:
+def test_shadow_metrics_used_by_the_dashboard_are_exposed(server: Server) -> None:
     wait_linked(server)
 
     def are_there(_: dict[str, Any]) -> bool:
@@ -232,7 +232,7 @@ def test_what_the_dashboard_asks_of_shadows_is_there(server: Server) -> None:
     server.wait(are_there, "metrics of the shadows, which follow their links", 10)
 
 
-def test_adapters_are_kept_apart_and_one_that_was_unloaded_is_gone(server: Server, models: Path) -> None:
+def test_adapters_stay_isolated_and_kv_of_an_unloaded_one_is_dropped(server: Server, models: Path) -> None:
     prompt = tokens(600, 7)
     adapted = lose_the_cache_of(server, request(prompt, 80, lora_path="adapter"))
     assert request(prompt, 80).run(server.url).cached == 0
@@ -261,7 +261,7 @@ def test_a_flush_reaches_the_shadow(server: Server) -> None:
     assert request(prompt, 80).run(server.url).cached == 0
 
 
-def test_other_weights_do_not_find_it(server: Server, models: Path, other_weights: Path) -> None:
+def test_replicated_kv_is_not_used_with_other_weights(server: Server, models: Path, other_weights: Path) -> None:
     prompt = tokens(600, 6)
     before = lose_the_cache_of(server, request(prompt, 80))
     update(server, other_weights)
@@ -289,7 +289,7 @@ LAYOUTS = [
 
 @pytest.mark.parametrize(("model", "flags"), LAYOUTS)
 @pytest.mark.timeout(900)
-def test_every_layout_shadows_its_shards(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
+def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
     page = int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 1
     with Server(models / model, tmp_path / "log", *COPIES, *flags, env=CHECKS) as server:
         wait_linked(server)
@@ -313,7 +313,7 @@ def test_every_layout_shadows_its_shards(models: Path, tmp_path: Path, model: st
 
 @pytest.mark.parametrize("name", [pytest.param("tcp", marks=pytest.mark.slow), "mooncake"])
 @pytest.mark.timeout(900)
-def test_it_travels_by_other_means(models: Path, tmp_path: Path, name: str) -> None:
+def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, name: str) -> None:
     """Twice, so that a group which came back is written to, and writes. Over TCP with a cluster's key."""
     try:
         transport.require(name)
@@ -400,7 +400,7 @@ def crawling(pid: int) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.parametrize("poisoned", [True, False])
 @pytest.mark.timeout(600)
-def test_an_audit_tells_a_poisoned_shadow_from_a_true_one(models: Path, tmp_path: Path, poisoned: bool) -> None:
+def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisoned: bool) -> None:
     """And what is audited is computed, so that it is right whatever the shadow held."""
     env = {**CHECKS, **(BLANK if poisoned else {})}
     # The ranks send it themselves then, so that it can be poisoned.
@@ -449,7 +449,7 @@ def test_one_standby_for_two_groups_has_their_kv_in_its_pool_before_both_are_los
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_dedicated_standby_that_stops_for_a_while_and_then_crawls(models: Path, tmp_path: Path) -> None:
+def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_path: Path) -> None:
     """Serving does not notice that nobody takes the shadow; when somebody does again, it is made complete."""
     flags = ("--standby-groups", "1", "--stop-grace", "600", "--hang-timeout", "600", "--page-size", "16")
     with Server(models / "llama-f32", tmp_path / "log", *COPIES, *flags, env=CHECKS) as server:

@@ -1,4 +1,4 @@
-"""Hours in small: constant churn and faults of all kinds, and afterwards nothing has grown and nothing is left.
+"""Soak test: after constant churn and faults of all types, no resource has grown or leaked.
 
 ./scripts/test test/e2e/test_soak.py -m soak
 """
@@ -22,7 +22,7 @@ def shared_memory(launch: str) -> set[str]:
 
 
 @pytest.mark.parametrize("minutes", short_and_soak("KEVLAR_SOAK_MINUTES", short=1.5, soak=30.0, timeout_each_s=60))
-def test_nothing_grows_and_nothing_is_left(models: Path, tmp_path: Path, minutes: float) -> None:
+def test_no_resource_grows_or_leaks(models: Path, tmp_path: Path, minutes: float) -> None:
     flags = ("--chunked-prefill-size", "512", "--max-total-tokens", "30000", "--max-running-requests", "4")
     with Server(models / "llama-f32", tmp_path / "log", *flags, "--allow-chaos", env=CHECKS) as server:
         wait_linked(server)

@@ -1,4 +1,4 @@
-"""Speculative decoding on the CPU platform: the tokens are those of the same model without it, also after a resume."""
+"""Speculative decoding on the CPU platform gives the same tokens as normal decoding, also after a resume."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def reference(models: Path) -> Callable[[str], Answers]:
         *(pytest.param(name, TESTED, id=f"{name}, all") for name in ALGORITHMS),
     ],
 )
-def test_answers_are_those_without_speculation_also_after_a_resume(
+def test_outputs_match_normal_decoding_also_after_a_resume(
     models: Path, reference: Callable[[str], Answers], algorithm: str, tested: list[Case]
 ) -> None:
     target = ALGORITHMS[algorithm].target
@@ -154,7 +154,7 @@ def test_answers_are_those_without_speculation_also_after_a_resume(
     ],
 )
 @pytest.mark.timeout(600)
-def test_streams_go_on_when_a_rank_dies(models: Path, tmp_path: Path, algorithm: str) -> None:
+def test_streams_resume_when_a_rank_crashes(models: Path, tmp_path: Path, algorithm: str) -> None:
     asked = [native(f"stream {n}", prompt=f"class Node{n}:", sampling={"max_new_tokens": 250}) for n in range(3)]
     asked.append(native("sampled", sampling={"max_new_tokens": 250, "temperature": 0.8, "sampling_seed": 5}))
     flags = (*command_line(models, algorithm), "--enable-deterministic-inference")

@@ -1,4 +1,4 @@
-"""`--enable-trace`: a request that is moved says so in its own trace, and goes on there in its new group."""
+"""`--enable-trace`: a failover is recorded in the request's own trace, which continues on the new group."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_a_redirect_is_a_span_of_the_requests_own_trace(server: Server, collecto
 
 
 @pytest.mark.timeout(600)
-def test_a_request_that_stays_has_no_such_span(server: Server, collector: Collector) -> None:
+def test_a_request_without_a_failover_has_no_redirect_span(server: Server, collector: Collector) -> None:
     server.wait_ready()
     trace = secrets.token_hex(16)
     assert "kevlar" not in ask(server, trace)["meta_info"]

@@ -1,4 +1,4 @@
-"""Frontends and groups get another flag, one after the other, as a rollout of Kubernetes does it. No answer is lost."""
+"""Frontends and groups restart one by one with a changed flag, as in a Kubernetes rollout. No response is lost."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def knows(server: Server, name: str) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_another_flag_costs_no_answer(world: World) -> None:
+def test_a_rolling_flag_change_loses_no_response(world: World) -> None:
     a, b = world.frontends.values()
     expected = [(case, case.run(a.url)) for case in CASES]
     with Load(world, expected) as load:

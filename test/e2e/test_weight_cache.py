@@ -1,4 +1,4 @@
-"""Weights of a weight cache daemon. On a CPU its tensors are in shared memory; all else of it is upstream's."""
+"""Weights from SGLang's weight cache daemon. The only adaptation for a CPU is that its tensors are in shared memory."""
 
 from __future__ import annotations
 
@@ -48,5 +48,5 @@ def test_ranks_map_the_weights_of_a_daemon_and_do_not_change_them(mapped: World)
 
 
 @pytest.mark.timeout(600)
-def test_the_daemon_dies_and_comes_back(mapped: World, daemon: weight_cache.Daemon) -> None:
+def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weight_cache.Daemon) -> None:
     weight_cache.check_death_of_the_daemon(mapped, daemon)

@@ -1,4 +1,4 @@
-"""A group has its weights from one that serves: when the files are gone, and when it joins from another host."""
+"""A group copies its weights from a serving peer: when the model files are gone, and when joining from another host."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def lose_all(group: dict[str, Any]) -> int:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", ["llama-f32", pytest.param("mla-moe-f32", marks=pytest.mark.slow)])
-def test_a_group_comes_back_without_the_model_s_files(models: Path, tmp_path: Path, kind: str) -> None:
+def test_a_group_restarts_without_the_model_files(models: Path, tmp_path: Path, kind: str) -> None:
     model = tmp_path / "model"
     shutil.copytree(models / kind, model)
     with Server(model, tmp_path / "log", "--tp-size", "2", "--page-size", "16") as server:
@@ -36,7 +36,7 @@ def test_a_group_comes_back_without_the_model_s_files(models: Path, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_joined_group_starts_with_the_weights_of_the_server(models: Path, tmp_path: Path) -> None:
+def test_a_remote_group_starts_with_the_weights_of_the_server(models: Path, tmp_path: Path) -> None:
     model = tmp_path / "model"
     shutil.copytree(models / "llama-f32", model)
     cluster = Cluster(tmp_path)

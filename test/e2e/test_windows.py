@@ -1,4 +1,4 @@
-"""Models whose layers see only the last tokens, on the CPU platform: against transformers and against themselves."""
+"""Sliding-window attention models on the CPU platform, compared with transformers and with failure-free runs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[Resu
 
 
 @pytest.mark.slow
-def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path]) -> None:
+def test_greedy_output_matches_transformers(started: tuple[ResumeEngine, Path]) -> None:
     engine, model = started
     expected = reference(model)
     for _ in range(3):  # with slots that were used and given back
@@ -45,13 +45,13 @@ def test_greedy_output_is_that_of_transformers(started: tuple[ResumeEngine, Path
 
 
 @pytest.mark.slow
-def test_a_resumed_request_goes_on_exactly(started: tuple[ResumeEngine, Path]) -> None:
+def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path]) -> None:
     check_goes_on(started[0])
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("family", ["mellum", pytest.param("gpt-oss", marks=pytest.mark.slow)])
-def test_moved_requests_find_their_kv_and_windows(models: Path, tmp_path: Path, family: str) -> None:
+def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_path: Path, family: str) -> None:
     with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16") as server:
         check_moved(server, 16, 1)
 
@@ -59,6 +59,6 @@ def test_moved_requests_find_their_kv_and_windows(models: Path, tmp_path: Path, 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("flags", [(), ("--page-size", "16"), ("--tp-size", "2", "--disable-overlap-schedule")])
-def test_the_next_rank_has_them_too(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
+def test_a_restarted_rank_reuses_kv_and_sliding_windows(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     with Server(models / "mellum-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         check_alone(server, 16 if "--page-size" in flags else 1, 3)

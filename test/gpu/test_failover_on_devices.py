@@ -1,4 +1,4 @@
-"""Two groups on one device: what `test/e2e/test_shadow.py` and `test_live_weights.py` do on CPUs, by the same code."""
+"""The checks of `test/e2e/test_shadow.py` and `test_live_weights.py`, with two groups on one GPU."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def test_little_is_recomputed_and_nothing_changes(server: Server) -> None:
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(600)
-def test_weights_come_from_a_live_group(server: Server) -> None:
+def test_weights_are_copied_from_a_live_group(server: Server) -> None:
     wait_linked(server)
-    test_live_weights.test_a_restarted_group_serves_what_only_live_processes_received(server)
+    test_live_weights.test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(server)
 
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(600)
-def test_weights_go_from_group_to_group(server: Server, other_weights: Path) -> None:
+def test_a_rolling_update_of_weights_reaches_every_group(server: Server, other_weights: Path) -> None:
     wait_linked(server)
     test_live_weights.roll(server, other_weights, "other")
     server.wait(lambda status: status["weights"]["state"] == "done", "the update", 90)

@@ -1,4 +1,4 @@
-"""KV that outlives its rank on a GPU (`--keep-kv on`): its memory, a group that is killed, and one that copies KV."""
+"""The persistent KV cache on a GPU (`--keep-kv on`): its memory, a killed group, and a peer that copies KV."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_memory_outlives_a_process_that_is_killed_while_it_writes() -> None:
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(900)
-def test_a_lone_group_goes_on_with_its_kv(models: Path, tmp_path: Path) -> None:
+def test_a_single_group_resumes_with_its_kv(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *KERNELS, *POOL, "--keep-kv", "on", groups=1) as server:
         check(server, 1, 3)
         assert "KV of" in server.log.read_text() and "tokens was there already" in server.log.read_text()
@@ -43,7 +43,7 @@ def test_another_group_copies_kv(models: Path, tmp_path: Path) -> None:
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(900)
-def test_the_next_epoch_is_made_ahead(models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_the_warm_standby_takes_over(models: Path, other_weights: Path, tmp_path: Path) -> None:
     flags = [*KERNELS, *POOL, "--keep-kv", "on", "--next-epoch", "on"]
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
         cases = [request(tokens(length, length), 200) for length in (40, 900)]

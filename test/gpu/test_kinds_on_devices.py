@@ -1,6 +1,6 @@
-"""Two groups on one device with drafts, images, windows, recurrent states or parts: answers outlive a death.
+"""Failover on one GPU with speculative decoding, images, sliding windows, recurrent states or DP attention.
 
-The cases and the kill are those of `test/e2e`. KV is not looked for here, because pools outlive ranks on CPUs only.
+The cases and the kill are those of `test/e2e`. KV reuse is not checked, because these pools persist only on CPUs.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def served(kind: str, models: Path, two_ranks: list[str]) -> tuple[Path, list[st
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(800)
 @pytest.mark.parametrize("kind", [*DRAFTS, *MODELS])
-def test_answers_outlive_a_kill(models: Path, tmp_path: Path, request: pytest.FixtureRequest, kind: str) -> None:
+def test_responses_survive_a_kill(models: Path, tmp_path: Path, request: pytest.FixtureRequest, kind: str) -> None:
     two_ranks = request.getfixturevalue("two_ranks") if kind == "attention-parts" else []
     model, flags = served(kind, models, two_ranks)
     cases = [*TEXTS, *IMAGES] if kind == "images" else TEXTS

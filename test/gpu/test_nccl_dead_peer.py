@@ -1,5 +1,4 @@
-"""`test/unit/reform/test_dead_peer.py` with NCCL, whose kernels wait for a dead rank for ever, one of them in a
-graph."""
+"""`test/unit/reform/test_dead_peer.py` with NCCL, whose kernels wait forever for a crashed rank, also in a graph."""
 
 from __future__ import annotations
 
@@ -8,7 +7,7 @@ import pytest
 
 @pytest.mark.gpu(1)
 @pytest.mark.usefixtures("two_ranks")
-def test_a_rank_on_a_device_outlives_its_peer() -> None:
+def test_a_gpu_rank_survives_the_crash_of_its_peer() -> None:
     from dead_peer import lose_peers
 
     lose_peers("nccl")

@@ -1,6 +1,6 @@
-"""Groups on GPUs form again around who lives.
+"""Worker groups on GPUs re-form around their surviving ranks.
 
-One group only, so that one or two devices will do: what it was at when it lost a rank goes on when it serves again.
+There is only one group, so one or two GPUs suffice: its in-flight requests resume when it serves again.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def used(pid: int) -> int:
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
-def test_the_other_rank_lives_on_over_nccl(models: Path, tmp_path: Path, two_ranks: list[str]) -> None:
+def test_the_other_rank_survives_over_nccl(models: Path, tmp_path: Path, two_ranks: list[str]) -> None:
     """Also while it waits for the dead one in a captured graph, which is where it mostly is under load."""
     with serving(models, tmp_path / "log", *two_ranks) as world:
         world.leave(0)  # both live, and one waits for the other
@@ -58,7 +58,7 @@ def test_the_other_rank_lives_on_over_nccl(models: Path, tmp_path: Path, two_ran
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
-def test_a_spare_takes_the_place_of_the_only_rank(models: Path, tmp_path: Path) -> None:
+def test_a_spare_replaces_the_only_rank(models: Path, tmp_path: Path) -> None:
     with serving(models, tmp_path / "log", "--spare-ranks", "1") as world:
         for _ in range(2):
             world.spare_takes_over(0)
@@ -66,9 +66,7 @@ def test_a_spare_takes_the_place_of_the_only_rank(models: Path, tmp_path: Path) 
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
-def test_a_rank_that_is_bound_again_captures_its_graphs_again_and_gives_its_memory_back(
-    models: Path, tmp_path: Path
-) -> None:
+def test_a_rebound_rank_recaptures_its_graphs_and_frees_its_memory(models: Path, tmp_path: Path) -> None:
     with serving(models, tmp_path / "log") as world:
         world.leave(0)
         (rank,) = world.server.group(0)["pids"]["ranks"]
@@ -85,7 +83,7 @@ def test_a_rank_that_is_bound_again_captures_its_graphs_again_and_gives_its_memo
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
-def test_weights_that_are_kept_do_not_make_the_pool_larger(models: Path, tmp_path: Path) -> None:
+def test_retained_weights_do_not_make_the_pool_larger(models: Path, tmp_path: Path) -> None:
     """They are on the device before the free memory is measured of which the pool gets its share."""
     sizes = {}
     share = ["--mem-fraction-static", "0.3"]

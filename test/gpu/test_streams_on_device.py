@@ -1,5 +1,7 @@
-"""What is put into the stream of the forward passes comes long after it was put there, and finds there what it was
-given: the memory that the scheduler has let go of meanwhile is used again at once, in the scheduler's own stream."""
+"""Work queued on the CUDA stream of the forward passes runs much later, and must still find its inputs intact.
+
+Meanwhile the scheduler's own stream immediately reuses any memory that the scheduler has released.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,7 @@ def world() -> World:
 
 
 @pytest.mark.gpu(1)
-def test_rows_are_those_of_the_slots_that_were_asked_for(world: World) -> None:
+def test_rows_are_read_from_the_requested_slots(world: World) -> None:
     wanted = list(range(1, TOKENS + 1))
     expected = world.held(wanted)
     with torch.cuda.stream(world.schedule):
@@ -82,7 +84,7 @@ def test_rows_are_those_of_the_slots_that_were_asked_for(world: World) -> None:
 
 
 @pytest.mark.gpu(1)
-def test_rows_are_written_to_the_slots_that_were_told(world: World) -> None:
+def test_rows_are_written_to_the_requested_slots(world: World) -> None:
     """And what the scheduler does next finds them written."""
     source, target = list(range(1, TOKENS + 1)), list(range(TOKENS + 1, 2 * TOKENS + 1))
     staged = world.rows.read(torch.tensor(source, device=world.device))
@@ -108,7 +110,7 @@ def test_rows_are_written_to_the_slots_that_were_told(world: World) -> None:
 
 @pytest.mark.gpu(1)
 @pytest.mark.parametrize("delayed", [False, True] if IS_0_5 else [False])
-def test_delivered_tokens_are_put_in_though_the_pass_takes_its_time(world: World, delayed: bool) -> None:
+def test_delivered_tokens_are_forced_despite_a_slow_forward_pass(world: World, delayed: bool) -> None:
     """``delayed``: as with a grammar, when it is sampled later."""
 
     def forward(batch: Any) -> Any:
@@ -144,7 +146,7 @@ def test_delivered_tokens_are_put_in_though_the_pass_takes_its_time(world: World
 
 
 @pytest.mark.gpu(2)
-def test_who_waits_for_a_copy_does_so_on_its_device() -> None:
+def test_waiting_for_a_copy_uses_the_device_of_the_copy() -> None:
     world = World(device=1)
     staged = world.rows.read(torch.tensor([1, 2], device=world.device))
     assert staged is not None

@@ -1,5 +1,4 @@
-"""Ranks map the weights of upstream's weight cache daemon: what `test/e2e/test_weight_cache.py` does on CPUs, by the
-same code."""
+"""The checks of `test/e2e/test_weight_cache.py` on GPUs: ranks map the weights of SGLang's weight cache daemon."""
 
 from __future__ import annotations
 
@@ -63,5 +62,5 @@ def test_weights_of_a_daemon_are_not_changed(mapped: World) -> None:
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
-def test_the_daemon_dies_and_comes_back(mapped: World, daemon: weight_cache.Daemon) -> None:
+def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weight_cache.Daemon) -> None:
     weight_cache.check_death_of_the_daemon(mapped, daemon)

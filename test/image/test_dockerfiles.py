@@ -1,4 +1,4 @@
-"""The files that images are made of, without making one: that they say what the rest of the repository says."""
+"""The Dockerfiles and the Compose file agree with the rest of the repository. No image is built."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ def common(dockerfile: Path) -> str:
     return found[1]
 
 
-def test_both_images_are_made_by_the_same_steps() -> None:
+def test_both_images_are_built_by_the_same_steps() -> None:
     assert common(CUDA) == common(CPU)
     assert "RUN /opt/sglang-kevlar/docker/install.sh /opt/sglang-kevlar\n" in common(CUDA)
 
 
-def test_images_have_the_upstream_that_is_supported() -> None:
+def test_images_contain_a_supported_sglang_release() -> None:
     pinned = pins.default_version()
     assert pinned in SUPPORTED
     assert f"ARG UPSTREAM={pinned}\nARG BASE=lmsysorg/sglang:v${{UPSTREAM}}\n" in CUDA.read_text()
     assert f"ARG UPSTREAM={pinned}\n" in CPU.read_text()
 
 
-def test_images_run_as_nobody_in_particular_and_end_by_draining() -> None:
+def test_images_run_as_any_user_and_drain_on_stop() -> None:
     text = common(CUDA)
     users = re.findall(r"^USER (.*)$", text, re.MULTILINE)
     assert users == ["1000:0"], "a number, by which Kubernetes sees that it is not root"
@@ -52,7 +52,7 @@ def test_images_run_as_nobody_in_particular_and_end_by_draining() -> None:
     assert said is not None and int(said[1]) > DRAIN_TIMEOUT + STOP_TIMEOUT
 
 
-def test_the_build_gets_no_more_than_it_needs() -> None:
+def test_the_build_context_has_only_what_is_needed() -> None:
     lines = (REPOSITORY / ".dockerignore").read_text().splitlines()
     assert "*" in lines, "everything is left out but what is named"
     kept = {line[1:] for line in lines if line.startswith("!")}
@@ -66,7 +66,7 @@ def tool(name: str) -> str:
 
 
 @pytest.mark.parametrize("script", ["install.sh", "build_cpu.sh"])
-def test_scripts_are_shell(script: str) -> None:
+def test_shell_scripts_pass_shellcheck(script: str) -> None:
     path = REPOSITORY / "docker" / script
     assert path.stat().st_mode & 0o111
     subprocess.run(["sh", "-n", str(path)], check=True, timeout=60)
@@ -74,7 +74,7 @@ def test_scripts_are_shell(script: str) -> None:
 
 
 @pytest.mark.parametrize("dockerfile", [CUDA, CPU], ids=lambda path: path.name)
-def test_hadolint_has_nothing_to_say(dockerfile: Path) -> None:
+def test_dockerfiles_pass_hadolint(dockerfile: Path) -> None:
     done = subprocess.run([tool("hadolint"), str(dockerfile)], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0 and not done.stdout, done.stdout
 
@@ -100,14 +100,14 @@ def known_flags(module: str) -> set[str]:
     return set(re.findall(r"(?<![\w-])--[a-z0-9-]+", done.stdout))
 
 
-def test_compose_file_is_one() -> None:
+def test_compose_file_is_valid() -> None:
     compose_spec = pytest.importorskip("compose_spec", reason="pip install compose-spec")
     # Merged here, because the schema does not know YAML's `<<`.
     compose_spec.PyCompose.from_yaml(yaml.safe_dump(yaml.safe_load(interpolated(COMPOSE)))).validate()
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_services_take_these_flags_and_have_time_to_end(name: str) -> None:
+def test_services_use_valid_flags_and_have_time_to_drain(name: str) -> None:
     service = SERVICES[name]
     python, m, module, *given = service["command"]
     assert (python, m) == ("python3", "-m")
@@ -116,7 +116,7 @@ def test_services_take_these_flags_and_have_time_to_end(name: str) -> None:
     assert service["shm_size"], "the default is 64 MiB"
 
 
-def test_groups_are_asked_for_by_their_own_names_and_have_gpus_of_their_own() -> None:
+def test_groups_have_their_own_addresses_and_gpus() -> None:
     groups = {name: service for name, service in SERVICES.items() if name.startswith("group-")}
     assert len(groups) == 2
     gpus = []
@@ -129,7 +129,7 @@ def test_groups_are_asked_for_by_their_own_names_and_have_gpus_of_their_own() ->
     assert "--listen=0.0.0.0:31000" in SERVICES["frontend"]["command"]
 
 
-def test_the_key_is_a_secret_of_those_who_join_and_nowhere_in_sight() -> None:
+def test_the_cluster_key_is_passed_only_as_a_secret() -> None:
     for name, service in SERVICES.items():
         assert ("secrets" in service) is (name != "server")
         assert "SGLANG_KEVLAR_CLUSTER_KEY" not in str(service)

@@ -94,7 +94,7 @@ def container(readable: Path, user: str | None) -> Iterator[Container]:
 @pytest.mark.parametrize(
     ("user", "start"), [(None, SERVE), ("4711:4711", LAUNCH_SERVER)], ids=["user of the image", "another user"]
 )
-def test_it_serves_survives_a_kill_and_drains(container: Container, start: list[str], tmp_path: Path) -> None:
+def test_the_image_serves_survives_a_kill_and_drains(container: Container, start: list[str], tmp_path: Path) -> None:
     server = Served(container, tmp_path / "log", start, "--worker-groups", "2", SGLANG_KEVLAR_REPLACE="1")
 
     def whole(answer: httpx.Response) -> bool:
@@ -142,13 +142,13 @@ def plain(readable: Path) -> Iterator[Container]:
         container.remove()
 
 
-def test_upstreams_command_is_upstreams_server(plain: Container, tmp_path: Path) -> None:
+def test_sglangs_command_starts_sglangs_own_server(plain: Container, tmp_path: Path) -> None:
     server = Served(plain, tmp_path / "log", LAUNCH_SERVER)
     server.wait("/health_generate", lambda answer: answer.status_code == 200)
     assert httpx.get(server.url + "/kevlar/status", timeout=10).status_code == 404
 
 
-def test_what_is_in_it(plain: Container) -> None:
+def test_the_image_has_the_expected_contents(plain: Container) -> None:
     labels = image_container.configuration()["Labels"]
     version = plain.run("python3", "-m", "sglang_kevlar.launch_server", "--version").stdout
     assert version == f"sglang-kevlar {sglang_kevlar.__version__} (sglang {PINNED})\n"
@@ -164,7 +164,7 @@ def test_what_is_in_it(plain: Container) -> None:
     assert applied.stdout == "nothing to change\n", applied
 
 
-def test_a_build_that_does_not_fit_is_no_image(plain: Container) -> None:
+def test_the_build_fails_on_an_incompatible_sglang(plain: Container) -> None:
     """The step that makes images, once more, over a file of upstream's that is not what its patch was made for."""
     files = subprocess.check_output(
         ["buildah", "mount", plain.name], text=True, env=image_container.ENVIRONMENT

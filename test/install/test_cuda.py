@@ -1,6 +1,6 @@
-"""An installation for a GPU on a machine without CUDA's toolkit: what pip brings compiles SGLang's kernels.
+"""A GPU installation on a machine without the CUDA toolkit: the pip packages suffice to compile SGLang's kernels.
 
-The machine needs no GPU. Where it has a toolkit, the test hides that from the commands, as root.
+The machine needs no GPU. If it has a toolkit, the test hides the toolkit from the commands, which needs root.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class WithoutToolkit(Environment):
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.skipif(bool(toolkits()) and os.geteuid() != 0, reason="only root can hide this machine's CUDA toolkit")
-def test_kernels_are_compiled_by_what_pip_brings(wheel: Path, models: Path, tmp_path: Path) -> None:
+def test_kernels_compile_with_pip_packages_alone(wheel: Path, models: Path, tmp_path: Path) -> None:
     """16 GB of disk, of which 4 are downloads that pip has not in its cache."""
     environment = WithoutToolkit(tmp_path / "venv", tmp_path / "kernels")
     try:

@@ -1,4 +1,4 @@
-"""The supported SGLang that the tests do not run with: a real server over it loses groups under load."""
+"""A real server on the other supported SGLang release survives group crashes under load."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from sglang_kevlar.upstream.releases import tested_version
 PROGRAMS = Path(__file__).with_name("programs")
 INSTALLED = tested_version()
 VERSION = PROGRAMS / "print_tested_version.py"
-TEST = "test/e2e/test_failover.py::test_at_every_point_of_a_request[0.3]"
+TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[0.3]"
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("version", [version for version in pins.versions() if version != INSTALLED])
-def test_answers_outlive_kills(version: str, wheel: Path, models: Path, tmp_path: Path) -> None:
+def test_responses_survive_kills(version: str, wheel: Path, models: Path, tmp_path: Path) -> None:
     environment = Environment(tmp_path / "venv", "--without-pip")
     there, other = pins.cpu_pins(INSTALLED), pins.cpu_pins(version)
     install_wheel(environment, wheel)

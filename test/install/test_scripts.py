@@ -1,4 +1,4 @@
-"""`./scripts/serve` on machines with a GPU, which is made up, up to where packages are loaded."""
+"""`./scripts/serve` on a machine with a mock GPU, up to the point where packages are downloaded."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedPr
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
-def test_a_gpu_whose_driver_is_too_old_does_not_become_a_cpu_without_a_word(tmp_path: Path) -> None:
+def test_an_outdated_gpu_driver_causes_no_silent_fallback_to_cpu(tmp_path: Path) -> None:
     put_gpu(tmp_path, cuda=12040)
     done = serve(tmp_path)
     assert done.returncode == 78 and "runs CUDA up to 12.4, and CUDA 13.2 is needed" in done.stderr, done.stderr

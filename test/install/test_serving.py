@@ -1,4 +1,4 @@
-"""Servers as users start them: by the command, from the wheel, and by a program of theirs."""
+"""Servers started as users start them: by the command, from the wheel, and from a Python program."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_command_serves_the_built_in_model_without_a_network(installed: Envi
 
 
 @pytest.mark.slow
-def test_a_program_serves(models: Path, tmp_path: Path) -> None:
+def test_a_python_program_starts_a_server(models: Path, tmp_path: Path) -> None:
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
     assert answer_of_process(
         lambda port, output: warm.start_python(
@@ -59,7 +59,7 @@ def test_a_program_serves(models: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("source", ["wheel", "git"])
-def test_all_installed_anew(source: str, wheel: Path, models: Path, tmp_path: Path) -> None:
+def test_a_fresh_installation_serves(source: str, wheel: Path, models: Path, tmp_path: Path) -> None:
     """The commands of docs/install.md, with downloads of what pip has not in its cache."""
     environment = Environment(tmp_path / "venv")
     wanted = str(wheel) if source == "wheel" else f"git+file://{REPOSITORY}"

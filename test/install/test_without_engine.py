@@ -1,4 +1,4 @@
-"""The wheel with its declared dependencies and without SGLang: what works, and what it says."""
+"""The wheel with its declared dependencies but without SGLang: which commands work, and the errors of the others."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def bare(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environment:
         "python -m sglang_kevlar.launch_worker_group --join 127.0.0.1:31000",
     ],
 )
-def test_what_needs_sglang_says_in_one_line_how_to_install_it(bare: Environment, command: str) -> None:
+def test_commands_that_need_sglang_print_one_line_on_how_to_install_it(bare: Environment, command: str) -> None:
     done = bare.run(*command.split())
     assert done.returncode == 78 and done.stdout == ""
     (line,) = done.stderr.splitlines()
@@ -44,7 +44,7 @@ def test_what_needs_sglang_says_in_one_line_how_to_install_it(bare: Environment,
 
 
 @pytest.mark.parametrize("program", ["call_launch_server.py", "call_launch_router.py", "import_engine.py"])
-def test_a_program_gets_that_line_as_an_error(bare: Environment, program: str) -> None:
+def test_the_python_api_raises_the_same_message(bare: Environment, program: str) -> None:
     last = bare.run("python", str(PROGRAMS / program)).stderr.splitlines()[-1]
     assert last.startswith("ImportError: SGLang is not installed") and last.endswith(INSTALL)
 
@@ -65,7 +65,7 @@ def test_a_program_gets_that_line_as_an_error(bare: Environment, program: str) -
         ("python -m sglang_kevlar.chaos --help", "SCENARIO"),
     ],
 )
-def test_the_rest_works_without(bare: Environment, command: str, shown: str) -> None:
+def test_other_commands_work_without_sglang(bare: Environment, command: str, shown: str) -> None:
     done = bare.run(*command.split())
     assert done.returncode == 0, done.stderr
     assert shown in done.stdout
@@ -77,6 +77,6 @@ def test_the_wheel_has_the_version_of_the_source_and_type_markers(wheel: Path) -
         assert {"sglang_kevlar/py.typed", "sglang_cpu/py.typed"} <= set(archive.namelist())
 
 
-def test_an_environment_without_pip_is_told_of_it(bare: Environment) -> None:
+def test_a_missing_pip_is_reported(bare: Environment) -> None:
     done = bare.run("sglang-kevlar", "install-engine", "--device", "cpu")
     assert done.returncode == 1 and "has no pip" in done.stderr and "ensurepip" in done.stderr

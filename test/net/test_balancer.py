@@ -1,4 +1,4 @@
-"""The balancers of docker/balancers, in front of servers that die, freeze, or have no group."""
+"""The load balancers of docker/balancers, in front of servers that crash, freeze, or have no group."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def both_answer(balancer: Balancer) -> bool:
 
 
 @each_kind
-def test_new_requests_go_to_the_server_that_lives(servers: Servers, kind: str) -> None:
+def test_new_requests_go_to_the_live_server(servers: Servers, kind: str) -> None:
     with Balancer(servers.addresses, kind=kind) as balancer:
         assert both_answer(balancer)
         servers.kill("a")
@@ -106,7 +106,7 @@ def test_new_requests_go_to_the_server_that_lives(servers: Servers, kind: str) -
 
 
 @each_kind
-def test_a_stream_comes_as_it_is_made_is_cut_with_its_server_and_not_repeated(servers: Servers, kind: str) -> None:
+def test_a_stream_is_unbuffered_and_is_not_retried_when_its_server_crashes(servers: Servers, kind: str) -> None:
     with Balancer(servers.addresses, kind=kind) as balancer:
         with httpx.stream("POST", f"{balancer.url}/stream", content=b"go", timeout=20) as stream:
             lines = stream.iter_lines()
@@ -121,7 +121,7 @@ def test_a_stream_comes_as_it_is_made_is_cut_with_its_server_and_not_repeated(se
         assert httpx.get(f"http://127.0.0.1:{servers.addresses[other][1]}/streams", timeout=20).text == "0"
 
 
-def test_a_server_without_a_group_gets_nothing_new_and_keeps_what_it_has(servers: Servers) -> None:
+def test_a_server_without_a_group_gets_no_new_requests_and_keeps_its_streams(servers: Servers) -> None:
     with Balancer(servers.addresses) as balancer:
         with httpx.stream("POST", f"{balancer.url}/stream", timeout=20) as stream:
             lines = stream.iter_lines()
@@ -182,14 +182,14 @@ def test_no_request_meets_a_connection_that_was_idle_for_too_long(servers: Serve
 
 
 @each_kind
-def test_a_client_that_leaves_is_missed_before_the_first_byte_of_its_answer(servers: Servers, kind: str) -> None:
+def test_a_disconnect_before_the_first_response_byte_reaches_the_server(servers: Servers, kind: str) -> None:
     with Balancer(servers.addresses, kind=kind) as balancer:
         with pytest.raises(httpx.ReadTimeout):
             httpx.post(f"{balancer.url}/leave", timeout=0.5)
         eventually(lambda: sum(servers.count("/left")) == 1)
 
 
-def test_a_frozen_server_is_found_by_its_checks_and_its_streams_are_cut_if_wanted(servers: Servers) -> None:
+def test_a_frozen_server_fails_health_checks_and_its_streams_are_optionally_cut(servers: Servers) -> None:
     with Balancer(servers.addresses, cut_when_down=True) as balancer:
         with httpx.stream("POST", f"{balancer.url}/stream", timeout=20) as stream:
             lines = stream.iter_lines()
@@ -202,7 +202,7 @@ def test_a_frozen_server_is_found_by_its_checks_and_its_streams_are_cut_if_wante
 
 
 @pytest.mark.skipif(bool(reason := hosts_module.unavailable()), reason=str(reason))
-def test_on_a_host_of_its_own_in_front_of_two_others(servers: Servers) -> None:
+def test_a_balancer_on_its_own_host_fronts_two_other_hosts(servers: Servers) -> None:
     with Hosts("a", "b", "front") as hosts:
         for name in "ab":
             servers.kill(name)
@@ -217,7 +217,7 @@ def test_on_a_host_of_its_own_in_front_of_two_others(servers: Servers) -> None:
                 assert who(balancer) == {"b"}
 
 
-def test_a_balancer_that_cannot_start_says_why(servers: Servers) -> None:
+def test_a_balancer_that_cannot_start_reports_why(servers: Servers) -> None:
     with pytest.raises(RuntimeError, match="70000"):
         Balancer({"a": ("127.0.0.1", 70000)}).__enter__()
     assert socket.create_connection(servers.addresses["a"], timeout=20).close() is None

@@ -1,4 +1,4 @@
-"""A real server behind the balancers of docker/balancers, while it has no group, and when its frontend dies."""
+"""A real server behind the load balancers of docker/balancers, while it has no group and when its frontend crashes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_request_waits_for_the_only_group(server: Server) -> None:
         ),
     ],
 )
-def test_the_stream_of_a_killed_frontend_does_not_end_like_a_whole_answer(server: Server, kind: str) -> None:
+def test_the_stream_of_a_killed_frontend_does_not_look_complete(server: Server, kind: str) -> None:
     server.wait_ready()
     with Balancer({"a": ("127.0.0.1", server.port)}, kind=kind) as balancer:
         body = generate(1500, stream=True)

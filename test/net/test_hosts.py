@@ -1,4 +1,4 @@
-"""Each fault does what it says, to real sockets of real processes; and nothing of the hosts is left."""
+"""Each injected network fault affects real sockets as described, and the simulated hosts are cleaned up."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def wired() -> Iterator[Hosts]:
     assert not namespaces()
 
 
-def test_hosts_are_apart_and_reach_each_other(pair: Hosts) -> None:
+def test_hosts_are_separate_and_reach_each_other(pair: Hosts) -> None:
     address = start(pair["a"])
     with connect(pair["b"], address) as connection:
         exchange(connection, os.urandom(1_000_000))
@@ -122,7 +122,7 @@ def test_hosts_are_apart_and_reach_each_other(pair: Hosts) -> None:
     assert len(pair["a"].pids()) == 1 and not pair["b"].pids()
 
 
-def test_a_pulled_cable_is_silence_and_the_connection_outlives_it(pair: Hosts) -> None:
+def test_a_link_that_is_down_is_silent_and_the_connection_survives(pair: Hosts) -> None:
     address = start(pair["a"])
     with connect(pair["b"], address) as connection:
         exchange(connection)
@@ -136,7 +136,7 @@ def test_a_pulled_cable_is_silence_and_the_connection_outlives_it(pair: Hosts) -
             exchange(connection)
 
 
-def test_the_end_of_a_process_is_seen_at_once_but_not_behind_a_pulled_cable(pair: Hosts) -> None:
+def test_a_process_exit_is_seen_at_once_unless_the_link_is_down(pair: Hosts) -> None:
     first, second = start(pair["a"]), start(pair["a"])
     with connect(pair["b"], first) as seen, connect(pair["b"], second) as unseen:
         exchange(seen)
@@ -187,7 +187,7 @@ def test_loss_and_delay(wired: Hosts) -> None:
     assert time.monotonic() - began >= 0.2
 
 
-def test_what_cannot_be_is_refused(pair: Hosts) -> None:
+def test_unknown_and_duplicate_host_names_are_refused(pair: Hosts) -> None:
     with pytest.raises(KeyError, match="nobody"):
         pair.fault(NONE, source="nobody")
     with pytest.raises(ValueError, match="differ"):
@@ -228,7 +228,7 @@ def left_of(prefix: str) -> list[str]:
 
 
 @pytest.mark.parametrize("then", ["fail", "sleep"], ids=["failure", "ctrl-c"])
-def test_nothing_is_left_of_a_test_that_fails_or_is_interrupted(then: str) -> None:
+def test_a_failed_or_interrupted_test_leaks_nothing(then: str) -> None:
     process, prefix, wire = other_test(then)
     if then == "sleep":
         process.send_signal(signal.SIGINT)

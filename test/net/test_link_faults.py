@@ -1,4 +1,4 @@
-"""Which frames are hit, and when they arrive: no network, no clock."""
+"""Which frames a link fault drops, and when the others arrive. No network and no clock are used."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def arrivals(faults: Faults, frames: int = 1000, seed: str = "1") -> list[float 
     return [path.enter(number * 0.001) for number in range(frames)]
 
 
-def test_the_share_that_is_dropped_and_which_ones_come_from_the_seed() -> None:
+def test_drops_follow_the_rate_and_the_seed() -> None:
     lost = [due is None for due in arrivals(Faults(drop=0.3))]
     assert 250 < sum(lost) < 350
     assert lost == [due is None for due in arrivals(Faults(drop=0.3, delay=1, jitter=0.5))]
@@ -28,7 +28,7 @@ def test_jitter_delays_and_keeps_the_order() -> None:
     assert min(delays) >= 0.05 - 1e-9 and 0.065 < max(delays) <= 0.07 + 1e-9
 
 
-def test_a_blocked_path_loses_what_was_on_its_way() -> None:
+def test_a_blocked_path_drops_frames_in_flight() -> None:
     path = Path("1")
     path.faults = Faults(delay=1)
     assert path.enter(0.0) == 1.0
@@ -36,7 +36,7 @@ def test_a_blocked_path_loses_what_was_on_its_way() -> None:
     assert path.enter(0.6) is None and not path.leave()
 
 
-def test_what_comes_after_healing_does_not_overtake_what_is_on_its_way() -> None:
+def test_frames_sent_after_healing_do_not_overtake_frames_in_flight() -> None:
     path = Path("1")
     path.faults = Faults(delay=1)
     assert path.enter(0.0) == 1.0
@@ -47,6 +47,6 @@ def test_what_comes_after_healing_does_not_overtake_what_is_on_its_way() -> None
 
 
 @pytest.mark.parametrize("wrong", [{"drop": 1.1}, {"delay": -1}, {"jitter": float("inf")}])
-def test_faults_that_are_none_are_refused(wrong: dict[str, float]) -> None:
+def test_invalid_faults_are_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Faults(**wrong)

@@ -1,4 +1,4 @@
-"""What Kubernetes' own API server says of the manifests. It runs alone, without nodes."""
+"""The manifests are validated by a real Kubernetes API server, which runs without nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MISSING = [name for name in ("etcd", "kube-apiserver", "kubectl") if not (TOOLS 
 
 
 @pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: tools/cluster/install.sh api")
-def test_it_takes_the_manifests_and_finds_mistakes(tmp_path: Path) -> None:
+def test_api_server_accepts_the_manifests_and_rejects_mistakes(tmp_path: Path) -> None:
     for example in ("kustomize", "spot"):
         built = [TOOLS / "kubectl", "kustomize", ROOT / "docker" / example]
         done = subprocess.run(built, check=True, capture_output=True, timeout=60)

@@ -1,4 +1,4 @@
-"""The manifests, without a cluster: that they fit each other and our command line."""
+"""The Kubernetes manifests agree with each other and with our command line. No cluster is needed."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def all_frontends(port: str) -> str:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
-def test_flags_are_those_that_the_command_takes(workload: Manifest) -> None:
+def test_manifests_use_only_valid_flags(workload: Manifest) -> None:
     python, m, module = container(workload)["command"]
     assert (python, m) == ("python", "-m")
     assert importlib.util.find_spec(module) is not None, f"the manifest runs {module}, which does not exist"
@@ -69,7 +69,7 @@ def test_flags_are_those_that_the_command_takes(workload: Manifest) -> None:
     assert flags(workload).keys() <= known
 
 
-def test_groups_join_every_frontend_and_ask_every_frontend() -> None:
+def test_groups_join_and_query_every_frontend() -> None:
     assert flags(GROUPS)["join"] == all_frontends("cluster")
     probe = container(GROUPS)["readinessProbe"]["exec"]["command"]
     assert re.findall(r"http://([^,\s]+)", probe[-1]) == [all_frontends("http")]
@@ -78,12 +78,12 @@ def test_groups_join_every_frontend_and_ask_every_frontend() -> None:
     assert module is not None and importlib.util.find_spec(module[1]) is not None
 
 
-def test_each_frontend_knows_all_of_them() -> None:
+def test_each_frontend_knows_all_its_peers() -> None:
     assert flags(FRONTENDS)["peers"] == all_frontends("cluster")
     assert flags(FRONTENDS)["frontend-name"] == "$(POD_NAME)"
 
 
-def test_frontends_listen_where_their_ports_say() -> None:
+def test_frontends_listen_on_their_declared_ports() -> None:
     ports = {port["name"]: port["containerPort"] for port in container(FRONTENDS)["ports"]}
     assert flags(FRONTENDS)["port"] == str(ports["http"])
     assert flags(FRONTENDS)["listen"] == f"0.0.0.0:{ports['cluster']}"
@@ -91,14 +91,14 @@ def test_frontends_listen_where_their_ports_say() -> None:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
-def test_variables_that_arguments_name_are_defined(workload: Manifest) -> None:
+def test_variables_used_in_arguments_are_defined(workload: Manifest) -> None:
     defined = {variable["name"] for variable in container(workload)["env"]}
     assert set(re.findall(r"\$\((\w+)\)", " ".join(container(workload)["args"]))) <= defined
     assert keys.ENVIRONMENT in defined, "addresses beyond this host need the key"
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
-def test_there_is_time_to_end(workload: Manifest) -> None:
+def test_the_grace_period_allows_a_drain(workload: Manifest) -> None:
     grace = workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
     before = container(workload).get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["sleep", "0"])
     drain = float(flags(workload).get("drain-timeout", DRAIN_TIMEOUT if workload is FRONTENDS else 0))
@@ -107,7 +107,7 @@ def test_there_is_time_to_end(workload: Manifest) -> None:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
-def test_pods_are_the_user_of_the_image_and_may_do_nothing_else(workload: Manifest) -> None:
+def test_pods_run_unprivileged_as_the_image_user(workload: Manifest) -> None:
     dockerfile = (DIRECTORY.parent / "Dockerfile").read_text()
     (user,) = re.findall(r"^USER (\d+):0$", dockerfile, re.MULTILINE)
     pod = workload["spec"]["template"]["spec"]["securityContext"]
@@ -116,7 +116,7 @@ def test_pods_are_the_user_of_the_image_and_may_do_nothing_else(workload: Manife
     assert own["allowPrivilegeEscalation"] is False and own["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_nothing_kills_a_frontend_for_want_of_groups() -> None:
+def test_no_probe_kills_a_frontend_that_has_no_groups() -> None:
     assert "livenessProbe" not in container(FRONTENDS)
     headless = next(m for m in MANIFESTS if m["metadata"]["name"] == FRONTENDS["spec"]["serviceName"])
     assert headless["spec"]["clusterIP"] == "None" and headless["spec"]["publishNotReadyAddresses"]
@@ -141,7 +141,7 @@ def test_a_node_can_be_drained_of_pods_that_are_not_ready() -> None:
 
 
 @pytest.mark.parametrize("manifest", MANIFESTS, ids=identity)
-def test_selectors_select_what_they_mean(manifest: Manifest) -> None:
+def test_selectors_match_the_intended_pods(manifest: Manifest) -> None:
     spec = manifest["spec"]
     if manifest["kind"] == "Service":
         (workload,) = selected(spec["selector"])
@@ -153,7 +153,7 @@ def test_selectors_select_what_they_mean(manifest: Manifest) -> None:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
-def test_volumes_and_probes_are_there(workload: Manifest) -> None:
+def test_volumes_and_probes_are_defined(workload: Manifest) -> None:
     pod = workload["spec"]["template"]["spec"]
     mounts = {mount["name"]: mount["mountPath"] for mount in container(workload)["volumeMounts"]}
     assert {volume["name"] for volume in pod["volumes"]} == set(mounts)
@@ -164,7 +164,7 @@ def test_volumes_and_probes_are_there(workload: Manifest) -> None:
 # ---- others
 
 
-def test_the_nodes_of_one_model_are_started_by_flags_that_the_command_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_multi_node_manifest_uses_only_valid_flags(monkeypatch: pytest.MonkeyPatch) -> None:
     manifests = yaml.safe_load_all((DIRECTORY / "several-nodes/leader-worker-set.yaml").read_text())
     nodes = next(manifest for manifest in manifests if manifest["kind"] == "LeaderWorkerSet")
     template = nodes["spec"]["leaderWorkerTemplate"]
@@ -182,7 +182,7 @@ def test_the_nodes_of_one_model_are_started_by_flags_that_the_command_takes(monk
     assert grace > DRAIN_TIMEOUT + STOP_TIMEOUT
 
 
-def test_the_router_takes_its_flags_and_may_watch_pods(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_router_uses_valid_flags_and_may_watch_pods(capsys: pytest.CaptureFixture[str]) -> None:
     found = {m["kind"]: m for m in yaml.safe_load_all((DIRECTORY / "router/router.yaml").read_text())}
     assert launch_router.run(["--check", *container(found["Deployment"])["args"]]) == 0
     assert "--selector" in capsys.readouterr().out.partition("different:")[0]

@@ -1,4 +1,4 @@
-"""The example for Ray on a Ray cluster of two nodes on this machine; its children only write down what they see."""
+"""The Ray example on a two-node Ray cluster on this machine. Its children are mocks that record what they see."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def start(cluster: str, children: Children, status: int = 0) -> subprocess.Popen
     )
 
 
-def test_a_group_on_each_node_started_again_and_ended_with_its_actor(cluster: str, children: Children) -> None:
+def test_each_node_runs_a_group_that_restarts_and_exits_with_its_actor(cluster: str, children: Children) -> None:
     driver = start(cluster, children)
     try:
         both = children.wait(lambda alive: len(alive) == 2, "two groups")
@@ -123,7 +123,7 @@ def test_a_group_on_each_node_started_again_and_ended_with_its_actor(cluster: st
         driver.communicate()
 
 
-def test_a_killed_driver_takes_nobody_with_it_and_the_next_goes_on(cluster: str, children: Children) -> None:
+def test_groups_survive_a_killed_driver_and_a_new_driver_takes_over(cluster: str, children: Children) -> None:
     first = start(cluster, children)
     try:
         both = children.wait(lambda alive: len(alive) == 2, "two groups")
@@ -145,7 +145,7 @@ def test_a_killed_driver_takes_nobody_with_it_and_the_next_goes_on(cluster: str,
         second.communicate()
 
 
-def test_a_group_that_is_refused_ends_it(cluster: str, children: Children) -> None:
+def test_a_refused_group_stops_the_driver(cluster: str, children: Children) -> None:
     driver = start(cluster, children, status=78)
     try:
         assert driver.wait(PATIENCE) == 78

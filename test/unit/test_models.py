@@ -1,4 +1,4 @@
-"""The models of tests and demo: same bytes for the same seed, and fit for what the tests ask of them."""
+"""The test models and the demo model are reproducible from their seed, and have the properties that tests rely on."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_same_seed_gives_same_bytes_and_another_seed_does_not(models: Path, tmp_
     assert digests(tmp_path / "other/llama-f32")[weights] != digests(models / "llama-f32")[weights]
 
 
-def test_a_model_is_made_again_only_when_its_parameters_change(tmp_path: Path) -> None:
+def test_a_model_is_regenerated_only_when_its_parameters_change(tmp_path: Path) -> None:
     weights = tmp_path / "llama-f32/model.safetensors"
     make(tmp_path, "--kind", "llama")
     first = weights.stat()
@@ -111,7 +111,7 @@ def test_lora_adapter_fits_the_llama(models: Path) -> None:
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_tokenizer_gives_text_back(tokenizer: Any, text: str) -> None:
+def test_tokenizer_round_trips_text(tokenizer: Any, text: str) -> None:
     ids = tokenizer.encode(text)
     assert tokenizer.decode(ids) == text
     assert max(ids) < len(tokenizer) == 2048
@@ -144,7 +144,7 @@ def test_template_renders_roles_and_thinking_switch(tokenizer: Any) -> None:
 
 
 @pytest.mark.parametrize("arguments", [{"path": "a", "mode": 3}, '{"path": "a", "mode": 3}'])
-def test_rendered_tool_call_is_what_upstreams_parser_reads(tokenizer: Any, arguments: Any) -> None:
+def test_rendered_tool_call_is_parsed_by_sglang(tokenizer: Any, arguments: Any) -> None:
     from sglang.srt.entrypoints.openai.protocol import Tool
     from sglang.srt.function_call.qwen25_detector import Qwen25Detector
 

@@ -1,4 +1,4 @@
-"""A pack for a machine that takes only so much at a time."""
+"""The offline bundle for a GPU machine, split into pieces for a machine with an upload size limit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def pack_script() -> Any:
     return module
 
 
-def test_what_sglang_compares_at_its_start_has_the_version_for_it() -> None:
+def test_packages_that_sglang_checks_at_startup_have_the_required_versions() -> None:
     module = pack_script()
     assert {"flashinfer-python==0.7.2", "sglang==0.5.23"} <= set(module.pins("0.4.10", [], "0.5.23"))
     assert {"flashinfer-python==0.7.7", "sglang==1.0.1"} <= set(newest := module.pins("0.4.12", [], "1.0.1"))
@@ -30,7 +30,7 @@ def test_what_sglang_compares_at_its_start_has_the_version_for_it() -> None:
     assert {"flashinfer-python==0.6.18", "sglang==0.5.21"} <= set(module.pins("0.4.7", [], "0.5.21"))
 
 
-def test_pieces_come_one_by_one_and_are_unpacked_when_all_are_there(tmp_path: Path) -> None:
+def test_pieces_are_unpacked_once_all_have_arrived(tmp_path: Path) -> None:
     module = pack_script()
     packed, there, unpacked = (tmp_path / name for name in ("packed", "there", "unpacked"))
     data = os.urandom(2500)

@@ -1,4 +1,4 @@
-"""The recorded session in the README: what is cut takes no time, and the picture shows what the terminal showed."""
+"""The README's recorded session: cut sections take no time, and the SVG shows what the terminal showed."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_colours_are_kept() -> None:
     assert [prompt.get("fill") for prompt in prompts] == ["#7ee787"]
 
 
-def test_what_is_cut_takes_no_time(tmp_path: Path) -> None:
+def test_cut_sections_take_no_time(tmp_path: Path) -> None:
     go = tmp_path / "go"
     wait = f"until [ -e {go} ]; do sleep 0.02; done; rm {go}"
     waits = f"echo before; {wait}; echo within; {wait}; echo behind; exec sleep 60"
@@ -115,7 +115,7 @@ def _wait_for(recording: Recording, text: str) -> None:
     eventually(lambda: any(text in data for _, _, data in list(recording.events)), 20, lambda: recording.events)
 
 
-def test_the_picture_of_the_readme_needs_nothing_else() -> None:
+def test_the_readme_svg_is_self_contained() -> None:
     """Pages show it as an image: without scripts, and without whatever it would load."""
     text = (ROOT / "docs/img/kill.svg").read_text()
     assert len(text) < 400_000

@@ -56,7 +56,7 @@ def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
     checked = make_wheel(tmp_path, "91.0", sources)
     reports = tmp_path / "reports"
     done = run("watch_upstream.py", "--base", BASE, "--reports", str(reports), index=tmp_path)
-    assert (done.returncode, done.stdout) == (0, "SGLang 91.0: everything holds\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "SGLang 91.0: no changes found\n"), done.stderr
     assert [file.name for file in reports.iterdir()] == ["91.0.md"]
 
     checked.unlink()  # to read a release takes seconds
@@ -64,7 +64,7 @@ def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
     make_wheel(tmp_path, "91.2rc1", [])  # not a release
     done = run("watch_upstream.py", "--base", BASE, "--reports", str(reports), index=tmp_path)
     assert done.returncode == 1, done.stderr
-    assert f"SGLang 91.1: something moved against {BASE}" in done.stdout
+    assert f"SGLang 91.1: changes found against {BASE}" in done.stdout
     report = (reports / "91.1.md").read_text()
     assert re.search(
         r"^\* `sglang\.srt\.managers\.communicator:FanOutCommunicator\S+`: module does not exist$", report, re.M
@@ -72,26 +72,26 @@ def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
     assert sorted(file.name for file in reports.iterdir()) == ["91.0.md", "91.1.md"]
 
 
-def test_a_release_that_cannot_be_read_is_not_one_that_holds(tmp_path):
+def test_an_unreadable_release_is_an_error(tmp_path):
     make_wheel(tmp_path, "91.0", [("sglang/srt/managers/communicator.py", b"def (")])
     done = run("watch_upstream.py", "--reports", str(tmp_path / "reports"), index=tmp_path)
     assert done.returncode == 2
     assert "SGLang 91.0 could not be read" in done.stderr
 
 
-def test_an_index_that_has_nothing_is_an_error(tmp_path):
+def test_an_empty_index_is_an_error(tmp_path):
     done = run("watch_upstream.py", "--reports", str(tmp_path / "reports"), index=tmp_path)
     assert done.returncode == 2
     assert "pip could not list the releases of sglang" in done.stderr
 
 
-def test_nothing_newer_is_said(tmp_path):
+def test_no_newer_release_is_reported_as_success(tmp_path):
     make_wheel(tmp_path, BASE, [])
     done = run("watch_upstream.py", "--base", BASE, "--reports", str(tmp_path / "reports"), index=tmp_path)
     assert (done.returncode, done.stdout) == (0, f"no release of SGLang is newer than {BASE}\n")
 
 
-def test_the_check_writes_what_it_says(tmp_path):
+def test_the_markdown_report_matches_the_printed_one(tmp_path):
     wheel = make_wheel(tmp_path, "91.0", [])
     report = tmp_path / "report.md"
     done = run("check_upstream.py", "--wheel", str(wheel), "--markdown", str(report), index=tmp_path)

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Make tiny random-weight models for tests: same seed, same bytes, on every machine.
 
-    tools/tiny_models/make_models.py OUT_DIR [--kind llama moe mla mla-moe lora] [--dtype float32] [--seed 0] [--layers
-    2]
+    tools/tiny_models/make_models.py OUT_DIR [--kind llama moe ...] [--dtype float32] [--seed 0] [--layers 2]
 
 writes `OUT_DIR/llama-f32`, `OUT_DIR/moe-f32`, `OUT_DIR/mla-f32`, `OUT_DIR/mla-moe-f32` and `OUT_DIR/lora` (a PEFT
 adapter for the llama). A model that is already there with the same parameters is left alone. For embeddings, serve the
