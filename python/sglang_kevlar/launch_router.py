@@ -76,11 +76,12 @@ def run(argv: Sequence[str]) -> int:
         return 0
     if "--version" not in given:
         engine_required.exit_without_engine()
+    from sglang_kevlar.features import launcher
     from sglang_kevlar.runtime.launcher import main
 
     for line in surprises(translation):
         main.log(line)
-    return main.run(flags)
+    return launcher.run(flags)
 
 
 if __name__ == "__main__":

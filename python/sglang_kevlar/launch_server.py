@@ -57,13 +57,13 @@ def run(argv: Sequence[str]) -> int:
     if "--version" not in argv:
         engine_required.exit_without_engine()
     from sglang_kevlar.config import cli, given_flags
-    from sglang_kevlar.runtime.launcher import main
+    from sglang_kevlar.features import launcher
 
     others = given_flags.given(argv) & {"--listen", "--worker-urls", "--help", "-h", "--stock"}
     if given_flags.value(argv, "--worker-groups") == "0" and not others:
         somebody = "somebody has to serve (sglang_kevlar.launch_router waits for servers)"
         cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {somebody}")
-    return main.run(argv)
+    return launcher.run(argv)
 
 
 if __name__ == "__main__":

@@ -80,6 +80,8 @@ _SUPERVISION = (
     "sglang_kevlar.cluster.multinode.main",
     "sglang_kevlar.cluster.multinode.follower",
     "sglang_kevlar.cluster.multinode.head",
+    "sglang_kevlar.cluster.multinode.launch",
+    "sglang_kevlar.kv.replication.copier_processes",
     "sglang_kevlar.entrypoints.launcher",
 )
 _MESSAGE = 1 << 17
@@ -353,6 +355,7 @@ def _import_all() -> None:
         importlib.import_module(module)
     for module in ("launch_server", "support_matrix", "runtime.launcher.main", "cluster.join", "upstream.saved_args"):
         importlib.import_module(f"sglang_kevlar.{module}")
+    importlib.import_module("sglang_kevlar.features.preparation").plugins()  # for the imports
     for module in ("endpoints", "middleware", "admin_port", "engine_launch"):
         importlib.import_module(f"sglang_kevlar.server.{module}")
     if reason := template.why_not_forkable():

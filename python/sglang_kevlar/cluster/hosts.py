@@ -10,6 +10,7 @@ import msgspec
 from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs
+from sglang_kevlar.runtime import local_address
 
 
 def label() -> str:
@@ -27,7 +28,7 @@ def completed(kevlar: KevlarArgs, join: JoinArgs | None) -> KevlarArgs:
     if address is None:
         address = _own(kevlar.listen) if kevlar.listen is not None else None
         if join is not None:
-            address = towards(join.frontends[0])
+            address = local_address.towards(join.frontends[0])
     return msgspec.structs.replace(kevlar, advertise=address, host_label=kevlar.host_label or label())
 
 
@@ -45,15 +46,3 @@ def _own(listen: str) -> str | None:
     except OSError:
         return None
     return None if is_loopback(found) else found
-
-
-def towards(there: str) -> str | None:
-    """The address from which this host reaches ``there`` (HOST:PORT). Nothing is sent for that."""
-    host, port = split_address(there)
-    try:
-        family, kind, proto, _, address = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind, proto) as probe:
-            probe.connect(address)
-            return str(probe.getsockname()[0])
-    except OSError:
-        return None

@@ -8,10 +8,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from sglang_kevlar.config import keys
+from sglang_kevlar.config import gpu_driver, installation, keys
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.install_engine import driver, host
-from sglang_kevlar.kv import transport
 
 logger = logging.getLogger(__name__)
 
@@ -27,13 +25,9 @@ class LaunchRefusedError(Exception):
     """This launch cannot work. The message is for the operator."""
 
 
-def shadow(kevlar: KevlarArgs) -> None:
+def cluster_key(kevlar: KevlarArgs) -> None:
     try:
-        if kevlar.shadow_memory and (kevlar.worker_groups > 1 or kevlar.advertise is not None):
-            transport.require(kevlar.shadow_transport)
         key = keys.load(kevlar.cluster_key_file)
-    except transport.TransportError as error:
-        raise LaunchRefusedError(f"--shadow-transport {kevlar.shadow_transport}: {error}") from error
     except keys.ClusterKeyError as error:
         raise LaunchRefusedError(str(error)) from error
     if kevlar.advertise is not None and key is None and not keys.is_loopback(kevlar.advertise):
@@ -95,12 +89,12 @@ def why_no_gpu(device: str | None) -> str:
         return ""
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return "CUDA_VISIBLE_DEVICES hides all GPUs"
-    if not driver.lists_gpu():
-        if host.installed_device() == "cuda":
+    if not gpu_driver.lists_gpu():
+        if installation.installed_device() == "cuda":
             logger.warning("SGLang is installed for a GPU, and none was found. So it computes on the CPU.")
         return "no GPU was found"
-    if host.installed_device() == "cpu":
-        return f"SGLang is installed for that; for the GPU: {host.COMMAND} --device cuda"
+    if installation.installed_device() == "cpu":
+        return f"SGLang is installed for that; for the GPU: {installation.INSTALL_COMMAND} --device cuda"
     raise LaunchRefusedError(
         f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
         "(--device cpu serves on the CPU)"
@@ -110,8 +104,8 @@ def why_no_gpu(device: str | None) -> str:
 def _why_unseen(cuda: str | None) -> str:
     """``cuda``: the release that PyTorch is built for."""
     if cuda is None:
-        return f"it is built for CPUs; {host.COMMAND} --device cuda installs another"
-    if problem := driver.too_old_for(cuda):
+        return f"it is built for CPUs; {installation.INSTALL_COMMAND} --device cuda installs another"
+    if problem := gpu_driver.too_old_for(cuda):
         return problem
     import torch
 

@@ -28,8 +28,4 @@ def why_no_warm_standby(plan: LaunchPlan, decided: Any) -> str | None:
     reason = next((reason for reason, holds in reasons.items() if holds), None)
     if reason is None and not contract.holds_or_warn("warm-standby"):
         return "this SGLang release has changed what a warm standby needs"
-    if reason is None and plan.on_device:  # where no second KV pool has room
-        from sglang_kevlar.kv.persistent.startup import why_not
-
-        return why_not(plan, decided)
     return reason

@@ -10,12 +10,13 @@ from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 if __name__ == "__main__":
     die_with_parent()  # before the other imports, which take a while
 
+from sglang_kevlar.features.preparation import plugins
 from sglang_kevlar.runtime.launcher.prepare import main as run
 
 
 def main() -> None:
     gc.disable()  # this process exits when everything is decided, so a collection would be wasted
-    end_process(run(sys.argv[1:]))
+    end_process(run(sys.argv[1:], plugins()))
 
 
 if __name__ == "__main__":

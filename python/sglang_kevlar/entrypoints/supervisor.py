@@ -9,11 +9,12 @@ from sglang_kevlar.runtime.processes.process import die_with_parent
 if __name__ == "__main__":
     die_with_parent()  # before the other imports, which take a while
 
+from sglang_kevlar.features import supervisor
 from sglang_kevlar.runtime.supervisor.main import main as run
 
 
 def main() -> None:
-    sys.exit(run())
+    sys.exit(run(supervisor.run))
 
 
 if __name__ == "__main__":

@@ -8,16 +8,11 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from sglang_kevlar.install_engine import driver
+from sglang_kevlar.config import gpu_driver
+from sglang_kevlar.config.installation import EXIT_CONFIG, INSTALL_COMMAND, installed_device
 
-#: The command with this very Python, which works even if its commands are not on the PATH.
-COMMAND = f"{sys.executable} -m sglang_kevlar install-engine"
 #: gigabytes of disk that an installation takes
 _DISK = {"cpu": 5, "cuda": 20}
-
-
-#: the exit status for a wrong configuration. `config.plan` has it, too, but needs msgspec, which may be missing.
-EXIT_CONFIG = 78
 
 
 class CannotInstallError(Exception):
@@ -33,16 +28,9 @@ class WrongDriver(CannotInstallError):
     status = EXIT_CONFIG
 
 
-def installed_device() -> str | None:
-    """The device that SGLang in this environment is installed for; None if it is not installed."""
-    if importlib.util.find_spec("sglang") is None:
-        return None
-    return "cpu" if importlib.util.find_spec("sgl_kernel") is None else "cuda"
-
-
 def device(new: str | None = None) -> str:
     """That of this environment, which it keeps. For a new one ``new``, or ``cuda`` if there is an NVIDIA GPU."""
-    return installed_device() or new or ("cuda" if driver.lists_gpu() else "cpu")
+    return installed_device() or new or ("cuda" if gpu_driver.lists_gpu() else "cpu")
 
 
 def check(device: str, *, system: bool) -> None:
@@ -56,7 +44,7 @@ def check(device: str, *, system: bool) -> None:
         raise CannotInstallError(
             f"{sys.executable} is in no virtual environment\n"
             "Make one, and install SGLang-Kevlar there:  python3 -m venv kevlar && . kevlar/bin/activate\n"
-            f"Or install into this Python all the same, as in a container:  {COMMAND} --system"
+            f"Or install into this Python all the same, as in a container:  {INSTALL_COMMAND} --system"
         )
     if device == "cpu" and installed_device() == "cuda":
         raise CannotInstallError(
@@ -78,7 +66,7 @@ def _in_environment() -> bool:
 def check_for_cuda(release: str) -> None:
     """``release``: of CUDA, such as ``13.0``. A machine without a GPU may install for others. Raises
     CannotInstallError."""
-    if driver.lists_gpu() and (problem := driver.too_old_for(release)):
+    if gpu_driver.lists_gpu() and (problem := gpu_driver.too_old_for(release)):
         raise WrongDriver(f"SGLang would find no GPU: {problem}\nWith --device cpu it serves on the CPU all the same.")
     # SGLang compiles kernels when they are first used, and Triton their launchers.
     missing = [name for name in ("gcc", "g++") if shutil.which(name) is None]

@@ -8,7 +8,7 @@ import sys
 from contextlib import nullcontext
 from subprocess import CalledProcessError
 
-from sglang_kevlar.install_engine import toolkit
+from sglang_kevlar.config import cuda_toolkit
 from sglang_kevlar.install_engine.host import CannotInstallError
 
 #: seconds for that, with SGLang's imports
@@ -21,12 +21,12 @@ _WITHOUT_GPU = (9, 0)
 
 def run() -> None:
     """Raises CannotInstallError."""
-    home = toolkit.home()
+    home = cuda_toolkit.home()
     if home is None:
         raise CannotInstallError("pip has not installed nvcc, without which SGLang compiles no kernels")
     try:
-        toolkit.complete(home)
-        environment = {**os.environ, **toolkit.variables(os.environ)}
+        cuda_toolkit.complete(home)
+        environment = {**os.environ, **cuda_toolkit.variables(os.environ)}
         command = [sys.executable, "-m", "sglang_kevlar.install_engine.kernel_check"]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_LIMIT)
     except (OSError, subprocess.SubprocessError) as error:

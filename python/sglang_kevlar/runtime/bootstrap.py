@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import zmq
 
-from sglang_kevlar.cluster import hosts
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, instance_id, process_name
+from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -158,7 +158,7 @@ def show_other_nodes(node: NodeArgs) -> None:
 
     To be called before torch or SGLang is imported.
     """
-    address = hosts.towards(node.head)
+    address = local_address.towards(node.head)
     if address is None:
         return
     # Otherwise both look up this host's own name, which often gives a loopback address.

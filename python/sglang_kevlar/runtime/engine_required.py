@@ -5,14 +5,14 @@ from __future__ import annotations
 import importlib.util
 import sys
 
-from sglang_kevlar.install_engine.host import COMMAND, EXIT_CONFIG
+from sglang_kevlar.config.installation import EXIT_CONFIG, INSTALL_COMMAND
 
 
 def problem() -> str | None:
     """What to install, in one line; None if SGLang and PyTorch are there. This imports neither."""
     for module, name in (("sglang", "SGLang"), ("torch", "PyTorch")):
         if importlib.util.find_spec(module) is None:
-            return f"{name} is not installed in this environment; install it: {COMMAND}"
+            return f"{name} is not installed in this environment; install it: {INSTALL_COMMAND}"
     return None
 
 

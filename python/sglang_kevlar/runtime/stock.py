@@ -10,13 +10,13 @@ import os
 import runpy
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.install_engine import toolkit
+from sglang_kevlar.config import cuda_toolkit
 
 torchvision_shim.install()
 
 if __name__ == "__main__":
     from sglang_kevlar.config import flag_errors
 
-    os.environ.update(toolkit.variables(os.environ))
+    os.environ.update(cuda_toolkit.variables(os.environ))
     with flag_errors.more_accepted(dropped=()):
         runpy.run_module("sglang.launch_server", run_name="__main__")

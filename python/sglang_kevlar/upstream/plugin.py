@@ -46,7 +46,7 @@ def register() -> None:
         # This is for processes that SGLang itself starts. Ours have called it before they imported SGLang.
         patches.install()
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:  # which prometheus_client reads when it is imported
-            from sglang_kevlar.runtime.processes import metrics_files
+            from sglang_kevlar.upstream import metrics_files
 
             metrics_files.install()
     else:

@@ -161,17 +161,17 @@ def test_tracing_needs_packages(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
     for args in (KevlarArgs(), KevlarArgs(advertise="127.0.0.1")):
-        checks.shadow(args)
+        checks.cluster_key(args)
     with pytest.raises(prepare.LaunchRefusedError, match=r"--advertise 10\.0\.0\.1: .*--cluster-key-file"):
-        checks.shadow(KevlarArgs(advertise="10.0.0.1"))
+        checks.cluster_key(KevlarArgs(advertise="10.0.0.1"))
     file = tmp_path / "key"
     with pytest.raises(prepare.LaunchRefusedError, match="cannot read the cluster key"):
-        checks.shadow(KevlarArgs(cluster_key_file=str(file)))
+        checks.cluster_key(KevlarArgs(cluster_key_file=str(file)))
     file.touch(0o600)
     file.write_text(keys.generate())
-    checks.shadow(KevlarArgs(advertise="10.0.0.1", cluster_key_file=str(file)))
+    checks.cluster_key(KevlarArgs(advertise="10.0.0.1", cluster_key_file=str(file)))
     monkeypatch.setenv(keys.ENVIRONMENT, file.read_text())
-    checks.shadow(KevlarArgs(advertise="10.0.0.1"))
+    checks.cluster_key(KevlarArgs(advertise="10.0.0.1"))
 
 
 def test_events_that_another_frontend_would_not_make_again() -> None:

@@ -11,26 +11,26 @@ import pytest
 import torch
 
 from made_up_gpu import put_gpu
-from sglang_kevlar.config import checks
+from sglang_kevlar.config import checks, gpu_driver, installation
 from sglang_kevlar.config.checks import LaunchRefusedError
-from sglang_kevlar.install_engine import driver, host
+from sglang_kevlar.install_engine import host
 from sglang_kevlar.runtime.launcher import engine_environment
 
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[int], None]:
     """Puts a GPU into this machine, whose driver runs CUDA up to this version; 0: it has no library."""
-    load = driver.ctypes.CDLL
+    load = gpu_driver.ctypes.CDLL
 
     def put(version: int) -> None:
         put_gpu(tmp_path, version)
         monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
-        monkeypatch.setattr(driver.ctypes, "CDLL", lambda name: load(str(tmp_path / name)))
+        monkeypatch.setattr(gpu_driver.ctypes, "CDLL", lambda name: load(str(tmp_path / name)))
 
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
-    monkeypatch.setattr(host, "installed_device", lambda: "cuda")
+    monkeypatch.setattr(installation, "installed_device", lambda: "cuda")
     return put
 
 
@@ -44,7 +44,7 @@ def test_a_driver_that_is_too_old_is_named_with_both_versions(machine: Callable[
     assert checks.why_no_gpu("cpu") == ""
     with pytest.raises(host.WrongDriver, match=r"up to 12\.4, and CUDA 13\.0") as wrong:
         host.check_for_cuda("13.0")
-    assert wrong.value.status == host.EXIT_CONFIG
+    assert wrong.value.status == installation.EXIT_CONFIG
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
@@ -52,7 +52,7 @@ def test_a_driver_that_is_new_enough_is_not_blamed(
     machine: Callable[[int], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine(13000)
-    assert driver.too_old_for("13.2") is None and driver.too_old_for("12.9") is None
+    assert gpu_driver.too_old_for("13.2") is None and gpu_driver.too_old_for("12.9") is None
     monkeypatch.setattr(torch.cuda, "init", lambda: (_ for _ in ()).throw(RuntimeError("error 802: not yet")))
     with pytest.raises(LaunchRefusedError, match="finds none: error 802: not yet"):
         checks.why_no_gpu(None)
@@ -70,7 +70,7 @@ def test_who_wants_the_cpu_gets_it_with_the_reason(
     assert checks.why_no_gpu(None) == "no GPU was found"
     assert "SGLang is installed for a GPU, and none was found" in caplog.text
     machine(0)
-    monkeypatch.setattr(host, "installed_device", lambda: "cpu")
+    monkeypatch.setattr(installation, "installed_device", lambda: "cpu")
     assert "SGLang is installed for that" in checks.why_no_gpu(None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert "CUDA_VISIBLE_DEVICES" in checks.why_no_gpu(None)

@@ -7,12 +7,12 @@ from pathlib import Path
 import behaviors
 import msgspec
 
-from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.features.supervisor import plugins, supervisor_class
 from sglang_kevlar.reform import controller
 from sglang_kevlar.runtime.processes.process import die_with_parent
 from sglang_kevlar.runtime.processes.status import StatusWriter
-from sglang_kevlar.runtime.supervisor.main import supervisor_class
+from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 die_with_parent()
 controller.LEAVE_WITHIN = 2.0
@@ -30,9 +30,10 @@ sys.exit(
         plan,
         0,
         commands,
-        lambda: MeetingMessage(port=1),
+        lambda: Rendezvous(port=1),
         template=[sys.executable, "-m", "fake_template", run_dir] if warm else None,
         status=StatusWriter(status),
         exit_on_failed_start=fail_fast,
+        plugins=plugins(plan),
     ).run()
 )

@@ -104,7 +104,7 @@ class Steps:
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = os.environ["LATE_DIRECTORY"]
 
     def fill_disk(self) -> None:
-        from sglang_kevlar.runtime.processes import metrics_files
+        from sglang_kevlar.upstream import metrics_files
 
         metrics_files.install()
         from prometheus_client import Counter, Histogram
@@ -125,7 +125,7 @@ class Steps:
         self.waits.observe(1)
 
     def free_disk(self) -> None:
-        from sglang_kevlar.runtime.processes import metrics_files
+        from sglang_kevlar.upstream import metrics_files
 
         os.truncate(self.filler, 0)
         real = time.monotonic

@@ -6,6 +6,7 @@ import sys
 
 import torch
 
+from sglang_kevlar.features.preparation import plugins
 from sglang_kevlar.runtime.launcher import prepare
 
 for run_dir, argv, gpus in json.loads(sys.argv[1]):
@@ -16,7 +17,7 @@ for run_dir, argv, gpus in json.loads(sys.argv[1]):
         os.dup2(os.open(f"{run_dir}/stderr", os.O_WRONLY | os.O_CREAT), 2)
         status = 1
         try:
-            status = prepare.main(argv)
+            status = prepare.main(argv, plugins())
         except SystemExit as exit_:
             status = exit_.code
         finally:

@@ -2,6 +2,7 @@
 
 import sys
 
+from sglang_kevlar.features.preparation import plugins
 from sglang_kevlar.runtime.launcher import prepare
 
-sys.exit(prepare.main(sys.argv[1:]))
+sys.exit(prepare.main(sys.argv[1:], plugins()))

@@ -10,9 +10,10 @@ from sglang.srt.arg_groups.overrides import declare_resolution
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.features.supervisor import plugins
 from sglang_kevlar.kv.persistent import startup
 from sglang_kevlar.kv.persistent.standby_memory import StandbyMemory, StandbyUnavailableError
-from sglang_kevlar.runtime.supervisor.standby_capacity import why_nothing_to_share
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext
 from sglang_kevlar.weights.rank import gpu_manifest
 
 GIB = 1 << 30
@@ -60,16 +61,17 @@ def test_an_epoch_goes_on_if_all_ranks_have_left_the_same_weights_whole(tmp_path
         Path(paths.shared_weights(0, rank)).touch()
 
     def why(lasting: bool = False) -> str:
-        return why_nothing_to_share(paths, plan, 0, lasting)
+        context = SupervisorContext(paths, plan, 0, print, print, print)
+        return "".join(plugin(context).why_state_is_unusable(lasting) for plugin in plugins(plan))
 
     gpu_manifest.write(first, "0", b"weights")
-    assert why() == why(lasting=True) == "its weights are not kept"
+    assert why() == why(lasting=True) == "its weights are not persistent"
     gpu_manifest.write(second, "0", b"weights")
     assert why() == ""
     gpu_manifest.hide(second)  # an update has come to this rank only
-    assert why() == "its weights are just being changed" and why(lasting=True) == ""
+    assert why() == "its weights are being updated" and why(lasting=True) == ""
     gpu_manifest.write(second, "1", b"weights")
-    assert why() == "its weights are just being changed"
+    assert why() == "its weights are being updated"
     gpu_manifest.write(first, "1", b"weights")
     assert why() == ""
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from sglang_kevlar.install_engine import toolkit
+from sglang_kevlar.config import cuda_toolkit as toolkit
 
 HEADER = """\
 #define cuMemAlloc cuMemAlloc_v2

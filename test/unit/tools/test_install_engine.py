@@ -12,8 +12,9 @@ import pytest
 from packaging.requirements import Requirement
 
 import sglang_cpu
+from sglang_kevlar.config import gpu_driver
 from sglang_kevlar.config.plan import EXIT_CONFIG
-from sglang_kevlar.install_engine import driver, host, pins, torchvision_hook
+from sglang_kevlar.install_engine import host, pins, torchvision_hook
 from sglang_kevlar.install_engine.pip_install import PipError, activity, pip_install
 from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.runtime import engine_required
@@ -128,21 +129,21 @@ def test_the_status_is_that_of_a_wrong_configuration() -> None:
 def test_an_environment_keeps_its_device(monkeypatch: pytest.MonkeyPatch) -> None:
     installed: set[str] = set()
     monkeypatch.setattr(host.importlib.util, "find_spec", lambda name: name if name in installed else None)
-    monkeypatch.setattr(driver, "lists_gpu", lambda: True)
+    monkeypatch.setattr(gpu_driver, "lists_gpu", lambda: True)
     assert (host.device(), host.device("cpu")) == ("cuda", "cpu")
-    monkeypatch.setattr(driver, "lists_gpu", lambda: False)  # or nvidia-smi has failed this time
+    monkeypatch.setattr(gpu_driver, "lists_gpu", lambda: False)  # or nvidia-smi has failed this time
     assert (host.device(), host.device("cuda")) == ("cpu", "cuda")
     installed |= {"sglang", "sgl_kernel"}
     assert (host.device(), host.device("cpu")) == ("cuda", "cuda")
     with pytest.raises(host.CannotInstallError, match="has SGLang for a GPU"):
         host.check("cpu", system=True)
     installed.remove("sgl_kernel")
-    monkeypatch.setattr(driver, "lists_gpu", lambda: True)
+    monkeypatch.setattr(gpu_driver, "lists_gpu", lambda: True)
     assert host.device() == "cpu"
 
 
 def test_a_missing_compiler_is_named_before_anything_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver, "lists_gpu", lambda: False)
+    monkeypatch.setattr(gpu_driver, "lists_gpu", lambda: False)
     monkeypatch.setattr(host.shutil, "which", lambda name: None if name == "g++" else name)
     with pytest.raises(host.CannotInstallError, match=r"g\+\+.* missing\n.*apt-get install"):
         host.check_for_cuda("13.0")

@@ -19,6 +19,7 @@ from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.supervisor.commands import engine_commands
 from sglang_kevlar.runtime.supervisor.main import Supervisor
+from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 
 class LocalWatch:
@@ -84,13 +85,17 @@ class NodeSupervisor(Supervisor):
         """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         #: None while no epoch is ready
         self._local: LocalWatch | None = None
-        super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._meeting, **how)
+        super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._rendezvous, **how)
         log_by(self._log)
         self._phase = "down"
 
     @abstractmethod
     def _meeting(self) -> MeetingMessage:
         """Where the ranks of the next epoch meet."""
+
+    def _rendezvous(self) -> Rendezvous:
+        meeting = self._meeting()
+        return Rendezvous(meeting.port, meeting.host)
 
     def _disconnect(self) -> None:
         self._end_local_watch()

@@ -7,33 +7,20 @@ import contextlib
 import os
 import sys
 import time
-from collections.abc import Callable
 
-from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, spawn
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 
 #: seconds until a copier that died is replaced: at first, and at most
 _REPLACE = (0.1, 30.0)
 
 
-class Copiers:
+class Copiers(SupervisorPlugin):
     """Each belongs to one epoch of a rank. If it dies, the rank goes on, and another one begins."""
 
-    def __init__(
-        self,
-        paths: Paths,
-        group: int,
-        log: Callable[[str], None],
-        watch: Callable[[int, Callable[[], None]], None],
-        unwatch: Callable[[int], None],
-    ) -> None:
-        """``watch`` lets a function be called when a file descriptor is readable, and ``unwatch`` ends that."""
-        self._paths = paths
-        self._group = group
-        self._log = log
-        self._watch = watch
-        self._unwatch = unwatch
+    def __init__(self, context: SupervisorContext) -> None:
+        super().__init__(context)
         self._epoch = 0
         #: by rank, with the time of their start
         self._running: dict[int, tuple[Child, float]] = {}
@@ -49,10 +36,14 @@ class Copiers:
     def next_deadline(self) -> float:
         return min(self._due.values(), default=float("inf"))
 
-    def begin(self, epoch: int, ranks: range) -> None:
-        """The epoch is ready. Those of its ranks that want a copier have said so."""
+    def on_epoch_ready(self, epoch: int) -> None:
+        """Each rank that wants a copier has written a file by now."""
+        self._kill_all()  # the copiers of an epoch that a warm standby has replaced
+        ranks = self.context.plan.ranks
         self._epoch = epoch
-        wanted = [rank for rank in ranks if os.path.exists(self._paths.copy_order(self._group, epoch, rank))]
+        wanted = [
+            rank for rank in ranks if os.path.exists(self.context.paths.copy_order(self.context.group, epoch, rank))
+        ]
         self._due = dict.fromkeys(wanted, 0.0)
         self._backoffs = {rank: Backoff(*_REPLACE) for rank in wanted}
 
@@ -61,13 +52,13 @@ class Copiers:
         now = time.monotonic()
         for rank in [rank for rank, due in self._due.items() if due <= now]:
             del self._due[rank]
-            at = ("--group", str(self._group), "--epoch", str(self._epoch), "--rank", str(rank))
+            at = ("--group", str(self.context.group), "--epoch", str(self._epoch), "--rank", str(rank))
             command = [
                 sys.executable,
                 "-m",
                 "sglang_kevlar.kv.replication.copier",
                 "--run-dir",
-                self._paths.run_dir,
+                self.context.paths.run_dir,
                 *at,
             ]
             try:
@@ -75,29 +66,33 @@ class Copiers:
             except OSError as error:
                 delay = self._backoffs[rank].failed(0.0)
                 self._due[rank] = now + delay
-                self._log(f"copier{rank} cannot be started: {error}: KV is not copied to other groups for {delay:g} s")
+                self.context.log(
+                    f"copier{rank} cannot be started: {error}: KV is not copied to other groups for {delay:g} s"
+                )
                 continue
             self._running[rank] = child, now
-            self._watch(child.pidfd, lambda rank=rank: self._on_exit(rank))  # type: ignore[misc]
+            self.context.watch(child.pidfd, lambda rank=rank: self._on_exit(rank))  # type: ignore[misc]
 
     def _on_exit(self, rank: int) -> None:
         child, began = self._running.pop(rank)
-        self._unwatch(child.pidfd)
+        self.context.unwatch(child.pidfd)
         status = child.reap()
         assert status is not None
         with contextlib.suppress(FileNotFoundError):  # or it would seem to go on
-            os.unlink(self._paths.copier_counters(self._group, self._epoch, rank))
+            os.unlink(self.context.paths.copier_counters(self.context.group, self._epoch, rank))
         now = time.monotonic()
         delay = self._backoffs[rank].failed(now - began)
         self._due[rank] = now + delay
         how = describe_exit(status)
-        self._log(f"{child.name} (pid {child.pid}) {how}: KV is not copied to other groups for {delay:g} s")
+        self.context.log(f"{child.name} (pid {child.pid}) {how}: KV is not copied to other groups for {delay:g} s")
 
-    def end(self) -> None:
-        """The epoch is over."""
+    def on_group_empty(self) -> None:
+        self._kill_all()
+
+    def _kill_all(self) -> None:
         self._due.clear()
         for child, _ in self._running.values():
-            self._unwatch(child.pidfd)
+            self.context.unwatch(child.pidfd)
             child.kill()
             while child.reap() is None:
                 time.sleep(0.001)

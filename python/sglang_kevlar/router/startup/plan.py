@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,6 +18,7 @@ from sglang_kevlar.config.given_flags import value
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError, init_info
 from sglang_kevlar.router.startup import worker_flags
+from sglang_kevlar.runtime.launcher.plugins import Parse
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -26,8 +27,6 @@ logger = logging.getLogger(__name__)
 
 #: a small model of ours, in the place of one that cannot be read
 _SMALL = resources.files("sglang_kevlar").joinpath("demo", "model")
-#: parses flags, and returns SGLang's arguments; with True as its second argument they are resolved, too
-Parse: TypeAlias = Callable[[list[str], bool], "ServerArgs"]
 
 
 class Frontend(msgspec.Struct, frozen=True):

@@ -6,13 +6,13 @@ import os
 from collections.abc import Sequence
 
 import sglang_cpu
+from sglang_kevlar.config import cuda_toolkit
 from sglang_kevlar.config.given_flags import value
-from sglang_kevlar.install_engine import toolkit
 
 
 def prepare(upstream_argv: Sequence[str], only_routes: bool = False) -> None:
     """For all processes of a server, before the first of them imports torch."""
-    os.environ.update(toolkit.variables(os.environ))
+    os.environ.update(cuda_toolkit.variables(os.environ))
     if only_routes:
         os.environ[sglang_cpu.NO_MODEL] = "1"
     if value(upstream_argv, "--device") == "cpu":

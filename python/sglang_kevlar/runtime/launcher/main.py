@@ -16,11 +16,20 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from importlib.metadata import PackageNotFoundError, version
+from typing import Protocol
 
 from sglang_cpu.threads import SERVERS_ENV
 from sglang_kevlar.config import cli, flag_errors, given_flags, removed_flags
 from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, LAST_ANSWERS, KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config.plan import (
+    EXIT_CONFIG,
+    EXIT_FAILED_START,
+    LAST_ANSWERS,
+    KevlarArgs,
+    LaunchPlan,
+    NodeArgs,
+    Paths,
+)
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, signals
 from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands
@@ -51,6 +60,16 @@ from sglang_kevlar.version import __version__
 FILES = 65535
 #: how many seconds the supervisors then have to end their groups
 STOP_TIMEOUT = 30.0
+
+
+class MultiNodeLauncher(Protocol):
+    """Launches this host's share of a model that is spread over several hosts (SGLang's ``--nnodes``)."""
+
+    def split(self, argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
+        """This host's place among the nodes (None for a model on one host), and the other flags. Called first."""
+
+    def run(self, node: NodeArgs, argv: Sequence[str]) -> int:
+        """Called instead of a launch on one host, with the results of `split`. Returns the exit status."""
 
 
 class _Role:
@@ -484,20 +503,21 @@ def version_text() -> str:
     return f"sglang-kevlar {__version__} (sglang {upstream})"
 
 
-def run(argv: Sequence[str], internal: Internal | None = None) -> int:
-    """``launch_server`` with these arguments. Returns the exit status."""
+def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiNodeLauncher | None = None) -> int:
+    """Run a server with these flags until it shuts down. Returns the exit status.
+
+    ``multinode``: takes over if the flags spread one model over several hosts. Without it, such flags are refused.
+    """
     if "--version" in argv:
         print(version_text())
         return 0
     signals.end_at_once()
-    from sglang_kevlar.cluster.multinode import launch as own_nodes
-
     argv = removed_flags.translated(given_flags.named_fully(argv))
     # A program that starts a server watches a single launch, so flags of several nodes are refused there.
-    if internal in (None, Internal()):
-        node, argv = own_nodes.split(argv)
+    if multinode is not None and internal in (None, Internal()):
+        node, argv = multinode.split(argv)
         if node is not None:
-            return own_nodes.run(node, argv)
+            return multinode.run(node, argv)
     in_file = given_flags.in_file(argv)
     kevlar, upstream_argv = cli.split_args(argv, in_file)
     flag_errors.exit_on_mistake(upstream_argv, needs_model=not kevlar.only_routes)

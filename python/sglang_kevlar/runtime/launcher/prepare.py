@@ -17,16 +17,14 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from sglang_kevlar.cluster import hosts
 from sglang_kevlar.config import (
     checks,
-    cli,
     flag_errors,
     frontend_count,
     given_flags,
@@ -34,7 +32,6 @@ from sglang_kevlar.config import (
     media_device,
     support_matrix,
 )
-from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import (
@@ -50,11 +47,8 @@ from sglang_kevlar.config.plan import (
 from sglang_kevlar.config.start_summary import fates, never_ran, summary
 from sglang_kevlar.config.support_served import AGAIN, KINDS, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
-from sglang_kevlar.kv.disaggregation import launch
-from sglang_kevlar.router.discovery.kubernetes_api import why_no_cluster
-from sglang_kevlar.router.external import probe, tls
-from sglang_kevlar.router.startup import plan as router
 from sglang_kevlar.runtime.launcher import upstream_check
+from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -76,7 +70,7 @@ _PASSED = {
 }
 
 
-def main(argv: Sequence[str]) -> int:
+def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
     if "--" not in argv:
         raise SystemExit("usage: prepare --run-dir D --launch-id I --kevlar JSON -- <sglang flags>")
     split = list(argv).index("--")
@@ -92,10 +86,9 @@ def main(argv: Sequence[str]) -> int:
     kevlar = msgspec.json.decode(own.kevlar, type=KevlarArgs)
     join = None if own.join is None else msgspec.json.decode(own.join, type=JoinArgs)
     http = not own.no_http and join is None
+    paths, flags = Paths(own.run_dir), list(argv[split + 1 :])
     try:
-        prepare(
-            Paths(own.run_dir), own.launch_id, kevlar, list(argv[split + 1 :]), http, join, own.left_open, own.sockets
-        )
+        prepare(paths, own.launch_id, kevlar, flags, http, join, own.left_open, own.sockets, plugins)
     except LaunchRefusedError as refusal:
         print(f"sglang-kevlar: error: {refusal}", file=sys.stderr, flush=True)
         return EXIT_CONFIG
@@ -111,40 +104,26 @@ def prepare(
     join: JoinArgs | None = None,
     left_open: Collection[str] = (),
     sockets: Sequence[int] = (),
+    plugins: Sequence[PreparationPlugin] = (),
 ) -> LaunchPlan:
     """Write the launch plan and the resolved arguments. Raises LaunchRefusedError.
 
     ``left_open``: fields of ``kevlar`` that the operator did not set (`config.left_open`). ``sockets``: those at which
     clients wait already (`HeldPorts.listen`).
     """
-    kevlar = hosts.completed(kevlar, join)
-    checks.shadow(kevlar)
+    request = LaunchRequest(paths, argv, join, sockets)
+    for plugin in plugins:
+        kevlar = plugin.complete_flags(kevlar, request)
+    checks.cluster_key(kevlar)
     node = None if join is None else join.node
     environment, search_path = dict(os.environ), list(sys.path)
-    key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
-    if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
-        raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
-    tls.use(kevlar)
-    if kevlar.client_cert_path or kevlar.ca_cert_paths:
-        try:
-            tls.context()
-        except OSError as error:
-            raise LaunchRefusedError(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
-    if kevlar.service_discovery and (problem := why_no_cluster()):
-        raise LaunchRefusedError(problem)
-    first: Callable[[], Mapping[str, probe.ServerInfo]] | None = None
-    if kevlar.only_routes:
-        probe.write_log()
-        first = partial(_first_server, kevlar, paths, sockets, argv)
-        if kevlar.worker_urls:
-            first = probe.FirstWorkerProbe(kevlar.worker_urls, key).wait
+    for plugin in plugins:
+        plugin.check_flags(kevlar, request)
     upstream_check.load()
     from sglang_kevlar.upstream import contract, saved_args
 
-    frontend = None
-    if first is not None:
-        frontend = router.decide(first, argv, _parsed)
-        argv = frontend.argv
+    for plugin in plugins:
+        argv = plugin.choose_argv(argv, _parsed)
     server_args = _parse(argv)
     why_no_gpu = checks.why_no_gpu(server_args.device) if kevlar.worker_groups else ""
     _check_supported(server_args, node)
@@ -200,28 +179,26 @@ def prepare(
         logger.warning("%s.", warning)
     said = f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
     plan = _plan(paths, launch_id, kevlar, server_args, node, room.devices, said)
-    others = join is not None or kevlar.listen is not None
-    copies = not again and node is None
-    plan = launch.decided(plan, server_args, _decided(server_args), argv, copies=copies, few=reason, others=others)
-    # The plan gets its node later.
-    why_no_next = "a group is on several hosts" if node else why_no_warm_standby(plan, _decided(server_args))
-    plan = msgspec.structs.replace(plan, makes_next=why_no_next is None)
-    if others:
-        plan = _for_cluster(plan, server_args, argv, join)
-    plan = msgspec.structs.replace(plan, frontends=frontends)
+    launch = ResolvedLaunch(
+        server_args=server_args,
+        view=_decided(server_args),
+        argv=argv,
+        join=join,
+        has_remote_groups=join is not None or kevlar.listen is not None,
+        can_copy_kv=not again and node is None,
+        why_no_more_groups=reason,
+    )
+    for plugin in plugins:
+        plan = plugin.extend_plan(plan, launch)
+    why_no_next = "a group is on several hosts" if node else why_no_warm_standby(plan, launch.view)
+    for plugin in plugins:
+        why_no_next = why_no_next or plugin.why_no_warm_standby(plan, launch)
+    plan = msgspec.structs.replace(plan, makes_next=why_no_next is None, frontends=frontends)
     if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
         plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
     if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
-    if frontend is not None:
-        plan = msgspec.structs.replace(
-            plan,
-            unread=frontend.unread,
-            init_info=frontend.init_info,
-            worker_settings=frontend.settings,
-            has_own_limits=frontend.has_own_limits,
-        )
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
     if join is None:
@@ -254,20 +231,8 @@ def _memory_saver_environment() -> dict[str, str]:
             return {name: value for name, value in os.environ.items() if before.get(name) != value}
     except Exception as error:
         raise LaunchRefusedError(
-            f"--enable-memory-saver: torch_memory_saver cannot be used: {_describe(error)}"
+            f"--enable-memory-saver: torch_memory_saver cannot be used: {describe_error(error)}"
         ) from error
-
-
-def _first_server(
-    kevlar: KevlarArgs, paths: Paths, sockets: Sequence[int], argv: Sequence[str]
-) -> Mapping[str, probe.ServerInfo]:
-    """Wait for the first server of a router that was started without any."""
-    from sglang_kevlar.router.startup import waiting
-
-    server_args = router.as_router(argv, _parsed)
-    if server_args.enable_http2:
-        raise LaunchRefusedError("--enable-http2: needs a server that is there at the start (--worker-urls)")
-    return waiting.first_server(kevlar, paths, sockets, server_args)
 
 
 def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join: JoinArgs | None) -> KevlarArgs:
@@ -318,7 +283,7 @@ def _parse(argv: list[str]) -> ServerArgs:
         with flag_errors.short_errors(), flag_errors.more_accepted() as notes:
             server_args = prepare_server_args(argv)
     except Exception as error:  # this is mostly due to the YAML file of --config; argparse itself exits
-        raise LaunchRefusedError(f"the flags could not be read: {_describe(error)}") from error
+        raise LaunchRefusedError(f"the flags could not be read: {describe_error(error)}") from error
     for note in notes:
         logger.warning("%s.", note)
     server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_API_KEY) or None
@@ -399,8 +364,8 @@ def _resolve(server_args: ServerArgs) -> None:
         if _came_from_model(error):
             model = repr(server_args.model_path)
             model += "" if os.path.exists(server_args.model_path) else ", which is no folder here"
-            raise LaunchRefusedError(f"cannot load the model {model}: {_describe(error)}") from error
-        raise LaunchRefusedError(f"SGLang refuses these flags: {_describe(error)}") from error
+            raise LaunchRefusedError(f"cannot load the model {model}: {describe_error(error)}") from error
+        raise LaunchRefusedError(f"SGLang refuses these flags: {describe_error(error)}") from error
 
 
 _ENCODERS = ("Bert", "Contriever", "XLMRoberta")
@@ -423,7 +388,7 @@ def _came_from_model(error: BaseException) -> bool:
     return any("/transformers/" in f or "hf_transformers" in f or f.endswith("/model_config.py") for f in files)
 
 
-def _describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     text = str(error).strip()
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
@@ -472,49 +437,6 @@ def _plan(
         port=server_args.port,
         server_args_file=paths.server_args,
     )
-
-
-def _for_cluster(plan: LaunchPlan, server_args: ServerArgs, argv: list[str], join: JoinArgs | None) -> LaunchPlan:
-    """Add what other launches have to know about this one."""
-    from sglang_kevlar.cluster import configuration
-
-    try:
-        common = configuration.of(server_args)
-    except OSError as error:
-        raise LaunchRefusedError(f"cannot read the model {server_args.model_path!r}: {_describe(error)}") from error
-    node = None
-    if join is not None and join.node is not None:
-        node = configuration.of_node(server_args, common, plan.kevlar)
-    # Upstream drew the seed while it resolved the arguments, unless a flag gave one.
-    decided = ["--random-seed", str(_decided(server_args).random_seed)]
-    if os.path.isdir(server_args.model_path):
-        decided += ["--model-path", os.path.abspath(server_args.model_path)]
-    if plan.transfers_kv:
-        decided += [launch.FLAG, server_args.disaggregation_transfer_backend]  # so that groups that join take part
-    return msgspec.structs.replace(
-        plan, join=join, configuration=common, node_configuration=node, argv=[*for_groups(argv), *decided]
-    )
-
-
-#: flags that must not go to other hosts: those of the HTTP side, of this host's ports and devices, and secrets
-_NOT_FOR_GROUPS = """
-    --config --host --port --api-key --admin-api-key --ssl-keyfile --ssl-certfile --ssl-ca-certs --ssl-keyfile-password
-    --base-gpu-id --gpu-id-step --nccl-port --weight-cache-socket --log-level --log-level-http --numa-node
-""".split()  # noqa: SIM905 - a list of that would be a page long
-
-
-def for_groups(argv: Sequence[str]) -> list[str]:
-    """The flags of this launch, also those in its file, with their values. Those that concern only its own host are
-    left out."""
-    kept: list[str] = []
-    skipping = False
-    _, theirs = cli.separate(given_flags.with_file(argv), cli.options(KevlarArgs.__struct_fields__))
-    for token in theirs:
-        if token.startswith("--"):
-            skipping = token.partition("=")[0] in _NOT_FOR_GROUPS
-        if not skipping:
-            kept.append(token)
-    return kept
 
 
 def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:

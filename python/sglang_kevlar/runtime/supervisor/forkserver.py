@@ -165,14 +165,14 @@ def _restore_threads() -> None:
 
 def _import_the_rest() -> None:
     """Import everything else that members import until they are ready."""
-    from sglang.srt.managers import detokenizer_manager, scheduler  # noqa: F401
+    from sglang.srt.managers import scheduler  # noqa: F401
     from sglang.srt.models import registry  # noqa: F401  (every model class)
 
     from sglang_kevlar.runtime.bootstrap import check_upstream
     from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
-    for module in (*MEMBERS, "sglang_kevlar.worker.rank_scheduler"):
-        importlib.import_module(module)
+    for module in MEMBERS:
+        importlib.import_module(module).preload()
     for role in ROLES:
         # A member whose check fails makes it again, and reports what has changed.
         with contextlib.suppress(UpstreamMismatchError):

@@ -23,7 +23,6 @@ from typing import Any
 import msgspec
 import zmq
 
-from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import (
@@ -35,7 +34,6 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     ProcessRef,
 )
-from sglang_kevlar.kv.replication.copier_processes import Copiers
 from sglang_kevlar.runtime.processes.process import (
     DUMP_STACKS,
     adopt_orphans,
@@ -51,8 +49,9 @@ from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands,
 from sglang_kevlar.runtime.supervisor.controller import EpochController
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
-from sglang_kevlar.runtime.supervisor.orders import Order
-from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_room, why_nothing_to_share
+from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
+from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_room
 from sglang_kevlar.runtime.supervisor.stderr import PassThrough
 
 #: After these, a GPU may have written to memory at random.
@@ -72,11 +71,12 @@ class Supervisor(EpochController[Member]):
         plan: LaunchPlan,
         group: int,
         commands: Commands,
-        meet: Callable[[], MeetingMessage],
+        meet: Callable[[], Rendezvous],
         *,
         template: Sequence[str] | None = None,
         status: StatusWriter | None = None,
         exit_on_failed_start: bool = False,
+        plugins: Sequence[type[SupervisorPlugin]] = (),
     ) -> None:
         """``commands`` are the command lines of the members, and ``template`` is that of the template, or None without
         one. ``meet`` says where the ranks of the next epoch meet."""
@@ -101,7 +101,8 @@ class Supervisor(EpochController[Member]):
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
         self._warm = ForkServerClient(template, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
-        self._copiers = Copiers(paths, group, self._log, self._watch, self._unwatch)
+        context = SupervisorContext(paths, plan, group, self._log, self._watch, self._unwatch)
+        self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
         super().__init__(
             plan.kevlar,
@@ -132,7 +133,8 @@ class Supervisor(EpochController[Member]):
                 record(self._paths.processes, f"template{self._group}", template.identity)
             if now >= self._start_at():
                 self._start()
-            self._copiers.step()
+            for plugin in self._plugins:
+                plugin.step()
             self._early.step()
             if now >= self._next_report:
                 self._report()
@@ -151,8 +153,8 @@ class Supervisor(EpochController[Member]):
         """Handle messages of other hosts. `head` and `follower` override this, for groups on several hosts."""
 
     def _timeout_ms(self) -> int:
-        parts = (self._warm, self._copiers, self._early)
-        deadline = min(self._next_report, self._next_deadline(), *(part.next_deadline for part in parts))
+        deadlines = [self._next_report, self._next_deadline(), self._warm.next_deadline, self._early.next_deadline]
+        deadline = min(deadlines + [plugin.next_deadline for plugin in self._plugins])
         return max(0, int((deadline - time.monotonic()) * 1000) + 1)
 
     def _watch(self, source: object, handler: Callable[[], None], flags: int = zmq.POLLIN) -> None:
@@ -176,7 +178,7 @@ class Supervisor(EpochController[Member]):
         return self._why_nothing_is_left() or why_no_room(self._paths, self._plan, self._group)
 
     def _why_nothing_is_left(self, lasting: bool = False) -> str:
-        return why_nothing_to_share(self._paths, self._plan, self._group, lasting)
+        return next(filter(None, (plugin.why_state_is_unusable(lasting) for plugin in self._plugins)), "")
 
     def _join(self, member: Member) -> None:
         member.join(self._order)
@@ -205,10 +207,10 @@ class Supervisor(EpochController[Member]):
         for each in self._members.values():
             each.stderr.forget()
             each.has_served = True
-        self._copiers.end()  # of an epoch that this one took over from
         if self._plan.makes_next:
             self._early.begin(self._members.values())
-        self._copiers.begin(self._epoch, self._plan.ranks)
+        for plugin in self._plugins:
+            plugin.on_epoch_ready(self._epoch)
         if self._status is not None:
             self._status.send({"status": "ready"})
 
@@ -235,8 +237,9 @@ class Supervisor(EpochController[Member]):
         while data := member.stderr.read():
             self._terminal.write(data)
         # One that waits for its turn can write to nothing that others use (`kv.persistent.standby_memory`).
-        if self._plan.keeps_on_device and -status in _CRASHES and not self._is_next(member):
-            self._disown_pools()
+        if -status in _CRASHES and not self._is_next(member):
+            for plugin in self._plugins:
+                plugin.on_memory_fault()
         self._on_dead(
             member, member.describe_exit(status), by_itself=_by_itself(status), hopeless=status == EXIT_CONFIG
         )
@@ -247,12 +250,6 @@ class Supervisor(EpochController[Member]):
         self._dead.append(member)
         self._reap_adopted()
         self._gone_if_empty()
-
-    def _disown_pools(self) -> None:
-        from sglang_kevlar.kv.persistent.memory import disown  # with numpy, which a supervisor needs for nothing else
-
-        for rank in self._plan.ranks:
-            disown(self._paths.pool(self._group, rank))
 
     def _on_early_end(self, member: Member) -> None:
         if self._members.get(member.name) is not member:
@@ -279,7 +276,8 @@ class Supervisor(EpochController[Member]):
 
     def _on_epoch_gone(self) -> None:
         if not self._members:
-            self._copiers.end()
+            for plugin in self._plugins:
+                plugin.on_group_empty()
         for member in self._dead:
             self._clean_up(member.record_name)
             forget(self._paths.processes, f"g{self._group}.{member.record_name}")
@@ -428,7 +426,8 @@ class Supervisor(EpochController[Member]):
 
     def _reap_adopted(self) -> None:
         """Reap processes that became children of this one when their parent ended, such as children of dead members."""
-        reap_adopted({member.process.pid for member in self._all()} | self._warm.pids | self._copiers.pids)
+        members = {member.process.pid for member in self._all()}
+        reap_adopted(members.union(self._warm.pids, *(plugin.pids for plugin in self._plugins)))
 
     def _log(self, text: str) -> None:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S")
@@ -440,16 +439,27 @@ def _by_itself(status: int) -> bool:
     return status not in (-signal.SIGKILL, -signal.SIGTERM, EXIT_WEIGHTS_GONE)
 
 
-def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
-    """For a group on one host."""
-    if not plan.reforms:
-        return Supervisor
-    from sglang_kevlar.reform.supervisor import ReformingSupervisor
-
-    return ReformingSupervisor
+#: Creates and runs the supervisor of a group, and returns the exit status. Takes the paths, the plan, the number of the
+#: group, the pipe to the launcher, and further keyword arguments for `Supervisor`.
+RunSupervisor = Callable[[Paths, LaunchPlan, int, StatusWriter | None, dict[str, Any]], int]
 
 
-def main() -> int:
+def run_on_one_host(
+    paths: Paths,
+    plan: LaunchPlan,
+    group: int,
+    status: StatusWriter | None,
+    options: dict[str, Any],
+    kind: type[Supervisor] = Supervisor,
+) -> int:
+    """The `RunSupervisor` for a group whose ranks are all on this host."""
+    commands = engine_commands(paths, plan, group)
+    return kind(
+        paths, plan, group, commands, lambda: Rendezvous(meeting_port(plan, group)), status=status, **options
+    ).run()
+
+
+def main(run: RunSupervisor = run_on_one_host) -> int:
     parser = argparse.ArgumentParser()
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--group", type=int, required=True)
@@ -460,22 +470,8 @@ def main() -> int:
     plan = read_json(paths.plan, LaunchPlan)
     template = [sys.executable, "-m", "sglang_kevlar.runtime.supervisor.forkserver", "--run-dir", paths.run_dir]
     status = None if args.status_fd is None else StatusWriter(args.status_fd)
-    how: dict[str, Any] = {
+    options: dict[str, Any] = {
         "template": template if plan.kevlar.warm_start == "auto" else None,
         "exit_on_failed_start": args.exit_on_failed_start,
     }
-    if plan.node is not None:
-        from sglang_kevlar.cluster.multinode import main as nodes
-
-        return nodes.run(paths, plan, args.group, status, how)
-
-    commands = engine_commands(paths, plan, args.group)
-    return supervisor_class(plan)(
-        paths,
-        plan,
-        args.group,
-        commands,
-        lambda: MeetingMessage(port=meeting_port(plan, args.group)),
-        status=status,
-        **how,
-    ).run()
+    return run(paths, plan, args.group, status, options)

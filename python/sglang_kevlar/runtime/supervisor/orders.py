@@ -7,8 +7,17 @@ an order, which is a line of JSON in a pipe.
 from __future__ import annotations
 
 import os
+from typing import NamedTuple
 
 import msgspec
+
+
+class Rendezvous(NamedTuple):
+    """Where the ranks of an epoch set up their process group."""
+
+    port: int
+    #: None for a group that is on this host alone
+    host: str | None = None
 
 
 class Order(msgspec.Struct, frozen=True):

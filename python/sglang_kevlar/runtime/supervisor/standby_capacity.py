@@ -8,7 +8,6 @@ from pathlib import Path
 
 from sglang_cpu import cgroups
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.weights.rank.gpu_manifest import name_in
 
 #: bytes that each rank takes for itself while it starts, and that are left for others
 _RANK = 1 << 30
@@ -24,23 +23,6 @@ def why_no_room(paths: Paths, plan: LaunchPlan, group: int) -> str:
         )
     free = cgroups.available_memory()
     return "" if free >= needed else f"it takes {needed / 2**30:.1f} GiB, of which {free / 2**30:.1f} are free"
-
-
-def why_nothing_to_share(paths: Paths, plan: LaunchPlan, group: int, lasting: bool = False) -> str:
-    """Why no other epoch may go on with what this one has on its GPUs. Empty if one may.
-
-    ``lasting``: only a reason that stays."""
-    if not plan.keeps_on_device:
-        return ""
-    from sglang_kevlar.kv.persistent.memory import is_owned  # with numpy, which a supervisor needs for nothing else
-
-    if not all(is_owned(paths.pool(group, rank)) for rank in plan.ranks):
-        return "its KV pool is not kept, or not to be trusted after an error"
-    weights = {name_in(paths.shared_weights(group, rank)) for rank in plan.ranks}
-    if None in weights:
-        return "its weights are not kept"
-    # A rank may have begun with an update, or have ended it, before another one has.
-    return "its weights are just being changed" if not lasting and (len(weights) > 1 or "" in weights) else ""
 
 
 def _size(path: str) -> int:

@@ -1,0 +1,44 @@
+"""The features of a supervisor. Like the supervisor, this imports neither torch nor SGLang."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.features import is_installed
+from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.runtime.supervisor.main import Supervisor, run_on_one_host
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorPlugin
+
+
+def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
+    found: list[type[SupervisorPlugin]] = []
+    if is_installed("kv"):
+        from sglang_kevlar.kv.replication.copier_processes import Copiers
+
+        found.append(Copiers)
+    if plan.keeps_on_device:  # the preparation has made sure that both packages are installed
+        from sglang_kevlar.kv.persistent.supervisor_plugin import DevicePoolGuard
+        from sglang_kevlar.weights.supervisor_plugin import DeviceWeightsGuard
+
+        found += [DevicePoolGuard, DeviceWeightsGuard]
+    return found
+
+
+def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
+    """The supervisor of a group on one host."""
+    if not plan.reforms:
+        return Supervisor
+    from sglang_kevlar.reform.supervisor import ReformingSupervisor
+
+    return ReformingSupervisor
+
+
+def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, options: dict[str, Any]) -> int:
+    """Run the supervisor that the plan asks for. See `runtime.supervisor.main.RunSupervisor`."""
+    options = {**options, "plugins": plugins(plan)}
+    if plan.node is not None:
+        from sglang_kevlar.cluster.multinode import main as multinode
+
+        return multinode.run(paths, plan, group, status, options)
+    return run_on_one_host(paths, plan, group, status, options, supervisor_class(plan))
