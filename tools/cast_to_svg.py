@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Make an animated SVG without scripts of a recorded terminal (asciicast v2): what a page shows as an image.
+"""Render a terminal recording (asciicast v2) as an animated SVG. It has no scripts, so it works in an <img> tag.
 
     pip install pyte
     python tools/cast_to_svg.py docs/img/kill.cast > docs/img/kill.svg
 
-pyte is the terminal. An animation (SMIL) changes which of the frames is referred to, so that a browser draws
-that one only. What is shown again, in whatever row or frame, is in the file once.
+pyte emulates the terminal. A SMIL animation switches which frame is referenced, so a browser draws only that frame.
+Content that repeats across rows or frames is stored once.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Frame:
 
 
 def frames(header: dict, events: list) -> list[Frame]:
-    """What the terminal shows, at most ``RATE`` times a second; the last is what it shows at the end."""
+    """Sample the screen at most ``RATE`` times a second. The last frame is the final screen."""
     import pyte  # the tests, which do not draw recordings, have none
 
     screen = pyte.Screen(header["width"], header["height"])
@@ -102,7 +102,7 @@ def _pieces(cells: list) -> tuple[Piece, ...]:
 
 
 class Shared:
-    """Parts of the picture that are drawn once and referred to, by what they are."""
+    """SVG fragments that are defined once and then referenced, keyed by their content."""
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
@@ -119,7 +119,7 @@ class Shared:
 
 
 def draw(shown: list[Frame], columns: int, title: str) -> str:
-    """``shown``: not empty, all with the same number of rows."""
+    """Render the frames. ``shown`` must not be empty, and all frames must have the same number of rows."""
     inner = len(shown[0].rows) * LINE_HEIGHT
     width, height = columns * CELL_WIDTH + 2 * MARGIN, inner + BAR + MARGIN
     seconds = shown[-1].at - shown[0].at + REST
@@ -149,7 +149,7 @@ def draw(shown: list[Frame], columns: int, title: str) -> str:
 
 
 def _frame(frame: Frame, shared: Shared) -> str:
-    """Pane by pane: while one changes the others are as they were."""
+    """Render each pane separately, so that unchanged panes are reused."""
     panes: dict[tuple[int, int], list[str]] = {}
     borders: list[str] = []
     band = 0

@@ -3,8 +3,8 @@
 
     python tools/differential.py --worker http://127.0.0.1:30001 --router http://127.0.0.1:30000
 
-The router must have no other worker, and nobody else may use either. Ids, times, the points at which a stream is cut
-into events, and the router's documented additions do not count. The exit status is 1 if anything else differs.
+The router must have no other worker, and no other client may use either. Ids, times, the points at which a stream is
+cut into events, and the router's documented additions do not count. The exit status is 1 if anything else differs.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ _EXTREME: list[Json] = [
 
 
 def catalogue(worker: str) -> Iterator[Request]:
-    """Requests of every route that generates or tokenizes, wrong ones too, for the worker at this URL."""
+    """Return valid and invalid requests to every route that generates or tokenizes, for the worker at this URL."""
     with urllib.request.urlopen(f"{worker}/server_info", timeout=TIMEOUT_S) as response:
         info = json.load(response)
     model = info["served_model_name"] or info["model_path"]

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Print the folder of SmolLM2-135M-Instruct, the model of `sglang-kevlar serve --demo`, for benchmarks.
 
-The model is fetched from the Hugging Face hub, unless its cache has it. Its weights are in bf16. Answers that are
-compared exactly need `--dtype float32`.
+The model is fetched from the Hugging Face hub, unless its cache has it. Its weights are in bf16. Exact
+comparisons of outputs need `--dtype float32`.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Pack what `scripts/check_gpu` needs for a machine with a GPU that reaches no package index: one folder.
+"""Bundle the dependencies of `scripts/check_gpu` into one folder, for a GPU machine without a package index.
 
     python tools/pack_for_gpu.py [--python 3.12] [--torch 2.11] [--there NAME...] [--piece 60]
-    there:  python3 build/gpu-pack/unpack.py
-            . /tmp/kevlar-gpu/environment
-            scripts/check_gpu
+    on the GPU machine:  python3 build/gpu-pack/unpack.py
+                         . /tmp/kevlar-gpu/environment
+                         scripts/check_gpu
 
-``--piece`` is for a machine that takes so many MiB at a time: bring the pieces one by one, each with the small files of
-the folder, and run `unpack.py` after each. The last one to arrive has it unpack them all.
+``--piece`` splits the bundle for a machine with an upload limit. Upload the pieces one by one, each with the small
+files of the folder, and run `unpack.py` after each. It unpacks the bundle once the last piece has arrived.
 
-That machine has PyTorch with CUDA, which brings Triton and NCCL, of its own, and nvcc for what SGLang compiles when it
-starts. What only other attention kernels than Triton's, other GPUs or other models need is left out: 110 MB, not 600.
+The GPU machine needs its own PyTorch with CUDA (which includes Triton and NCCL), and nvcc for SGLang's JIT kernels.
+Files for attention backends other than Triton, other GPUs and other models are left out: 110 MB instead of 600 MB.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pathlib import Path, PurePosixPath
 from sglang_kevlar.install_engine import pins as engine_pins
 
 ROOT = Path(__file__).resolve().parent.parent
-#: of the pins for a CPU, what belongs to the PyTorch that is there
+#: the CPU pins that the GPU machine's own PyTorch provides
 OF_TORCH = [
     "torch",
     "torchvision",
@@ -46,11 +46,11 @@ OF_TORCH = [
     "fsspec",
     "filelock",
 ]
-#: PyTorch -> the release of SGLang's kernels that is built for it (upstream pins that for its own PyTorch)
+#: PyTorch -> the release of SGLang's kernels that is built for it (SGLang pins the one for its own PyTorch)
 KERNELS = {"2.11": "0.4.5", "2.13": "0.4.7", "2.14": "0.4.10", "2.15": "0.4.12"}
-#: that the tests run
+#: the models that the GPU tests use
 MODELS = ["llama", "eagle", "mtp", "vision", "mellum", "qwen3-next", "falcon-h1", "mla-moe"]
-#: imported where there is CUDA, whatever is used of them
+#: always imported on a CUDA machine, even if unused
 OF_CUDA = ["flashinfer-python", "nvidia-ml-py", "ninja"]
 TESTS = ["pytest", "pytest-timeout", "pluggy", "iniconfig", "hypothesis", "sortedcontainers"]
 LEFT_OUT = [
@@ -69,7 +69,7 @@ PLATFORMS += ["manylinux2014_x86_64", "manylinux1_x86_64"]
 
 
 def pins(kernels: str, there: list[str], sglang: str | None) -> list[str]:
-    """What is carried: the versions that the tests run with on a CPU, and beside them what CUDA needs."""
+    """Return the requirements to bundle: the pins of the CPU test environment, plus the packages for CUDA."""
     version = sglang or engine_pins.default_version()
     cpu = engine_pins.cpu_pins(version)
     lines = [*cpu.with_dependencies, *cpu.alone]
@@ -87,13 +87,13 @@ def download(wanted: list[str], python: str, into: Path) -> None:
 
 
 def own_metadata(into: Path) -> None:
-    """Of this package: SGLang finds its plugins by it. The code is that of the working tree there."""
+    """Build our wheel for its metadata, through which SGLang finds plugins. The code comes from the checkout."""
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "-w", str(into), str(ROOT)]
     subprocess.run(command, check=True)
 
 
 def contents(wheel: Path) -> Iterator[tuple[str, bytes]]:
-    """Where in a folder of packages each file of it belongs."""
+    """Yield each file of the wheel with its path in site-packages."""
     own = wheel.name.startswith("sglang_kevlar-")
     with zipfile.ZipFile(wheel) as opened:
         for entry in opened.infolist():
@@ -112,7 +112,7 @@ def contents(wheel: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def add_models(into: Path) -> None:
-    """Those that are packed, with the second weights that the tests exchange."""
+    """Generate the bundled models, and the second set of weights for the weight update tests."""
     script = [sys.executable, str(ROOT / "tools" / "tiny_models" / "make_models.py")]
     subprocess.run([*script, str(into), "--kind", *MODELS], check=True, stdout=subprocess.DEVNULL)
     subprocess.run(
@@ -121,7 +121,7 @@ def add_models(into: Path) -> None:
 
 
 def cut(archive: Path, piece: float | None) -> list[Path]:
-    """Put the archive's pieces, of so many MiB each, in its place, and beside them what unpacks them."""
+    """Replace the archive with pieces of ``piece`` MiB, their checksums, and the script that unpacks them."""
     size = int(piece * 2**20) if piece else archive.stat().st_size
     pieces = []
     with archive.open("rb") as whole:
@@ -137,12 +137,14 @@ def cut(archive: Path, piece: float | None) -> list[Path]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, default=ROOT / "build" / "gpu-pack", help="made anew (%(default)s)")
-    parser.add_argument("--piece", type=float, metavar="MIB", help="the most that the machine takes at a time")
-    parser.add_argument("--sglang", choices=engine_pins.versions(), help="instead of the default version")
-    parser.add_argument("--python", default="3.12", help="of that machine")
-    parser.add_argument("--torch", choices=sorted(KERNELS), default="2.11", help="of that machine")
-    parser.add_argument("--there", nargs="+", default=[], metavar="NAME", help="packages that machine has, too")
+    parser.add_argument(
+        "--folder", type=Path, default=ROOT / "build" / "gpu-pack", help="deleted and recreated (%(default)s)"
+    )
+    parser.add_argument("--piece", type=float, metavar="MIB", help="split the bundle into pieces of this size")
+    parser.add_argument("--sglang", choices=engine_pins.versions(), help="the SGLang release to bundle")
+    parser.add_argument("--python", default="3.12", help="the GPU machine's Python version")
+    parser.add_argument("--torch", choices=sorted(KERNELS), default="2.11", help="the GPU machine's PyTorch version")
+    parser.add_argument("--there", nargs="+", default=[], metavar="NAME", help="packages already installed there")
     args = parser.parse_args()
     if args.piece is not None and args.piece < 1:
         parser.error("--piece has to be 1 MiB or more")

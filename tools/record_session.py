@@ -4,8 +4,8 @@
     pip install 'sglang-kevlar[record]'; apt-get install tmux curl jq
     python tools/record_session.py [--output docs/img/kill]
 
-A real server with two groups, six real streams, a real `kill -9`. What is typed is sent to shells in a tmux, whose
-client runs in a pseudo-terminal; everything that comes out of that is recorded with its time (asciicast v2). Waits
+A real server with two groups, six real streams, a real `kill -9`. Keystrokes go to shells in tmux, whose
+client runs in a pseudo-terminal; all its output is recorded with timestamps (asciicast v2). Waits
 inside `Recording.cut` take no time in the recording, and a comment typed at their place says how long they were.
 """
 
@@ -63,7 +63,7 @@ set -g pane-active-border-style fg=brightblack
 
 
 class Recording:
-    """What comes out of a command in a pseudo-terminal, and when."""
+    """The timestamped output of a command in a pseudo-terminal."""
 
     def __init__(self, command: list[str], environment: dict[str, str]) -> None:
         self.events: list[tuple[float, str, str]] = []
@@ -93,7 +93,7 @@ class Recording:
 
     @contextlib.contextmanager
     def cut(self, what: str) -> Iterator[Callable[[], str]]:
-        """What happens inside takes no time. Yields what says afterwards how long it was."""
+        """Cut the block's duration from the recording. Yields a function that describes that duration afterwards."""
         began = time.monotonic()
         self._frozen = self._now()
         self.events.append((self._frozen, "m", f"cut: {what}"))
@@ -104,7 +104,7 @@ class Recording:
             self._frozen = None
 
     def stop(self) -> None:
-        """What the terminal says about its end is not recorded."""
+        """Stop recording, so that the terminal's exit messages are left out."""
         recorded = len(self.events)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGTERM)
@@ -120,7 +120,7 @@ class Recording:
 
 
 class Tmux:
-    """Six shells for streams, three beside each other, above one that is typed in. A context manager."""
+    """Six shells for streams, in rows of three, above the shell for commands. A context manager."""
 
     def __init__(self, directory: Path) -> None:
         self._base = ["tmux", "-S", str(directory / "tmux.sock"), "-f", str(directory / "tmux.conf")]
@@ -188,14 +188,14 @@ class Tmux:
                 left.kill()
 
     def type(self, text: str) -> None:
-        """As fast as somebody who knows what they want."""
+        """Type the text at the speed of a practised user."""
         for i in range(0, len(text), 3):
             self("send-keys", "-t", self.shell, "-l", "--", text[i : i + 3])
             time.sleep(0.02)
         self("send-keys", "-t", self.shell, "Enter")
 
     def idle(self, pane: str = "") -> bool:
-        """The prompt is there again."""
+        """Whether the shell shows its prompt again."""
         pane = pane or self.shell
         alone = self("display-message", "-p", "-t", pane, "#{pane_current_command}") == "bash"
         return alone and self("capture-pane", "-p", "-t", pane).endswith("$")
@@ -210,7 +210,7 @@ def until(ready: Callable[[], bool], timeout: float, what: str) -> None:
     deadline = time.monotonic() + timeout
     while not ready():
         if time.monotonic() > deadline:
-            raise SystemExit(f"not within {timeout:g} s: {what}")
+            raise SystemExit(f"timed out after {timeout:g} s waiting until {what}")
         time.sleep(0.05)
 
 
@@ -221,7 +221,7 @@ def _command(process: psutil.Process) -> str:
 
 
 def groups() -> list[dict[str, Any]]:
-    """Of the server's status; none while it does not answer."""
+    """Return the groups in the server's status, or none while the server is unreachable."""
     with contextlib.suppress(OSError):
         with urlopen(f"http://127.0.0.1:{PORT}/kevlar/status", timeout=5) as response:
             return json.load(response)["groups"]
@@ -251,7 +251,7 @@ def play(tmux: Tmux, recording: Recording, home: Path) -> None:
     time.sleep(READING)
     victim = max(groups(), key=lambda each: each["running"])
     if not victim["running"]:
-        raise SystemExit("nothing runs any more: more --tokens")
+        raise SystemExit("no request is running any more; raise --tokens")
     tmux.run(f"kill -9 {victim['pids']['ranks'][0]}")
     time.sleep(1)
     tmux.run("python -m sglang_kevlar.ctl failovers")
@@ -259,29 +259,31 @@ def play(tmux: Tmux, recording: Recording, home: Path) -> None:
     until(all_ready, START_TIMEOUT, "the killed group is back")
     tmux.run("python -m sglang_kevlar.ctl status")
     if not any(each["running"] for each in groups()):
-        raise SystemExit("the streams ended before they were to: more --tokens")
+        raise SystemExit("the streams finished too early; raise --tokens")
     for pane in tmux.streams:
         until(lambda pane=pane: tmux.idle(pane), ANSWER_TIMEOUT, "the streams end")
     tmux.run("diff -rs undisturbed killed")
     for number in map(str, range(1, len(PROMPTS) + 1)):
         before, after = (home / folder / number for folder in ("undisturbed", "killed"))
         if not before.stat().st_size or before.read_bytes() != after.read_bytes():
-            raise SystemExit(f"answer {number} is empty, or not what it was")
+            raise SystemExit(f"response {number} is empty or differs from its baseline")
     time.sleep(1)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--tokens", type=int, default=TOKENS, help="of each answer; more on a faster machine")
-    parser.add_argument("--output", type=Path, default=ROOT / "docs/img/kill", help="without .cast and .svg")
+    parser.add_argument("--tokens", type=int, default=TOKENS, help="per response; raise it on a faster machine")
+    parser.add_argument(
+        "--output", type=Path, default=ROOT / "docs/img/kill", help="path without the .cast or .svg suffix"
+    )
     arguments = parser.parse_args()
     output: Path = arguments.output
     for tool in ("tmux", "curl", "jq"):
         if not shutil.which(tool):
-            raise SystemExit(f"no {tool} (Debian: apt-get install {tool})")
+            raise SystemExit(f"{tool} is not installed (Debian: apt-get install {tool})")
     with contextlib.closing(socket.socket()) as probe:
         if probe.connect_ex(("127.0.0.1", PORT)) == 0:
-            raise SystemExit(f"somebody listens on port {PORT}, which is that of the recorded server")
+            raise SystemExit(f"port {PORT} is in use, but the recorded server needs it")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="kevlar-session-") as name:
         home = Path(name) / "session"

@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Put a router in front of two servers of another SGLang release, and kill one of them in the middle of its answers.
+"""Put a router in front of two servers of another SGLang release, and kill one of them mid-stream.
 
-    .venv/bin/python tools/try_release.py 0.5.21             installs it into .venv-try-0.5.21
-    ... --into FOLDER                                          or into this one
-    ... --python /opt/sglang/bin/python                        or takes an SGLang that is there, with its patches
-    ... --model-path MODEL [-- flags of SGLang's server]       default: a small model that is built in
+    .venv/bin/python tools/try_release.py 0.5.21             install the release into .venv-try-0.5.21
+    ... --into FOLDER                                          or into this folder
+    ... --python /opt/sglang/bin/python                        or use an installed SGLang, with its patches
+    ... --model-path MODEL [-- flags of SGLang's server]       default: the small built-in model
 
-Both servers run on this host, on a GPU if there is one. Exit status 0: each greedy answer was the undisturbed one. 1:
-some were not, which may be a near-tie in half precision. 2: the release could not be installed, or does not start here;
-its last lines are shown. It also lists how the router's responses differ from that release's own (differential.py).
+Both servers run on this host, on a GPU if there is one. Exit status 0: each greedy response matched its baseline. 1:
+some differed, which may be a near-tie in half precision. 2: the release could not be installed, or does not start here;
+the end of its log is shown. It also lists how the router's responses differ from that release's own (differential.py).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ ANSWERS, TOKENS = 8, 200
 START, ANSWER = 1800, 300
 
 
-class CannotTry(Exception):
+class TrialError(Exception):
     pass
 
 
@@ -58,7 +58,7 @@ def install(version: str, folder: Path) -> str:
         steps = [cpu.with_dependencies, ["--no-deps", *alone]]
     for packages in [*steps, ["--no-deps", str(ROOT)]]:  # ours has the code for a CPU
         if subprocess.run([*pip, *packages]).returncode:
-            raise CannotTry(f"pip could not install SGLang {version}; its message is above")
+            raise TrialError(f"pip could not install SGLang {version}; its message is above")
     return python
 
 
@@ -83,7 +83,7 @@ class Running:
             except (OSError, urllib.error.URLError):
                 time.sleep(0.5)
         last = "\n".join(self._log.read_text(errors="replace").splitlines()[-15:])
-        raise CannotTry(f"the {self.name} does not start here:\n{last}")
+        raise TrialError(f"the {self.name} does not start here:\n{last}")
 
     def end(self, sig: signal.Signals = signal.SIGKILL) -> None:
         if self.process.poll() is None:
@@ -92,7 +92,7 @@ class Running:
 
 
 def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, float]:
-    """The tokens of a greedy answer, whether it moved, and the longest pause between two of its events in seconds."""
+    """Return a greedy response's tokens, whether it migrated, and its longest stall in seconds."""
     body = {"text": f"{number}. Once upon a time", "stream": True}
     body["sampling_params"] = {"temperature": 0, "max_new_tokens": TOKENS, "ignore_eos": True}
     request = urllib.request.Request(
@@ -106,7 +106,7 @@ def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, flo
                 continue
             event, now = json.loads(line[6:]), time.monotonic()
             if "error" in event:
-                raise CannotTry(f"an answer ended with an error: {event['error']}")
+                raise TrialError(f"a response ended with an error: {event['error']}")
             if started[number]:
                 pause = max(pause, now - last)
             last = now
@@ -115,7 +115,7 @@ def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, flo
 
 
 def answers(url: str, kill: Running | None = None) -> list[tuple[list[int], bool, float]]:
-    """Ask for all answers at once, and kill a server when each has a quarter of its tokens."""
+    """Send all requests at once, and kill a server when each has a quarter of its tokens."""
     started = [0] * ANSWERS
     with ThreadPoolExecutor(ANSWERS) as pool:
         asked = [pool.submit(ask, url, number, started) for number in range(ANSWERS)]
@@ -144,9 +144,9 @@ def try_release(python: str, model: str, flags: list[str], ended: ExitStack, fol
     undisturbed, got = answers(servers[0].url), answers(front.url, kill=servers[1])
     same = sum(one[0] == other[0] for one, other in zip(undisturbed, got, strict=True))
     moved, pause = sum(each[1] for each in got), max(each[2] for each in got)
-    print(f"SGLang {version}: {same} of {ANSWERS} answers as undisturbed, {moved} moved, longest pause {pause:.2f} s")
+    print(f"SGLang {version}: {same} of {ANSWERS} responses exact, {moved} migrated, longest stall {pause:.2f} s")
     if not moved:
-        raise CannotTry("the server that was killed had no request")
+        raise TrialError("the server that was killed had no request")
     # The router has one server left, whose cache both of each comparison find.
     requests = list(differential.catalogue(servers[0].url))
     found = differential.compare(servers[0].url, front.url, requests)
@@ -158,7 +158,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("version", nargs="?", help="a release on the package index")
     parser.add_argument("--into", type=Path, metavar="FOLDER")
-    parser.add_argument("--python", metavar="FILE", help="of an environment that has SGLang")
+    parser.add_argument("--python", metavar="FILE", help="the Python of an environment with SGLang")
     parser.add_argument("--model-path", default=str(BUILT_IN), metavar="MODEL")
     own = list(itertools.takewhile("--".__ne__, sys.argv[1:]))
     args, flags = parser.parse_args(own), sys.argv[len(own) + 2 :]
@@ -171,7 +171,7 @@ def main() -> int:
         try:
             python = args.python or install(args.version, args.into or ROOT / f".venv-try-{args.version}")
             return int(not try_release(python, args.model_path, flags, ended, folder))
-        except CannotTry as problem:
+        except TrialError as problem:
             print(f"error: {problem}", file=sys.stderr)
             return 2
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Unpack what `tools/pack_for_gpu.py` has packed. That puts this file beside the pieces.
+"""Unpack the bundle of `tools/pack_for_gpu.py`, which copies this script beside the pieces.
 
     python3 unpack.py [FOLDER]        default: /tmp/kevlar-gpu
 
-Pieces may come one by one: this keeps those that are here, and unpacks them when the last one has come.
+Pieces may arrive one by one. Each run stores the pieces that are present, and unpacks the bundle once it is complete.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ export SGLANG_SKIP_SGL_KERNEL_VERSION_CHECK=1 SGLANG_UNIFIED_RADIX_TREE_CORE_BAC
 
 
 class Pieces(io.RawIOBase):
-    """One file behind the other."""
+    """Reads several files as one stream."""
 
     def __init__(self, files: list[Path]) -> None:
         self._left = files

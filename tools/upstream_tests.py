@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Run upstream's own tests of the HTTP surface against a server that is up.
+"""Run SGLang's own HTTP API tests against a running server.
 
     python tools/upstream_tests.py --url http://127.0.0.1:30000 --model MODEL [--only json regex] [--markdown]
 
-SGLang's wheel carries the bodies of its server tests as classes to be mixed into test cases (`sglang/test/kits`); the
-servers that upstream runs them against need GPUs, these do not. With ``--stock`` on the server's side the same run
-says what upstream itself does here: a test that fails there too, fails for the machine or the model.
-Exit status 1 when one failed.
+SGLang's wheel contains its server tests as mixin classes (`sglang/test/kits`), which need no GPU themselves. For a
+baseline, start the server with ``--stock``: a test that fails there too fails because of the machine or the model.
+The exit status is 1 if a test failed.
 """
 
 from __future__ import annotations
@@ -46,13 +45,13 @@ KITS: list[tuple[str, str, dict[str, Any]]] = [
 
 
 class Alive:
-    """Upstream's tests look whether the server's process lives; what this script has of it is its address."""
+    """Stands in for the server process that SGLang's tests poll, because this script has only the server's URL."""
 
     def poll(self) -> None:
         return None
 
 
-class TooLong(Exception):
+class KitTimeoutError(Exception):
     pass
 
 
@@ -73,10 +72,10 @@ def cases(args: argparse.Namespace) -> list[tuple[str, unittest.TestCase]]:
 
 
 def run(case: unittest.TestCase, timeout: int) -> str:
-    """'' when it passed; else the last line of why not."""
+    """Return an empty string if the test passed, else the last line of its failure."""
 
     def too_long(*_: Any) -> None:
-        raise TooLong(f"not over after {timeout} s")
+        raise KitTimeoutError(f"timed out after {timeout} s")
 
     result = unittest.TestResult()
     previous = signal.signal(signal.SIGALRM, too_long)
@@ -97,8 +96,8 @@ def main() -> int:
     parser.add_argument("--url", default="http://127.0.0.1:30000")
     parser.add_argument("--model", required=True, help="the directory of the server's model")
     parser.add_argument("--served-model-name", default="default")
-    parser.add_argument("--only", nargs="*", help="parts of kits' names")
-    parser.add_argument("--timeout", type=int, default=120, help="seconds for one test")
+    parser.add_argument("--only", nargs="*", help="run only the kits whose names contain one of these words")
+    parser.add_argument("--timeout", type=int, default=120, help="timeout of each test, in seconds")
     parser.add_argument("--markdown", action="store_true")
     args = parser.parse_args()
     failures = 0

@@ -1,10 +1,10 @@
-"""A real Kubernetes cluster on this machine, which runs the code of this working tree, and what is shown in it.
+"""Run this working tree in a real Kubernetes cluster on this machine, and test it with failure scenarios.
 
-    tools/cluster/install.sh                         what it needs, once
-    .venv/bin/python tools/cluster try               all scenarios, each with 50 streams: no answer may be lost
-    .venv/bin/python tools/cluster try upgrade cut   some of them; without a cluster it starts one, and ends it
-    .venv/bin/python tools/cluster up                a cluster; then apply, kubectl, node, down
-    .venv/bin/python tools/cluster check -f FILE     what an API server says of a manifest: without root and cluster
+    tools/cluster/install.sh                         install the prerequisites, once
+    .venv/bin/python tools/cluster try               run all scenarios, each with 50 streams that must survive
+    .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
+    .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, node, down
+    .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
 Nodes are network namespaces of this machine, with kubelets and containerd. All files are below $KEVLAR_CLUSTER, by
 default /var/tmp/kevlar-cluster.
@@ -29,7 +29,7 @@ PASSED_ON = ("kubectl", "check")
 
 
 def _tag() -> str:
-    """Under which the manifests name the image."""
+    """Return the image tag that the manifests use."""
     found = re.search(r"image: sglang-kevlar:(\S+)", (ROOT / "docker/kubernetes/frontends.yaml").read_text())
     assert found is not None
     return found[1]
@@ -49,15 +49,21 @@ def _parse() -> argparse.Namespace:
     for name in PASSED_ON:
         commands.add_parser(name, add_help=False, help="takes kubectl's arguments")
     command = commands.add_parser("node")
-    command.add_argument("node", help="such as n2")
-    command.add_argument("to", choices=["on", "off", "cut", "join"], help="its power, and its network")
+    command.add_argument("node", help="the node's name, such as n2")
+    command.add_argument(
+        "to",
+        choices=["on", "off", "cut", "join"],
+        help="power the node on or off, or disconnect or reconnect its network",
+    )
     commands.add_parser("down")
     return parser.parse_args(sys.argv[1:2] if sys.argv[1:2] and sys.argv[1] in PASSED_ON else None)
 
 
 def _try(cluster: Cluster, args: argparse.Namespace) -> int:
     if unknown := set(args.scenarios) - scenarios.ALL.keys():
-        raise SystemExit(f"error: no scenario {', '.join(sorted(unknown))}; there are {', '.join(scenarios.ALL)}")
+        raise SystemExit(
+            f"error: unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(scenarios.ALL)}"
+        )
     alone = not cluster.runs
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
@@ -89,7 +95,7 @@ def main() -> int:
         Deployed(cluster).apply(args.manifests)
     elif args.command == "node":
         if args.node not in cluster.nodes:
-            raise SystemExit(f"error: no node {args.node}; there are {', '.join(cluster.nodes)}")
+            raise SystemExit(f"error: unknown node {args.node}; choose from {', '.join(cluster.nodes)}")
         node = cluster.nodes[args.node]
         if args.to in ("cut", "join"):
             node.plug("down" if args.to == "cut" else "up")

@@ -26,7 +26,7 @@ SERVICES = "10.96.0.0/16"
 
 class ControlPlane:
     def __init__(self, folder: Path, address: str, ports: tuple[int, int, int], host: Iterable[str] = ()) -> None:
-        """``ports``: of the API server, of etcd, and of etcd for its like. ``host``: begins commands that run there."""
+        """``ports``: API server, etcd client and etcd peer port. ``host``: the prefix of commands that run there."""
         self.services = Services(folder)
         self.folder, self.address = folder, address
         self._ports, self._host = ports, tuple(host)
@@ -144,7 +144,7 @@ class ControlPlane:
 
 
 def check(arguments: Iterable[str]) -> int:
-    """What an API server without a cluster says of `kubectl apply` with these arguments. Returns the exit status."""
+    """Run `kubectl apply` with these arguments against a standalone API server. Returns the exit status."""
     with tempfile.TemporaryDirectory() as folder:
         ports = free_port(0, 3), free_port(1, 3), free_port(2, 3)
         plane = ControlPlane(Path(folder), "127.0.0.1", ports)

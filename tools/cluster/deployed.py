@@ -1,4 +1,4 @@
-"""What runs in the cluster: manifests with a tiny model, and streams that clients have meanwhile."""
+"""The workloads in the cluster (manifests with a tiny model), and the streaming clients that load them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Deployed:
         self._cluster, self.kubectl = cluster, cluster.kubectl
 
     def prepare(self) -> None:
-        """Make what pods expect: the present code, the model in a claim, and the keys."""
+        """Create what the pods need: the current code, the model in a volume claim, and the keys."""
         copy_code(FOLDER)
         run(sys.executable, ROOT / "tools/tiny_models/make_models.py", FOLDER / "models", "--kind", "llama")
         run("ln", "-sfn", "llama-f32", FOLDER / "models/model")
@@ -68,7 +68,7 @@ class Deployed:
             self.wait()
 
     def wait(self) -> None:
-        """Until each workload has all its pods, of its newest version."""
+        """Wait until each workload has all its pods at the newest revision."""
         for workload in self.kubectl("get", "deployments,statefulsets", "-o", "name").split():
             self._wait_for(f"the rollout of {workload}", functools.partial(self._is_rolled_out, workload))
 
@@ -100,11 +100,11 @@ class Deployed:
         return f"{summary}\nIt has no log. The pod's events:\n{events}"
 
     def address(self, pod: str) -> str:
-        """Empty if there is none."""
+        """Return the pod's address, or an empty string if it has none."""
         return self.kubectl("get", "pod", pod, "--output=jsonpath={.status.podIP}", quiet=True)
 
     def wait_for_next(self, pod: str, before: str, port: int) -> None:
-        """Until the pod of this name has another address than ``before``, and listens there."""
+        """Wait until the named pod listens on an address other than ``before``."""
 
         def listens() -> bool:
             address = self.address(pod)
@@ -134,7 +134,7 @@ class Result(NamedTuple):
 
 
 class Streams:
-    """Clients beside the cluster. They have their first answers when this returns."""
+    """Clients outside the cluster. The constructor returns once they have received their first responses."""
 
     def __init__(self, url: str) -> None:
         command = [*nodes.inside("cp"), sys.executable, Path(__file__).with_name("streams.py"), url, FOLDER / "streams"]
@@ -150,15 +150,15 @@ class Streams:
         assert self._process.stdout is not None
         if line := self._process.stdout.readline():
             return line.strip()
-        raise SystemExit("error: the clients have ended")
+        raise SystemExit("error: the client process exited")
 
     def result(self) -> Result:
-        """Of the answers that have ended since the last call."""
+        """Return the tally of the responses that have finished since the last call."""
         self._tell("")
         return self._judge()
 
     def fewer(self) -> None:
-        """Only those with long answers go on."""
+        """Keep only the clients with long responses."""
         self._tell("fewer")
 
     def more(self) -> None:
@@ -170,7 +170,7 @@ class Streams:
         self._process.stdin.flush()
 
     def end(self) -> Result:
-        """Wait for the answers that are under way."""
+        """Wait for the in-flight responses."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         result = self._judge()

@@ -1,4 +1,4 @@
-"""An image without content. Its containers run what is in some folders of this machine (`shared_folders`).
+"""An empty image, whose containers run programs from mounted folders of this machine (`shared_folders`).
 
 So pods run a copy of this working tree (`copy_code`), and nothing is built.
 """
@@ -25,13 +25,13 @@ NEXT = "next"
 
 
 def shared_folders(folder: Path) -> list[Path]:
-    """What containers have of this machine, at the same paths."""
+    """Return the folders of this machine that containers mount at the same paths."""
     found = {Path("/usr"), Path(sys.base_prefix), Path(sys.prefix), folder / "code"}
     return sorted(path for path in found if not any(other in path.parents for other in found))
 
 
 def copy_code(folder: Path) -> None:
-    """Pods that start from now on run the present code."""
+    """Copy the working tree, so that pods that start from now on run the current code."""
     # No container could write what its Python compiles.
     run(sys.executable, "-m", "compileall", "-q", ROOT / "python")
     packages = [file.parent for file in ROOT.glob("python/*/__init__.py")]

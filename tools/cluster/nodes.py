@@ -35,7 +35,7 @@ TUNABLES = {
 
 
 def inside(host: str) -> list[str]:
-    """Begins a command that runs in the network of a node, or of the control plane (``cp``)."""
+    """Return the prefix that runs a command in the network of a node, or of the control plane (``cp``)."""
     # Not `ip netns exec`, which mounts /sys anew, without the control groups.
     return ["nsenter", f"--net=/run/netns/{GROUP}-{host}", "--"]
 
@@ -67,7 +67,7 @@ def connect(nodes: Iterable[int]) -> None:
 
 
 def disconnect() -> None:
-    """Remove the networks, and what the control groups of the pods have left."""
+    """Remove the networks, and the leftover cgroups of the pods."""
     for line in run("ip", "netns", "list").splitlines():
         if line.startswith(f"{GROUP}-"):
             run("ip", "netns", "delete", line.split()[0])
@@ -110,7 +110,7 @@ class Node:
         run(*self._containerd, "images", "import", image)
 
     def stop(self) -> None:
-        """As if its power went: nothing says goodbye."""
+        """Simulate a power loss: no process shuts down gracefully."""
         for name in ("kubelet", "proxy"):
             self._services.stop(f"{self.name}-{name}", signal.SIGKILL)
         for container in run(*self._containerd, "containers", "ls", "-q", quiet=True).split():
@@ -120,7 +120,7 @@ class Node:
         self._services.stop(f"{self.name}-mounts", signal.SIGKILL)
 
     def plug(self, state: str) -> None:
-        """Its cable: ``up`` or ``down``."""
+        """Set the node's network link ``up`` or ``down``."""
         run("ip", "-n", f"{GROUP}-cp", "link", "set", self.name, state)
 
     def _hold_mounts(self) -> int:
@@ -164,7 +164,7 @@ class Node:
                     (group / name).write_text((group.parent / name).read_text())
 
     def prepare(self, mounts: Iterable[Path]) -> None:
-        """Write its files. ``mounts``: what each container has of this machine, to read."""
+        """Write the node's files. ``mounts``: the folders of this machine that each container mounts read-only."""
         home = self.folder
         for name, value in TUNABLES.items():
             write(home / "sysctl" / name, f"{value}\n")

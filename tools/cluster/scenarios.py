@@ -1,4 +1,4 @@
-"""What Kubernetes does on purpose and by mischance, while clients have streams: no answer may be lost."""
+"""Planned operations and failures in Kubernetes under streaming load. No response may be lost."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def _change_flags(scene: Scene) -> None:
 
 
 def _drain(scene: Scene) -> None:
-    """The node of a frontend, which has a group, too, unless all groups are elsewhere."""
+    """Drain the node of a frontend. The node also has a group, unless all groups are elsewhere."""
     deployed = scene.deployed
     node = max(deployed.pods(FRONTENDS).values(), key=[*deployed.pods(GROUPS).values()].count)
     on_it = deployed.kubectl("get", "pods", "-o", "name", f"--field-selector=spec.nodeName={node}")
@@ -90,7 +90,7 @@ def _drain(scene: Scene) -> None:
 
 
 def _cut(scene: Scene) -> None:
-    """The network of a node with a group and without a frontend."""
+    """Disconnect a node with a group and without a frontend."""
     taken = set(scene.deployed.pods(FRONTENDS).values())
     node = next(node for node in scene.deployed.pods(GROUPS).values() if node not in taken)
     scene.cluster.nodes[node].plug("down")
@@ -99,7 +99,7 @@ def _cut(scene: Scene) -> None:
 
 
 def _autoscale(scene: Scene) -> None:
-    """As KEDA decides by docker/kubernetes/operators/scaled-object.yaml, under all load and under a fifth of it."""
+    """Scale as KEDA would with docker/kubernetes/operators/scaled-object.yaml, at full load and at a fifth of it."""
     _follow_load(scene.deployed, 3)
     scene.streams.fewer()
     _follow_load(scene.deployed, 1)
@@ -107,7 +107,7 @@ def _autoscale(scene: Scene) -> None:
 
 
 def _follow_load(deployed: Deployed, last: int) -> None:
-    """Until there are ``last`` groups."""
+    """Scale with the load until there are ``last`` groups."""
     needed: deque[int] = deque([0], READINGS)
 
     def decide() -> bool:
@@ -151,7 +151,7 @@ ALL = {
 
 
 def play(cluster: Cluster, names: Iterable[str]) -> bool:
-    """Clients have streams from the first scenario to the last. Returns whether all answers were whole and right."""
+    """Run the scenarios under continuous load. Returns whether all responses were complete and correct."""
     deployed, all_right = Deployed(cluster), True
     for service, wanted in itertools.groupby(names, lambda name: SERVICES[ALL[name].manifests]):
         for manifests, other in SERVICES.items():
@@ -173,5 +173,5 @@ def play(cluster: Cluster, names: Iterable[str]) -> bool:
         assert streams is not None
         is_right, said = streams.end()
         all_right &= is_right
-        print(f"answers that ended later: {said}", flush=True)
+        print(f"responses that finished later: {said}", flush=True)
     return all_right

@@ -1,4 +1,4 @@
-"""Programs that run on when this one has ended. Their pids and logs are in a folder, where the next one finds them."""
+"""Daemons that outlive this command. Their pids and logs are stored in a folder, where later commands find them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SEARCHED = f"{TOOLS}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 
 
 def run(*command: object, quiet: bool = False, given: str | None = None) -> str:
-    """What the command prints. It may fail if ``quiet``; else this program ends with the reason."""
+    """Return the command's output. If the command fails, exit with its error, unless ``quiet``."""
     line = [str(part) for part in command]
     done = subprocess.run(line, capture_output=True, text=True, input=given, env={**os.environ, "PATH": SEARCHED})
     if done.returncode and not quiet:
@@ -36,7 +36,7 @@ def until(what: str, condition: Callable[[], object], patience: float = 120) -> 
     deadline = time.monotonic() + patience
     while not condition():
         if time.monotonic() > deadline:
-            raise SystemExit(f"error: {what}: not within {patience:g} s")
+            raise SystemExit(f"error: {what}: timed out after {patience:g} s")
         time.sleep(0.3)
 
 
@@ -58,12 +58,12 @@ class Services:
             )
         found = identify(process.pid)
         if found is None:
-            raise SystemExit(f"error: {name} does not start: {self._logs}/{name}.log")
+            raise SystemExit(f"error: {name} failed to start; see {self._logs}/{name}.log")
         write(self._pids / name, f"{found.pid} {found.start_ticks}")
         return process.pid
 
     def stop(self, name: str, first: signal.Signals = signal.SIGTERM, patience: float = 10) -> None:
-        """Nothing happens if there is no such service."""
+        """Stop the service, if it exists."""
         file = self._pids / name
         if not file.exists():
             return

@@ -1,10 +1,10 @@
-"""Streams through a Service, as many clients have them at once. Each answer is compared with its undisturbed one.
+"""Run many concurrent streams through a Service, and compare each response with its failure-free baseline.
 
-    streams.py URL FOLDER       FOLDER gets a line for each answer that is not right
+    streams.py URL FOLDER       FOLDER gets a line for each wrong response
 
-It first asks for the undisturbed answers, if the folder does not have them, and prints a line when answers come. An
-empty line in its input asks what became of the answers since the last one. `fewer` leaves a fifth of the clients, and
-`more` brings the others back. At the end of its input it waits for the answers that are under way.
+Records the baselines first if the folder lacks them, and prints a line once responses arrive. Commands on stdin: an
+empty line prints the tally since the previous one, `fewer` keeps a fifth of the clients, and `more` restores the rest.
+At the end of stdin the program waits for the in-flight responses.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ async def undisturbed(http: aiohttp.ClientSession, url: str, file: Path, load: L
 
 
 async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -> None:
-    """``longest``: tokens of the longest answers. A fifth of the clients ask for such."""
+    """``longest``: the maximum response length in tokens. A fifth of the clients request long responses."""
     few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(longest // 2, longest))
     most = msgspec.structs.replace(few, clients=streams - few.clients, output_tokens=(20, max(21, longest // 10)))
     async with session(None, SILENCE) as http:
@@ -95,7 +95,9 @@ if __name__ == "__main__":
     parser.add_argument("url")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--streams", type=int, default=50)
-    parser.add_argument("--longest", type=int, default=600, help="tokens; a fifth of the answers have half or more")
+    parser.add_argument(
+        "--longest", type=int, default=600, help="maximum tokens per response; a fifth have at least half as many"
+    )
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
     with redirect_stdout(sys.stderr):  # a report shows each wrong answer

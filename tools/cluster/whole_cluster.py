@@ -32,7 +32,7 @@ class Cluster:
         return FOLDER.exists()
 
     def _problem(self) -> str:
-        """Why there can be no new cluster; empty: there can."""
+        """Return why no new cluster can start, or an empty string if one can."""
         if os.geteuid() != 0:
             return "nodes need root"
         if not (TOOLS / "kubelet").exists() or shutil.which("containerd") is None:
@@ -42,7 +42,7 @@ class Cluster:
         return f"there is a cluster in {FOLDER}" if self.runs else ""
 
     def up(self, count: int, tag: str, image: Path | None) -> None:
-        """``image``: an archive of one that was built, which all pods run. Without it they run this working tree."""
+        """``image``: the archive of a built image for all pods. Without it the pods run this working tree."""
         if problem := self._problem():
             raise SystemExit(f"error: {problem}")
         found = images.make(FOLDER, tag)

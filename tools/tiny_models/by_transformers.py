@@ -1,4 +1,4 @@
-"""Makes a tiny model of any class of transformers, which knows the names and shapes of its tensors."""
+"""Generate a tiny model of any transformers class, taking the tensor names and shapes from that class."""
 
 from __future__ import annotations
 

@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Any
 from make_tokenizer import SPECIAL_TOKENS, VOCAB_SIZE
 from model_parts import copy_tokenizer, random_tensor, save_tensors, write_json
 
-# Where all models are there already, nobody has to wait for torch.
+# torch is imported lazily, so that a run with nothing to generate is fast.
 if TYPE_CHECKING:
     import torch
 
 SUFFIXES = {"float32": "f32", "bfloat16": "bf16"}
 KINDS = ("llama", "moe", "mla", "mla-moe", "lora")
-#: Makes a model of one more kind in a folder, of a dtype, from a seed, with so many layers.
+#: Generates a model of an additional kind: (folder, dtype, seed, number of layers).
 Maker = Callable[[Path, str, int, int], None]
 #: part of the stamp: raise it when the same arguments make something else
 REVISION = 2
@@ -110,7 +110,7 @@ def _mla_config() -> dict[str, Any]:
         "qk_nope_head_dim": 32,
         "qk_rope_head_dim": 16,
         "v_head_dim": 32,
-        # Upstream reads yarn scaling for this architecture without asking whether it is there.
+        # SGLang reads YaRN scaling for this architecture without checking that it is set.
         "rope_scaling": {
             "type": "yarn",
             "factor": 8.0,
@@ -253,7 +253,7 @@ def make(out_dir: Path, kind: str, dtype: str = "float32", seed: int = 0, layers
     stamp_file = out / "made.json"
     if stamp_file.exists() and json.loads(stamp_file.read_text()) == stamp:
         return out
-    # Complete or not there at all: another process may be looking for it.
+    # Renamed into place when complete, because another process may be looking for the model.
     partial = out.with_name(f".{out.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""What the makers of tiny models share: tensors of random weights, and the files of a model's folder."""
+"""Helpers for the model generators: random weight tensors, and the files of a model's folder."""
 
 from __future__ import annotations
 

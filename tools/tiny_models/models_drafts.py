@@ -1,6 +1,6 @@
-"""Tiny draft models for speculative decoding, which guess much of what their target says: the llama of `make_models`.
+"""Tiny draft models for speculative decoding, which predict many tokens of their target, the llama of `make_models`.
 
-A draft of random weights would never be right, and verification would have nothing to accept. So these have the
+A draft model with random weights would never be right, and verification would have nothing to accept. So these have the
 embedding, the first layer and the head of their target, and leave its other layers out.
 """
 

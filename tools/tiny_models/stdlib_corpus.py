@@ -1,4 +1,4 @@
-"""The text that every machine with Python has: the standard library. Tokenizer and demo model learn from it."""
+"""The training corpus of the tokenizer and the demo model: Python's standard library, which every machine has."""
 
 from __future__ import annotations
 
