@@ -210,7 +210,7 @@ def until(ready: Callable[[], bool], timeout: float, what: str) -> None:
     deadline = time.monotonic() + timeout
     while not ready():
         if time.monotonic() > deadline:
-            raise SystemExit(f"timed out after {timeout:g} s waiting until {what}")
+            raise SystemExit(f"timed out after {timeout:g} s waiting for: {what}")
         time.sleep(0.05)
 
 
@@ -241,7 +241,7 @@ def play(tmux: Tmux, recording: Recording, home: Path) -> None:
     tmux.run("cat ask")
     tmux.type(f"seq {len(PROMPTS)} | xargs -P {len(PROMPTS)} -I N sh -c './ask N > undisturbed/N'")
     with recording.cut("six answers that nothing disturbs, to compare with") as said:
-        until(tmux.idle, ANSWER_TIMEOUT, "the answers that nothing disturbs")
+        until(tmux.idle, ANSWER_TIMEOUT, "the baseline responses")
     tmux.run(said())
     time.sleep(0.5)
     for number, pane in enumerate(tmux.streams, 1):
