@@ -13,7 +13,7 @@ __all__ = ["Engine", "__version__"]
 
 
 def __getattr__(name: str) -> Any:
-    # The import must wait until someone needs it: the launcher imports this package but must not import torch.
+    # Import lazily: the launcher imports this package, and must not import torch.
     if name == "Engine":
         from sglang_kevlar.runtime import engine_required
 

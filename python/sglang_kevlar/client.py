@@ -1,13 +1,14 @@
-"""HTTP transports for clients of SGLang-Kevlar. An answer goes on when its connection is lost.
+"""httpx transports for clients of SGLang-Kevlar, which resume a response when its connection is lost.
 
     client = openai.OpenAI(http_client=httpx.Client(transport=ResumingTransport()), max_retries=0)
     client = openai.AsyncOpenAI(http_client=httpx.AsyncClient(transport=AsyncResumingTransport()), max_retries=0)
 
-A POST to a generation endpoint gets an ``Idempotency-Key``. When its connection fails, or the answer is 502, 503 or
-504, the transport sends it again with the same key. The server runs the request only once, and goes on behind the last
-event that arrived (``Last-Event-ID``). The caller sees one response with every event once and in order, or an error.
-Use ``max_retries=0``: a retry of openai's own has a new key, so the server would begin the request again. This module
-imports only httpx and the standard library.
+A POST to a generation endpoint gets an ``Idempotency-Key``. If the connection fails, or the status is 502, 503 or 504,
+the transport retries with the same key. The server runs the request only once, and resumes after the last event that
+arrived (``Last-Event-ID``). The caller sees one response with every event once and in order, or an error.
+
+Use ``max_retries=0``: the openai client's own retry gets a new key, so the server would run the request again. This
+module imports only httpx and the standard library.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import Any, Generic, TypeVar
 
 import httpx
 
-#: ends of the paths of requests that can be taken up again
+#: path suffixes of the requests that can be resumed
 GENERATION_PATHS = (
     "/generate",
     "/v1/completions",
@@ -37,22 +38,21 @@ GENERATION_PATHS = (
     "/vertex_generate",
     "/api/chat",
 )
-#: status codes of a server, or of a proxy before it, that cannot serve now
+#: status codes with which a server, or a proxy in front of it, reports that it is temporarily unavailable
 UNAVAILABLE = (502, 503, 504)
 RID_HEADER = "X-Kevlar-Request-Id"
-#: An event that begins like this says that the server ends, and that another one goes on with the answer.
-_GOES_ON_ELSEWHERE = re.compile(rb"(?:^|(?<=\n))retry: ")
-#: how many characters of a server's error message are repeated
-_MESSAGE = 500
-#: The limits of openai's own client. With httpx's, only 100 streams could run at once.
+#: An SSE ``retry:`` line means that the server is shutting down, and that another server resumes the response.
+_HANDOVER_LINE = re.compile(rb"(?:^|(?<=\n))retry: ")
+_MAX_MESSAGE_CHARS = 500
+#: The limits of the openai client. With httpx's defaults, only 100 streams could run concurrently.
 _LIMITS = httpx.Limits(max_connections=1000, max_keepalive_connections=100)
-#: On one host, a connection to a port where nobody listens may get that same port for its own end. It then leads to
-#: itself. With this option the server can listen there all the same.
-_SHARES_PORT = [(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)]
+#: TCP self-connect: a connection to a closed port on the same host may get that very port as its source port. With
+#: this option, the server can still bind the port.
+_REUSE_ADDRESS = [(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)]
 
 
 class ResumeError(httpx.TransportError):
-    """The server cannot continue a response that was begun. ``status`` is the status code of its answer."""
+    """The server cannot resume a response that has begun. ``status`` is the HTTP status of the attempt to resume."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -63,9 +63,9 @@ _Transport = TypeVar("_Transport", httpx.BaseTransport, httpx.AsyncBaseTransport
 
 
 class _Resuming(Generic[_Transport]):
-    """What both transports have in common: their options."""
+    """The options that both transports share. `ResumingTransport` documents them."""
 
-    _own_connections: Callable[[], _Transport]
+    _default_transport: Callable[[], _Transport]
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class _Resuming(Generic[_Transport]):
         backoff: float = 0.25,
         backoff_max: float = 10.0,
     ) -> None:
-        self._transport: _Transport = transport or self._own_connections()
+        self._transport: _Transport = transport or self._default_transport()
         self.base_urls = [httpx.URL(url) for url in base_urls]
         self.attempts = attempts
         self.patience = patience
@@ -91,7 +91,7 @@ class _Resuming(Generic[_Transport]):
 
 
 class _Exchange:
-    """One request over all its connections. Decides what is sent, what the caller gets, and when to give up."""
+    """The state of one request across its connections: what to send, what to deliver, and when to give up."""
 
     def __init__(self, request: httpx.Request, body: bytes, options: _Resuming[Any]) -> None:
         self._original = request
@@ -99,29 +99,29 @@ class _Exchange:
         self._options = options
         self._headers = request.headers.copy()
         self._headers.setdefault("Idempotency-Key", uuid.uuid4().hex)
-        # If a proxy compressed the stream, we could not tell the events apart.
+        # The transport cannot find event boundaries in a stream that a proxy has compressed.
         self._headers["Accept-Encoding"] = "identity"
         self._headers.pop("Transfer-Encoding", None)  # the body is known now, so it is sent with its length
         self._server = 0
         #: index of the server that began the response
         self._origin: int | None = None
-        #: the server's id of the request, known once the server has begun to answer
+        #: the server's request id; None until the response has begun
         self.rid: str | None = None
-        self._events = False
+        self._is_sse = False
         self._last_id = ""
-        #: whether the server has said that another one goes on
-        self._moves = False
+        #: whether the server has announced that another server resumes the response
+        self._handed_over = False
         self._partial = b""
-        #: for a response without events: how many whole lines the caller has
+        #: for a response that is not SSE: number of complete lines delivered to the caller
         self._lines = 0
-        #: how many lines to drop after the response was taken up again, because the caller has them
+        #: number of lines to drop after a resume, because they were already delivered
         self._lines_to_skip = 0
-        #: what has come behind the last whole line
-        self._held: list[bytes] = []
+        #: the bytes received after the last complete line
+        self._partial_line: list[bytes] = []
         self._attempts = 0
         self._failing_since = 0.0
-        #: when something new came last; at first, when the request was sent
-        self._heard = time.monotonic()
+        #: when new data last arrived; initially, when the request was sent
+        self._last_data_at = time.monotonic()
 
     def request(self) -> httpx.Request:
         url, headers = self._original.url, self._headers
@@ -137,126 +137,132 @@ class _Exchange:
         return httpx.Request(self._original.method, url, headers=headers, content=self._body, extensions=extensions)
 
     def failed(self, error: httpx.TransportError) -> float:
-        """The connection failed. Returns the seconds until the next attempt, or raises the error if there is none."""
+        """Handle a failed connection. Returns the seconds until the next attempt, or raises ``error`` to give up."""
         if isinstance(error, ResumeError | httpx.UnsupportedProtocol | httpx.LocalProtocolError):
             raise error
         if isinstance(error, httpx.ReadTimeout):
-            delay = self._after_silence()
+            delay = self._after_read_timeout()
         else:
-            # A host that is switched off would be silent for as long again.
-            delay = self._next(None, silent=isinstance(error, httpx.TimeoutException))
+            # After a timeout, skip this host: if it is powered off, another attempt would time out too.
+            delay = self._next_attempt(None, timed_out=isinstance(error, httpx.TimeoutException))
         if delay is None:
             raise error
         return delay
 
     def begun(self, response: httpx.Response) -> float | None:
-        """The first response has come. None: the caller gets it. Else: the seconds until the next attempt."""
-        if _may_try_again(response):
-            return self._next(response.headers.get("Retry-After"))
+        """Handle an initial response. Returns None to deliver it, or the seconds until the next attempt."""
+        if _is_retryable(response):
+            return self._next_attempt(response.headers.get("Retry-After"))
         rid = response.headers.get(RID_HEADER)
         if response.status_code == 200 and rid and "Content-Encoding" not in response.headers:
             self.rid = rid
-            self._events = response.headers.get("Content-Type", "").startswith("text/event-stream")
+            self._is_sse = response.headers.get("Content-Type", "").startswith("text/event-stream")
             self._origin = self._server
             self._attempts = 0
         return None
 
     def resumed(self, response: httpx.Response, message: str) -> float | None:
-        """A later response has come. None: go on reading from it.
-        Else: the seconds until the next attempt. Raises ResumeError."""
+        """Handle the response to a resume attempt.
+
+        Returns None to continue reading from it, or the seconds until the next attempt. Raises ResumeError.
+        """
         status = response.status_code
         if status == 200:
             if response.headers.get(RID_HEADER) != self.rid:
-                raise ResumeError(f"the server answered with another request than {self.rid}", status)
-            self._partial, self._held = b"", []
+                raise ResumeError(f"the server responded with a different request than {self.rid}", status)
+            self._partial, self._partial_line = b"", []
             self._lines_to_skip = self._lines
             return None
-        elsewhere = status == 404 and self._server != self._origin
-        delay = self._next(response.headers.get("Retry-After")) if _may_try_again(response) or elsewhere else None
+        unknown_to_peer = status == 404 and self._server != self._origin
+        delay = (
+            self._next_attempt(response.headers.get("Retry-After"))
+            if _is_retryable(response) or unknown_to_peer
+            else None
+        )
         if delay is None:
-            raise ResumeError(f"request {self.rid} was cut and cannot be taken up again: {status}: {message}", status)
+            raise ResumeError(f"request {self.rid} was interrupted and cannot be resumed: {status}: {message}", status)
         return delay
 
     def feed(self, chunk: bytes) -> bytes:
-        """Returns what the caller gets of it now: whole events, or whole lines if there are no events."""
-        if not self._events:
+        """Consume a chunk. Returns the bytes to deliver now: complete SSE events, or else complete lines."""
+        if not self._is_sse:
             new = self._new_lines(chunk)
         else:
             whole, separator, self._partial = (self._partial + chunk).rpartition(b"\n\n")
             new = whole + separator
-            if (told := _GOES_ON_ELSEWHERE.search(new)) is not None:
-                new, self._moves = new[: told.start()], True
+            if (handover := _HANDOVER_LINE.search(new)) is not None:
+                new, self._handed_over = new[: handover.start()], True
             self._last_id = _last_id(new) or self._last_id
         if new:
             self._attempts = 0
-            self._heard = time.monotonic()
+            self._last_data_at = time.monotonic()
         return new
 
     def _new_lines(self, chunk: bytes) -> bytes:
-        # Lines are counted and not bytes: another server gives the same answer with other times and latencies.
+        # Count lines, not bytes: another server sends the same response with different timestamps and latencies.
         head, newline, tail = chunk.rpartition(b"\n")
         if not newline:
-            self._held.append(chunk)
+            self._partial_line.append(chunk)
             return b""
-        lines = b"".join((*self._held, head)).split(b"\n")
-        self._held = [tail]
+        lines = b"".join((*self._partial_line, head)).split(b"\n")
+        self._partial_line = [tail]
         skipped = min(self._lines_to_skip, len(lines))
         self._lines_to_skip -= skipped
         self._lines += len(lines) - skipped
         return b"".join(line + newline for line in lines[skipped:])
 
     def rest(self) -> bytes:
-        """The response has ended. Returns what is left of it, which is no whole event or line.
+        """Handle the end of the response. Returns the trailing bytes, which are not a complete event or line.
 
-        Raises httpx.RemoteProtocolError if another server has the rest.
+        Raises httpx.RemoteProtocolError if another server resumes the response.
         """
-        if self._moves:
-            self._moves = False
-            raise httpx.RemoteProtocolError("the server has ended, and another one goes on with the answer")
-        rest, self._partial, self._held = b"".join((self._partial, *self._held)), b"", []
+        if self._handed_over:
+            self._handed_over = False
+            raise httpx.RemoteProtocolError("the server shut down, and another server resumes the response")
+        rest, self._partial, self._partial_line = b"".join((self._partial, *self._partial_line)), b"", []
         return rest
 
-    def _after_silence(self) -> float | None:
-        """Seconds until the next attempt after a read time-out; None if the server was silent for too long.
+    def _after_read_timeout(self) -> float | None:
+        """Handle a read timeout. Returns the seconds until the next attempt, or None once ``silence`` is exceeded.
 
-        This counts as no failed attempt: a server is silent while it computes an answer that is no stream. But its host
-        may be cut off, so the next server is asked for the same answer.
+        This is not a failed attempt: a server sends nothing while it generates a non-streaming response. But its host
+        may be partitioned, so the next server is asked for the same response.
         """
         options = self._options
         if options.base_urls:
             self._server = (self._server + 1) % len(options.base_urls)
         delay = options.backoff * random.uniform(0.5, 1)
-        return None if time.monotonic() + delay - self._heard > options.silence else delay
+        return None if time.monotonic() + delay - self._last_data_at > options.silence else delay
 
-    def _next(self, retry_after: str | None, silent: bool = False) -> float | None:
-        """Go on to the next server. Returns the seconds until the next attempt, or None if there were too many."""
+    def _next_attempt(self, retry_after: str | None, timed_out: bool = False) -> float | None:
+        """Count a failed attempt and pick the next server. Returns the backoff in seconds, or None to give up."""
         options, now = self._options, time.monotonic()
         if self._attempts == 0:
             self._failing_since = now
         self._attempts += 1
         delay = min(options.backoff_max, options.backoff * 2 ** (self._attempts - 1)) * random.uniform(0.5, 1)
-        if self._attempts == 1 and self._origin is not None and not silent:
+        if self._attempts == 1 and self._origin is not None and not timed_out:
             self._server = self._origin  # perhaps only the connection has failed, and not the server
         elif options.base_urls:
             self._server = (self._server + 1) % len(options.base_urls)
         if retry_after is not None and len(options.base_urls) < 2:
-            delay = max(delay, _seconds(retry_after))
+            delay = max(delay, _parse_retry_after(retry_after))
         if self._attempts >= options.attempts or now + delay - self._failing_since > options.patience:
             return None
         return delay
 
 
-class _OwnConnections(httpx.BaseTransport):
-    """Makes connections like an ``httpx.Client``, with the proxies that the environment names.
+class _DefaultTransport(httpx.BaseTransport):
+    """Connects like a default ``httpx.Client``, including the proxies that the environment configures.
 
-    httpx reads HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY only for clients without a transport. So this has such a
-    client, which chooses the connections for each URL.
+    httpx reads HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY only for clients without a custom transport. So this
+    class wraps such a client, and lets it choose the transport for each URL.
     """
 
     def __init__(self) -> None:
         verify = httpx.create_ssl_context()
         self._client = httpx.Client(verify=verify, limits=_LIMITS)
-        self._client._transport = httpx.HTTPTransport(verify, limits=_LIMITS, socket_options=_SHARES_PORT)
+        self._client._transport = httpx.HTTPTransport(verify, limits=_LIMITS, socket_options=_REUSE_ADDRESS)
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         return self._client._transport_for_url(request.url).handle_request(request)
@@ -266,24 +272,26 @@ class _OwnConnections(httpx.BaseTransport):
 
 
 class ResumingTransport(_Resuming[httpx.BaseTransport], httpx.BaseTransport):
-    """Sends requests so that their answers survive a lost connection.
+    """A transport that retries generation requests, and resumes their responses after a lost connection.
 
-    ``base_urls``: servers that are tried in turn. Their scheme, host and port replace those of each request.
+    When it gives up, it raises the last error.
 
-    The transport gives up after ``attempts`` in a row that brought nothing, or after ``patience`` seconds of them, and
-    raises the last error. Between two attempts it waits for ``backoff`` seconds, then for longer. If there is only one
-    server, it waits for as long as ``Retry-After`` says.
-
-    The read time-out of the client does not end a request: the transport then asks the next server for the same answer.
-    It gives up when no server has sent anything new for ``silence`` seconds.
-
-    ``transport`` makes the connections. Without one, they are made as httpx makes them, including the proxies that the
-    environment names. httpx ignores ``verify``, ``cert`` and ``http2`` of a client that has a transport, and does not
-    use this transport for a client that has a ``proxy``. So give these settings to an ``httpx.HTTPTransport``, and that
-    one to this transport.
+    Args:
+        transport: Makes the connections. By default they are made as httpx makes them, including the proxies that the
+            environment configures. httpx ignores ``verify``, ``cert`` and ``http2`` on a client with a custom
+            transport, and bypasses this transport on a client with a ``proxy``. So pass those settings to an
+            ``httpx.HTTPTransport``, and pass that here.
+        base_urls: Servers to try in rotation. Their scheme, host and port replace those of each request.
+        attempts: Give up after this many consecutive attempts without new data.
+        patience: Give up after this many seconds of consecutive failed attempts.
+        silence: Give up when no server has sent new data for this many seconds. The client's read timeout does not end
+            a request: the transport then asks the next server for the same response.
+        backoff: Initial delay between attempts, in seconds. It grows exponentially, with jitter. With only one server,
+            the transport waits at least as long as ``Retry-After`` asks.
+        backoff_max: Upper limit of the exponential backoff, in seconds.
     """
 
-    _own_connections = _OwnConnections
+    _default_transport = _DefaultTransport
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         if not self.applies_to(request):
@@ -299,7 +307,7 @@ class ResumingTransport(_Resuming[httpx.BaseTransport], httpx.BaseTransport):
         self._transport.close()
 
     def _open(self, exchange: _Exchange) -> httpx.Response:
-        """Open a response that the caller can get or go on reading. Raises httpx.TransportError."""
+        """Retry until there is a response to deliver or to continue reading. Raises httpx.TransportError."""
         resume = exchange.rid is not None
         while True:
             try:
@@ -347,13 +355,13 @@ class _Stream(httpx.SyncByteStream):
         self._response.close()
 
 
-class _OwnAsyncConnections(httpx.AsyncBaseTransport):
-    """`_OwnConnections` for asyncio."""
+class _DefaultAsyncTransport(httpx.AsyncBaseTransport):
+    """`_DefaultTransport` for asyncio."""
 
     def __init__(self) -> None:
         verify = httpx.create_ssl_context()
         self._client = httpx.AsyncClient(verify=verify, limits=_LIMITS)
-        self._client._transport = httpx.AsyncHTTPTransport(verify, limits=_LIMITS, socket_options=_SHARES_PORT)
+        self._client._transport = httpx.AsyncHTTPTransport(verify, limits=_LIMITS, socket_options=_REUSE_ADDRESS)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         return await self._client._transport_for_url(request.url).handle_async_request(request)
@@ -365,7 +373,7 @@ class _OwnAsyncConnections(httpx.AsyncBaseTransport):
 class AsyncResumingTransport(_Resuming[httpx.AsyncBaseTransport], httpx.AsyncBaseTransport):
     """`ResumingTransport` for asyncio."""
 
-    _own_connections = _OwnAsyncConnections
+    _default_transport = _DefaultAsyncTransport
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if not self.applies_to(request):
@@ -428,12 +436,12 @@ class _AsyncStream(httpx.AsyncByteStream):
         await self._response.aclose()
 
 
-def _may_try_again(response: httpx.Response) -> bool:
+def _is_retryable(response: httpx.Response) -> bool:
     return response.status_code in UNAVAILABLE and response.headers.get("x-should-retry") != "false"
 
 
-def _seconds(retry_after: str) -> float:
-    """The seconds that ``Retry-After`` asks for. It is a number, or a date as proxies send it. 0 if it is neither."""
+def _parse_retry_after(retry_after: str) -> float:
+    """Parse ``Retry-After`` into seconds. It is a number, or a date as proxies send it. Returns 0 if it is neither."""
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", retry_after):
         return float(retry_after)
     try:
@@ -452,11 +460,11 @@ def _last_id(events: bytes) -> str:
 
 
 def _message(body: bytes) -> str:
-    """The message of an error response, whatever its form is."""
+    """Extract the message of an error response in any format."""
     text = body.decode(errors="replace")
     try:
         error = json.loads(text)
         error = error.get("error", error)
-        return str(error["message"] if isinstance(error, dict) else error)[:_MESSAGE]
+        return str(error["message"] if isinstance(error, dict) else error)[:_MAX_MESSAGE_CHARS]
     except (ValueError, KeyError, AttributeError):
-        return text[:_MESSAGE]
+        return text[:_MAX_MESSAGE_CHARS]

@@ -1,4 +1,4 @@
-"""The former name of ``sglang_cpu``, which environments made by older versions still import when Python starts."""
+"""Alias of ``sglang_cpu`` under its former name, which environments installed by older versions import at startup."""
 
 from __future__ import annotations
 

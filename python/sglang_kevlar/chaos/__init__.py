@@ -1,5 +1,6 @@
-"""Breaks a running staging server on purpose, and judges whether its clients noticed.
+"""Chaos testing: inject faults into a running staging server, and check whether its clients are affected.
 
-Start with `run`, which plays a scenario (`scenario`) with clients (`load`) and faults (`faults`), and ends with a
-verdict (`verdict`). The package speaks HTTP with the server, and sends signals to its processes.
+Start with `run`, which executes a `scenario` with a load generator (`load`) and a fault schedule (`faults`), and ends
+with a `verdict`. The package calls the server's HTTP API and signals its processes. `fault_injection` is the part that
+runs inside a rank, with ``--allow-chaos``.
 """

@@ -1,7 +1,7 @@
-"""``python -m sglang_kevlar.chaos SCENARIO``: load, faults and checks against a running server.
+"""``python -m sglang_kevlar.chaos SCENARIO``: run load, faults and checks against a running server.
 
-It signals processes, so it runs on the server's own host and as its user. For a staging server: it does what it says.
-Exit status: 0 all checks held, 1 one did not or could not be judged, 2 the scenario is wrong or cannot be run here.
+Run it on the server's host, as the server's user. It stops and kills server processes, so use a staging server.
+Exit status: 0 all checks held, 1 a check was violated or not judged, 2 the scenario is invalid or cannot run here.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from sglang_kevlar.chaos.report import Report
-from sglang_kevlar.chaos.run import LAST_WORDS, CannotRunError, Run
+from sglang_kevlar.chaos.run import STOP_TIMEOUT_S, CannotRunError, Run
 from sglang_kevlar.chaos.scenario import Kill, Scenario, ScenarioError, load, shipped
 from sglang_kevlar.config.flag_table import url
 
@@ -24,20 +24,24 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m sglang_kevlar.chaos", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("scenario", nargs="?", metavar="SCENARIO", help="A YAML file, or a name of --list.")
-    parser.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="The server. Default: %(default)s.")
-    parser.add_argument("--admin-url", type=url, metavar="URL", help="Its --admin-port, if it has one.")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="Folder for timeline and verdict. Default: chaos-TIME.")
-    parser.add_argument("--seed", type=int, metavar="N", help="Everything random comes from it. Default: a new one.")
+    parser.add_argument("scenario", nargs="?", metavar="SCENARIO", help="A YAML file, or a name from --list.")
+    parser.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="Server URL. Default: %(default)s.")
+    parser.add_argument("--admin-url", type=url, metavar="URL", help="URL of the server's --admin-port, if it has one.")
+    parser.add_argument(
+        "--out", type=Path, metavar="DIR", help="Directory for the timeline and the verdict. Default: chaos-TIME."
+    )
+    parser.add_argument("--seed", type=int, metavar="N", help="Seed of all random choices. Default: random.")
     length = parser.add_mutually_exclusive_group()
     length.add_argument("--minutes", type=float, metavar="M", help="Repeat the faults for this many minutes.")
-    length.add_argument("--kills", type=int, metavar="N", help="Repeat the faults until there were this many kills.")
+    length.add_argument(
+        "--kills", type=int, metavar="N", help="Repeat the faults until this many processes were killed."
+    )
     parser.add_argument("--api-key", metavar="KEY", help="The server's --api-key.")
-    parser.add_argument("--validate", action="store_true", help="Only check the scenario.")
-    parser.add_argument("--list", action="store_true", help="Name the scenarios that come with the package.")
+    parser.add_argument("--validate", action="store_true", help="Validate the scenario without running it.")
+    parser.add_argument("--list", action="store_true", help="List the built-in scenarios.")
     args = parser.parse_args(argv)
     if args.scenario is None and not args.list:
-        parser.error("a scenario is needed (--list shows those that come with this)")
+        parser.error("a scenario is required (--list shows the built-in ones)")
     if args.minutes is not None and not 0 < args.minutes < 1e6:
         parser.error("argument --minutes: must be positive")
     if args.kills is not None and args.kills < 1:
@@ -57,9 +61,9 @@ async def _run(args: argparse.Namespace, scenario: Scenario) -> str:
             run.stop()
             for number in (signal.SIGINT, signal.SIGTERM):
                 loop.remove_signal_handler(number)
-                # SIGTERM, too, raises KeyboardInterrupt. Its default would not end process 1 of a container.
+                # Make SIGTERM raise KeyboardInterrupt too: PID 1 of a container ignores its default action.
                 signal.signal(number, signal.default_int_handler)
-            report.say(f"stopping; the verdict comes within {LAST_WORDS:g} s. Once more ends this at once, without one")
+            report.say(f"stopping; the verdict follows within {STOP_TIMEOUT_S:g} s. Interrupt again to exit without it")
 
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stop)
@@ -75,7 +79,7 @@ def main(argv: list[str] | None = None) -> int:
             return 0
         scenario = load(args.scenario)
         if args.kills is not None and not any(isinstance(fault, Kill) for fault in scenario.faults):
-            raise ScenarioError(f"{args.scenario}: faults: none of them kills, so --kills would never be reached")
+            raise ScenarioError(f"{args.scenario}: faults: there is no kill fault, so --kills would never be reached")
         if args.validate:
             print(f"{args.scenario}: valid")
             return 0

@@ -1,7 +1,7 @@
-"""Finds the processes of a server on this host, and sends signals to no others.
+"""Finds a server's processes on this host, and makes sure that no other process is signalled.
 
-The server's status gives pids. But it may be out of date, or come from another host. So a pid counts only if the run
-directory of its supervisor has a record of it, with the time at which the process started.
+The pids in the server's status may be stale, or belong to another host. So a pid is trusted only if the supervisor's
+run directory has a record of it, with a matching process start time.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _SUPERVISOR = "sglang_kevlar.entrypoints.supervisor"
 
 
 class NotLocalError(Exception):
-    """This is no process of the server on this host. The message says why."""
+    """The process does not belong to a server on this host. The message says why."""
 
 
 class Processes:
-    """The processes of one server, found with the pid of any of its supervisors."""
+    """The processes of one server, located through the pid of any of its supervisors."""
 
     def __init__(self, supervisor: int) -> None:
         """Raises NotLocalError."""
@@ -42,32 +42,31 @@ class Processes:
         try:
             self.launcher = identify(psutil.Process(supervisor).ppid())
         except psutil.NoSuchProcess:
-            raise NotLocalError(f"the supervisor (pid {supervisor}) has just ended") from None
+            raise NotLocalError(f"the supervisor (pid {supervisor}) has just exited") from None
 
     def find(self, name: str, pid: int | None = None) -> ProcessId:
         """Find a process. ``name``: ``frontend``, ``g0.supervisor``, ``g0.rank1`` or ``g0.detokenizer``.
 
-        ``pid``: the pid that the status gives for it. Raises NotLocalError.
+        ``pid``: the pid that the status reports for it. Raises NotLocalError.
         """
-        # A group may have several processes of one name. So the names of their records contain their pids.
+        # A group may have several processes with the same name, so their record names include the pid.
         member = Path(self.paths.processes, member_record(name, pid)) if pid is not None else None
         path = member if member is not None and member.exists() else Path(self.paths.processes, name)
         try:
             recorded_pid, ticks = map(int, path.read_text(encoding="utf-8").split())
         except (OSError, ValueError):
-            said = "" if pid is None else f" (the status says pid {pid})"
-            raise NotLocalError(f"{name} is not on record in {self.paths.processes}{said}") from None
+            hint = "" if pid is None else f" (the status says pid {pid})"
+            raise NotLocalError(f"{name} is not on record in {self.paths.processes}{hint}") from None
         if pid is not None and pid != recorded_pid:
             raise NotLocalError(f"{name}: the status says pid {pid}, the record {recorded_pid}")
         process = ProcessId(recorded_pid, ticks)
         if identify(process.pid) != process:
-            raise NotLocalError(f"{name} (pid {process.pid}) has ended; that pid is free or another's")
+            raise NotLocalError(f"{name} (pid {process.pid}) has exited; that pid is unused or was reused")
         return process
 
 
 def send(process: ProcessId, number: signal.Signals) -> bool:
-    """Send a signal to exactly this process. False: it has ended. Raises NotLocalError if it belongs to another
-    user."""
+    """Signal exactly this process. Returns False if it has exited. Raises NotLocalError if another user owns it."""
     pidfd = open_pidfd(process)
     if pidfd is None:
         return False
@@ -89,22 +88,22 @@ def _run_dir(supervisor: int) -> str:
         command = []
     if _SUPERVISOR not in command or "--run-dir" not in command[:-1]:
         raise NotLocalError(
-            f"pid {supervisor}, which the status calls a supervisor, is none on this host. Faults are signals: run "
+            f"pid {supervisor} from the status is not a supervisor on this host. Faults are injected with signals: run "
             "this on the server's own host (inside its container), as its user"
         )
     return command[command.index("--run-dir") + 1]
 
 
-#: milliseconds within which a rank has to answer
+#: Timeout for the reply of a rank, in milliseconds.
 PATIENCE = 5000
 
 
 class InjectionError(Exception):
-    """A rank did not obey. The message says why."""
+    """A rank did not carry out a fault injection command. The message says why."""
 
 
 def ask(endpoint: str, order: Order) -> Obeyed:
-    """Order a rank to damage itself, and wait for the answer, which blocks the thread. Raises InjectionError.
+    """Send a fault injection command to a rank, and block until it replies. Raises InjectionError.
 
     The server must run with ``--allow-chaos``.
     """
@@ -114,8 +113,8 @@ def ask(endpoint: str, order: Order) -> Obeyed:
         socket.connect(endpoint)
         socket.send(msgspec.json.encode(order))
         if not socket.poll(PATIENCE):
-            raise InjectionError(f"no answer within {PATIENCE / 1000:g} s from {endpoint}")
-        answer = msgspec.json.decode(socket.recv(), type=Obeyed)
-    if answer.error:
-        raise InjectionError(answer.error)
-    return answer
+            raise InjectionError(f"no reply within {PATIENCE / 1000:g} s from {endpoint}")
+        reply = msgspec.json.decode(socket.recv(), type=Obeyed)
+    if reply.error:
+        raise InjectionError(reply.error)
+    return reply

@@ -1,4 +1,4 @@
-"""Orders to a rank of a server with ``--allow-chaos``: each is one JSON object, and so is its answer (ZMQ REQ/REP)."""
+"""Fault injection commands for ranks started with ``--allow-chaos``: one JSON object each way, over ZMQ REQ/REP."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ HARMS = tuple(harm for harm in get_args(Harm) if harm != "any")
 
 
 class RaiseOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="error"):
-    """The loop of the scheduler raises an exception."""
+    """Raise an exception in the scheduler loop."""
 
 
 class SleepOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="hang"):
-    """The loop of the scheduler sleeps; the other threads of the rank go on."""
+    """Hang the scheduler loop; the rank's other threads keep running."""
 
     seconds: Annotated[float, Meta(gt=0, le=86_400)]
 
 
 class HarmFramesOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="frames"):
-    """The rank damages the next ``count`` frames of KV that it sends. ``seed`` decides which bytes, and how."""
+    """Corrupt the next ``count`` KV frames that the rank sends. ``seed`` determines which bytes, and how."""
 
     count: Annotated[int, Meta(ge=1, le=1000)]
     harm: Harm
@@ -30,21 +30,21 @@ class HarmFramesOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, t
 
 
 class CorruptOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="corrupt"):
-    """The rank writes NaN over all KV that it holds, as a faulty kernel might."""
+    """Overwrite the rank's whole KV cache with NaN, as a faulty kernel might."""
 
 
 class ReportOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="report"):
-    """The rank only answers, and changes nothing."""
+    """Report the counters without changing anything."""
 
 
 Order = RaiseOrder | SleepOrder | HarmFramesOrder | CorruptOrder | ReportOrder
 
 
 class Obeyed(msgspec.Struct, frozen=True):
-    """The answer of the rank. ``error`` says why it did not obey; it is empty when the rank did."""
+    """The rank's reply. ``error`` says why the command was rejected, and is empty on success."""
 
     error: str = ""
-    #: how many frames the rank has damaged so far, by kind of damage
+    #: number of frames corrupted so far, by kind of corruption
     harmed: dict[str, int] = {}
-    #: how many frames the rank still has to damage
+    #: number of frames still to be corrupted
     to_harm: int = 0

@@ -1,4 +1,4 @@
-"""Writes down what happens in a run: all events in a file, some also on standard output, and the verdict at the end."""
+"""The output of a run: every event in a timeline file, selected events on stdout, and the verdict at the end."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from sglang_kevlar.chaos.verdict import Finding
 
 TIMELINE = "timeline.jsonl"
 VERDICT = "verdict.json"
-#: events that are shown while the scenario runs
-_SHOWN = ("fault", "missed", "no bite", "stuck", "unreachable", "reachable", "new frontend", "frames")
-_WORDS = {True: "held", False: "VIOLATED", None: "not judged"}
+#: events that are printed while the scenario runs
+_PRINTED_EVENTS = ("fault", "missed", "no bite", "stuck", "unreachable", "reachable", "new frontend", "frames")
+_RESULT_LABELS = {True: "held", False: "VIOLATED", None: "not judged"}
 
 
 class Report:
@@ -35,22 +35,22 @@ class Report:
         self._file.close()
 
     def record(self, event: str, **values: Any) -> None:
-        """Write an event to the timeline, with the present time."""
+        """Append a timestamped event to the timeline."""
         seconds = time.monotonic() - self._began
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self._file.write(json.dumps({"t": round(seconds, 3), "at": at, "event": event, **values}) + "\n")
-        if event in _SHOWN or (event == "answer" and values["end"] != "tie"):
+        if event in _PRINTED_EVENTS or (event == "answer" and values["end"] != "tie"):
             self.say(f"{event}: " + " ".join(f"{name}={value}" for name, value in values.items()))
 
     def say(self, text: str) -> None:
-        """Print a line with the time since the beginning."""
+        """Print a line, prefixed with the elapsed time."""
         print(f"[{time.monotonic() - self._began:8.1f} s] {text}", flush=True)
 
     def finish(self, result: dict[str, Any], findings: list[Finding]) -> None:
         """Write the verdict as JSON beside the timeline, and print it as a table."""
         (self._directory / VERDICT).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
         rows = [("check", "demanded", "found", "")]
-        rows += [(one.check, one.demanded, one.found, _WORDS[one.held]) for one in findings]
+        rows += [(finding.check, finding.demanded, finding.found, _RESULT_LABELS[finding.held]) for finding in findings]
         widths = [max(len(row[column]) for row in rows) for column in range(3)]
         print()
         for number, row in enumerate(rows):

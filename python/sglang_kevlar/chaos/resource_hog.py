@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.chaos.resource_hog``: a child that takes CPU time or memory, and ends with its parent."""
+"""``python -m sglang_kevlar.chaos.resource_hog``: a child that hogs CPU or memory, and exits with its parent."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from pathlib import Path
 
 import psutil
 
-#: how many bytes are taken at a time
-CHUNK = 64 << 20
+CHUNK_BYTES = 64 << 20
 
 
 def use_cpu(cpus: list[int]) -> None:
@@ -26,27 +25,27 @@ def use_cpu(cpus: list[int]) -> None:
 
 
 def use_memory(leave: int) -> None:
-    """Take memory until only ``leave`` bytes are available, and keep that up while this process lives."""
-    # If memory runs out, the kernel shall kill this process and not the server.
+    """Allocate memory until only ``leave`` bytes are available, and maintain that level until this process exits."""
+    # Make the OOM killer choose this process rather than the server.
     Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
-    taken: list[mmap.mmap] = []
+    allocated: list[mmap.mmap] = []
     while True:
         available = psutil.virtual_memory().available
-        if available > leave + CHUNK:
-            memory = mmap.mmap(-1, CHUNK)
-            for page in range(0, CHUNK, mmap.PAGESIZE):
+        if available > leave + CHUNK_BYTES:
+            memory = mmap.mmap(-1, CHUNK_BYTES)
+            for page in range(0, CHUNK_BYTES, mmap.PAGESIZE):
                 memory[page] = 1
-            taken.append(memory)
-        elif available < leave and taken:
-            taken.pop().close()
+            allocated.append(memory)
+        elif available < leave and allocated:
+            allocated.pop().close()
         else:
             time.sleep(0.05)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cpus", help="a busy loop on these, such as 0,1")
-    parser.add_argument("--leave", type=int, help="memory, until this many bytes are available")
+    parser.add_argument("--cpus", help="run a busy loop on these CPUs, such as 0,1")
+    parser.add_argument("--leave", type=int, help="allocate memory until this many bytes are available")
     args = parser.parse_args()
     if args.cpus:
         use_cpu([int(cpu) for cpu in args.cpus.split(",")])

@@ -1,4 +1,4 @@
-"""Plays a scenario: asks for reference answers, starts load and faults, and judges the result."""
+"""Runs a scenario: fetches failure-free baselines, starts load and faults, and evaluates the checks."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ import aiohttp
 import msgspec
 
 from sglang_kevlar.chaos import verdict
-from sglang_kevlar.chaos.faults import READY_TIMEOUT, Faults
+from sglang_kevlar.chaos.faults import READY_TIMEOUT_S, Faults
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.processes import NotLocalError, Processes
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.responses import Reference
-from sglang_kevlar.chaos.scenario import DISRUPTIVE, ORDERS, Scenario
+from sglang_kevlar.chaos.scenario import DISRUPTIVE, IN_RANK_FAULTS, Scenario
 from sglang_kevlar.chaos.verdict import Evidence, Growth, Tally
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Status, UnreachableError, Watch
 
-#: seconds between two lines about the progress; the size of the processes is measured as often
-PROGRESS = 5.0
-#: how many seconds all groups have to become ready after the last fault, if the scenario does not say it
-RETURN = 120.0
-#: The answers without faults take at most this share of the time for faults, or so many seconds if that is more.
-REFERENCES, LEAST_REFERENCES = 0.25, 10.0
-#: how many seconds after `Run.stop` the verdict comes at the latest
-LAST_WORDS = 30.0
+#: Interval between progress lines, and between samples of the processes' resource usage.
+PROGRESS_INTERVAL_S = 5.0
+#: Minimum time allowed for all groups to become ready after the last fault; ``ready_within`` can raise it.
+RECOVERY_TIMEOUT_S = 120.0
+#: Time budget for the baselines: this fraction of the fault phase, but at least this many seconds.
+BASELINE_BUDGET_FRACTION, MIN_BASELINE_BUDGET_S = 0.25, 10.0
+#: Longest delay between `Run.stop` and the verdict.
+STOP_TIMEOUT_S = 30.0
 
 
 class CannotRunError(Exception):
-    """The scenario cannot be played against this server from here. The message says why."""
+    """The scenario cannot run against this server from this host. The message says why."""
 
 
 class Run:
-    """With ``minutes`` or ``kills``, the faults are repeated until then, in place of the scenario's duration."""
+    """One run of a scenario. ``minutes`` or ``kills`` overrides its duration: the faults repeat until that limit."""
 
     def __init__(
         self,
@@ -59,27 +59,27 @@ class Run:
         self._minutes = minutes
         self._kills = kills
         self._stopping = asyncio.Event()
-        #: set when the verdict must not wait any longer
-        self._hurrying = asyncio.Event()
+        #: set when the stop timeout has expired, so that the verdict must not wait any longer
+        self._stop_expired = asyncio.Event()
         self._faults: Faults | None = None
         self._tally = Tally(report.record)
         self._growth = Growth()
 
     def stop(self) -> None:
-        """End the run early. The verdict is about what happened until now, and comes within `LAST_WORDS`."""
+        """End the run early. The verdict covers the run so far, and follows within `STOP_TIMEOUT_S`."""
         self._stopping.set()
-        asyncio.get_running_loop().call_later(LAST_WORDS, self._hurrying.set)
+        asyncio.get_running_loop().call_later(STOP_TIMEOUT_S, self._stop_expired.set)
         if self._faults is not None:
             self._faults.stop()
 
     async def execute(self) -> str:
-        """Play the scenario. Returns the outcome (`verdict.outcome`). Raises CannotRunError."""
+        """Run the scenario and return its `verdict.outcome`. Raises CannotRunError."""
         load = self._scenario.load
         async with session(self._api_key, load.hung_after) as http:
             watch = Watch(http, self._admin_url, self._report.record)
             try:
                 await watch.start()
-                return await self._with(http, watch, self._processes(watch.status))
+                return await self._run_scenario(http, watch, self._processes(watch.status))
             except (UnreachableError, NotLocalError) as error:
                 raise CannotRunError(str(error)) from None
             finally:
@@ -87,33 +87,31 @@ class Run:
 
     def _processes(self, status: Status) -> Processes:
         """Raises NotLocalError, CannotRunError."""
-        if elsewhere := [group.name for group in status.groups if group.link != "local"]:
+        if remote := [group.name for group in status.groups if group.link != "local"]:
             raise CannotRunError(
-                f"worker groups of other hosts have joined ({', '.join(elsewhere)}); faults reach this host only"
+                f"worker groups of other hosts have joined ({', '.join(remote)}); faults reach this host only"
             )
         supervisors = [group.pids.supervisor for group in status.groups if group.pids.supervisor is not None]
         if not supervisors:
-            raise NotLocalError("no group has a supervisor just now; is the server still starting?")
+            raise NotLocalError("no group has a supervisor at the moment; is the server still starting?")
         processes = Processes(supervisors[0])
         for number, fault in enumerate(self._scenario.faults):
             group = getattr(fault, "group", 0)
             if isinstance(group, int) and group >= len(status.groups):
                 raise CannotRunError(f"faults[{number}].group: {group}, but the server has {len(status.groups)} groups")
-            if isinstance(fault, ORDERS) and not processes.plan.kevlar.allow_chaos:
-                raise CannotRunError(
-                    f"faults[{number}] needs the help of the ranks: start the server with --allow-chaos"
-                )
+            if isinstance(fault, IN_RANK_FAULTS) and not processes.plan.kevlar.allow_chaos:
+                raise CannotRunError(f"faults[{number}] is injected inside a rank: start the server with --allow-chaos")
             if isinstance(fault, DISRUPTIVE) and len(status.groups) < 2 and not fault.allow_total_loss:
-                raise CannotRunError(f"faults[{number}] would take the server's only group (allow_total_loss)")
+                raise CannotRunError(f"faults[{number}] would take down the only group: set allow_total_loss")
         return processes
 
-    async def _with(self, http: aiohttp.ClientSession, watch: Watch, processes: Processes) -> str:
+    async def _run_scenario(self, http: aiohttp.ClientSession, watch: Watch, processes: Processes) -> str:
         scenario, report = self._scenario, self._report
         report.record("run", seed=self._seed, url=self._url, launch=processes.plan.launch_id)
         if not watch.status.all_ready():
             report.say("waiting until all groups are ready")
-        if await unless(self._stopping, watch.wait(Status.all_ready, READY_TIMEOUT)) is False:
-            raise CannotRunError(f"not all groups are ready within {READY_TIMEOUT:g} s")
+        if await unless(self._stopping, watch.wait(Status.all_ready, READY_TIMEOUT_S)) is False:
+            raise CannotRunError(f"not all groups are ready within {READY_TIMEOUT_S:g} s")
         try:
             prompts = make_prompts(scenario.load, self._seed)
         except (OSError, ValueError) as error:
@@ -144,17 +142,17 @@ class Run:
             clients.start()
         try:
             await faults.run(scenario.duration, until, self._kills)
-            report.say("no more faults; waiting for the groups and the requests that are under way")
-            within = max(RETURN, scenario.checks.ready_within or 0.0)
-            await unless(self._hurrying, watch.wait(Status.all_ready, within))
+            report.say("no more faults; waiting for the groups to recover and for in-flight requests")
+            within = max(RECOVERY_TIMEOUT_S, scenario.checks.ready_within or 0.0)
+            await unless(self._stop_expired, watch.wait(Status.all_ready, within))
             since = watch.all_ready_since
             ready_after = None if since is None else max(0.0, since - faults.last_at)
-            await unless(self._hurrying, clients.stop())
+            await unless(self._stop_expired, clients.stop())
         finally:
             clients.cancel()
             progress.cancel()
-        # Wait for a status that has the last failover with everything that it moved.
-        await unless(self._hurrying, watch.wait(lambda _: True, 10.0))
+        # Wait for a fresh status, which includes the last failover and all of its migrations.
+        await unless(self._stop_expired, watch.wait(lambda _: True, 10.0))
         self._sample(processes, watch.status)
         evidence = Evidence(
             growth=self._growth,
@@ -177,48 +175,48 @@ class Run:
 
     def _uncounted(self, watch: Watch) -> str:
         if watch.new_frontends:
-            return "the frontend that counted them is gone"
-        return "requests were still under way" if self._hurrying.is_set() else ""
+            return "the frontend that counted them was replaced"
+        return "requests were still in flight" if self._stop_expired.is_set() else ""
 
     async def _references(
         self, http: aiohttp.ClientSession, prompts: list[list[int] | str], seconds: float | None
     ) -> list[Reference]:
-        """Ask for the answers one after the other, so that nothing disturbs them. Raises CannotRunError.
+        """Fetch the baselines one at a time, so that no other request affects them. Raises CannotRunError.
 
-        ``seconds``: how long there are faults then. There are fewer answers, or none, if they would take too long.
+        ``seconds``: length of the fault phase. Returns fewer baselines, or none, if they exceed their time budget.
         """
         longest = self._scenario.load.output_tokens[1]
-        self._report.say(f"asking {len(prompts)} prompts once without faults, {longest} tokens each")
+        self._report.say(f"fetching failure-free baselines for {len(prompts)} prompts, {longest} tokens each")
         began = time.monotonic()
-        patience = None if seconds is None else max(LEAST_REFERENCES, REFERENCES * seconds)
+        budget = None if seconds is None else max(MIN_BASELINE_BUDGET_S, BASELINE_BUDGET_FRACTION * seconds)
         references: list[Reference] = []
-        progress = asyncio.create_task(self._say_references(references, len(prompts)))
+        progress = asyncio.create_task(self._log_baseline_progress(references, len(prompts)))
         try:
             for prompt in prompts:
-                # Something to compare with is worth twice the time.
-                until = None if patience is None else began + patience * (1 if references else 2) - time.monotonic()
+                # The first baseline gets twice the budget: without it nothing can be compared.
+                until = None if budget is None else began + budget * (1 if references else 2) - time.monotonic()
                 async with asyncio.timeout(until) as limit:
-                    answer = await unless(self._stopping, reference(http, self._url, prompt, longest))
-                if answer is None:
+                    baseline = await unless(self._stopping, reference(http, self._url, prompt, longest))
+                if baseline is None:
                     break
-                references.append(answer)
+                references.append(baseline)
         except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.MsgspecError) as error:
             if not limit.expired():
-                raise CannotRunError(f"prompt {len(references)} without faults: {error}") from None
-            self._report.say(f"{len(references)} prompts are answered; more would take too much of the time for faults")
+                raise CannotRunError(f"the baseline of prompt {len(references)} failed: {error}") from None
+            self._report.say(f"the time budget for baselines is used up; continuing with {len(references)}")
         finally:
             progress.cancel()
         self._report.record("references", prompts=len(references), tokens=longest)
         return references
 
-    async def _say_references(self, references: list[Reference], prompts: int) -> None:
+    async def _log_baseline_progress(self, references: list[Reference], prompts: int) -> None:
         while True:
-            await asyncio.sleep(PROGRESS)
-            self._report.say(f"{len(references)} of {prompts} prompts are answered")
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            self._report.say(f"{len(references)} of {prompts} baselines fetched")
 
     async def _progress(self, watch: Watch, processes: Processes, faults: Faults) -> None:
         while True:
-            await asyncio.sleep(PROGRESS)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
             self._sample(processes, watch.status)
             states = " ".join(f"g{group.id}={group.state}/{group.running}" for group in watch.status.groups)
             ends = " ".join(f"{end}={count}" for end, count in sorted(self._tally.ends.items()))
@@ -243,9 +241,9 @@ class Run:
     ) -> dict[str, Any]:
         tally, failovers = self._tally, list(watch.failovers.values())
         detection = sorted(record.detect_ms for record in failovers)
-        returns = verdict.Durations()
-        for one in watch.returns:
-            returns.add(one)
+        recovery_times = verdict.Durations()
+        for duration in watch.recovery_times:
+            recovery_times.add(duration)
         return {
             "verdict": outcome,
             "seed": self._seed,
@@ -254,7 +252,7 @@ class Run:
             "faults": dict(sorted(faults.done.items())),
             "kills": faults.kills,
             "faults_missed": faults.missed,
-            "groups_lost": faults.bitten,
+            "groups_lost": faults.groups_lost,
             "prompts": prompts,
             "requests": dict(tally.ends.most_common()),
             "unsent": unsent,
@@ -264,7 +262,7 @@ class Run:
             "stall_ms": tally.stalls.summary(),
             "stall_ms_moved": tally.moved_stalls.summary(),
             "first_token_ms": tally.first_tokens.summary(),
-            "return_ms": returns.summary(),
+            "return_ms": recovery_times.summary(),
             "failovers": {
                 "count": len(failovers),
                 "by_cause": dict(Counter(_kind(record.cause) for record in failovers).most_common()),
@@ -275,7 +273,7 @@ class Run:
                 "detect_ms_max": detection[-1] if detection else None,
             },
             "shadow": {
-                "frames_harmed": faults.frames_harmed(),
+                "frames_harmed": faults.corrupted_frames(),
                 "resyncs": watch.resyncs,
                 "rejected_frames": watch.rejected_frames,
                 "wrong_blocks": watch.wrong_blocks,
@@ -284,6 +282,6 @@ class Run:
 
 
 def _kind(cause: str) -> str:
-    """The cause without the parts that are different each time."""
+    """Normalize a failover cause by dropping the parts that vary, such as numbers."""
     words = [word for word in cause.split(":")[0].split() if not any(letter.isdigit() for letter in word.strip("0"))]
     return " ".join(words)[:60] or "unknown"

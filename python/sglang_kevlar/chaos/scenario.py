@@ -1,4 +1,4 @@
-"""Reads a scenario from a YAML file. Any mistake becomes an error that names the place in the file."""
+"""The schema of scenario files (YAML) and their parser. Every validation error names its location in the file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Which: TypeAlias = Literal["busiest", "idle", "random", "all"]
 
 
 class ScenarioError(Exception):
-    """This file is no scenario. The message names the file and the place of the mistake."""
+    """The scenario is invalid. The message names the file and the location of the error."""
 
 
 class _Strict(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -32,51 +32,51 @@ class _Strict(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Load(_Strict, frozen=True, kw_only=True):
-    """The clients. Each share is one of all requests."""
+    """The load generator's settings. A `Share` is a fraction of all requests."""
 
-    #: so many clients each send a request when their last one has ended
+    #: closed loop: number of clients, each of which sends a new request when its last one has finished
     clients: Count = 0
-    #: Or: so many requests a second, at random times.
-    #: When ``in_flight`` requests are running, further ones are not sent.
+    #: Open loop, instead of ``clients``: requests per second, with Poisson arrivals. Arrivals are skipped while
+    #: ``in_flight`` requests are running.
     rate: Annotated[float, Meta(ge=0, le=1e4)] = 0.0
     in_flight: Positive = 64
-    #: how many prompts there are; fewer where their answers without faults would take too much of the time
+    #: number of distinct prompts; fewer are used if their baselines would take too long
     prompts: Annotated[int, Meta(ge=1, le=10_000)] = 24
     #: one of these lengths is chosen for each prompt, in tokens
     prompt_tokens: Annotated[tuple[Positive, ...], Meta(min_length=1)] = (20, 200, 600)
-    #: share of the prompts that begin with half of another prompt
+    #: fraction of the prompts that begin with half of another prompt
     shared_prefix: Share = 0.5
     #: smallest and largest token id in the prompts
     vocabulary: Range = (64, 2000)
-    #: a file with one prompt in each line, in place of random ones; its path is relative to the scenario
+    #: a file with one prompt per line, instead of random prompts; the path is relative to the scenario file
     texts: str | None = None
-    #: least and most tokens of an answer
+    #: minimum and maximum output length, in tokens
     output_tokens: Range = (1, 150)
     temperature: Annotated[float, Meta(ge=0, le=10)] = 0.0
     stream: Share = 1.0
-    #: share of the streaming requests whose client leaves before the end
+    #: fraction of the streaming requests whose client disconnects early
     leave: Share = 0.0
     cache_salt: Share = 0.0
-    #: share of the requests that ask not to be shadowed
+    #: fraction of the requests that opt out of KV cache replication
     no_shadow: Share = 0.0
-    #: seconds after which a request has hung from which nothing new came
+    #: seconds without new data after which a request counts as hung
     hung_after: Seconds = 120.0
 
 
 class _Fault(_Strict, frozen=True, kw_only=True, tag_field="do"):
-    """A fault. It happens once, ``at`` so many seconds, or again and again, ``every`` so many seconds.
+    """A fault that fires once, ``at`` seconds into the scenario, or repeatedly, ``every`` so many seconds.
 
-    ``jitter``: the time between two faults varies by this share.
+    ``jitter``: the fraction by which the interval varies.
     """
 
     at: Annotated[float, Meta(ge=0, le=1e6)] | None = None
     every: Seconds | None = None
     jitter: Share = 0.0
-    #: whether the fault waits until all groups are ready; by default this is so with ``every``
+    #: whether the fault waits until all groups are ready; defaults to true with ``every``
     wait_ready: bool | None = None
-    #: with ``wait_ready``: for how many seconds all groups serve before the fault; ``jitter`` varies this, too
+    #: with ``wait_ready``: seconds for which all groups must have been ready; ``jitter`` varies this too
     ready_for: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
-    #: whether the fault may take the last group that serves
+    #: whether the fault may take down the last serving group
     allow_total_loss: bool = False
 
     @property
@@ -103,16 +103,16 @@ class Kill(_AtProcess, frozen=True, kw_only=True, tag_field="do", tag="kill"):
 
 
 class Stop(_AtProcess, frozen=True, kw_only=True, tag_field="do", tag="stop"):
-    """Stop the process with SIGSTOP, and let it go on after ``seconds`` if it still exists."""
+    """Stop the process with SIGSTOP, and continue it after ``seconds`` if it still exists."""
 
     seconds: Seconds
 
 
 class Slow(_AtProcess, frozen=True, kw_only=True, tag_field="do", tag="slow"):
-    """Slow the process down: stop it again and again, each time for less than the server's ``--stop-grace``."""
+    """Slow the process down by stopping it repeatedly, each time for less than the server's ``--stop-grace``."""
 
     seconds: Seconds
-    #: share of the time in which the process is stopped
+    #: fraction of the time for which the process is stopped
     share: Annotated[float, Meta(gt=0, lt=1)] = 0.5
 
 
@@ -124,24 +124,24 @@ class Starve(_AtProcess, frozen=True, kw_only=True, tag_field="do", tag="starve"
 
 
 class Memory(_Fault, frozen=True, kw_only=True, tag_field="do", tag="memory"):
-    """Take memory until the host has only ``leave`` GiB left, even if a container may use less than that."""
+    """Allocate memory until the host has only ``leave`` GiB available. A container's memory limit is ignored."""
 
     seconds: Seconds
     leave: Annotated[float, Meta(ge=0.25)]
 
 
 class Error(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="error"):
-    """The loop of the scheduler raises an exception."""
+    """Raise an exception in the scheduler loop."""
 
 
 class Hang(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="hang"):
-    """The loop of the scheduler sleeps; other threads of the process go on."""
+    """Hang the scheduler loop; the other threads of the process keep running."""
 
     seconds: Seconds
 
 
 class Frames(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="frames"):
-    """The rank damages the next ``count`` frames of KV that it sends. We follow that for ``seconds``."""
+    """Corrupt the next ``count`` KV frames that the rank sends. Progress is polled for up to ``seconds``."""
 
     count: Annotated[int, Meta(ge=1, le=1000)] = 1
     harm: Harm = "any"
@@ -149,36 +149,36 @@ class Frames(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="frames"):
 
 
 class Corrupt(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="corrupt"):
-    """The rank writes NaN over all KV that it holds."""
+    """Overwrite the rank's whole KV cache with NaN."""
 
 
 Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames | Corrupt
-#: faults after which we expect a group to be lost
+#: faults that are expected to take down a group
 DISRUPTIVE = (Kill, Stop, Error, Hang)
 #: faults that need a server with --allow-chaos
-ORDERS = (Error, Hang, Frames, Corrupt)
+IN_RANK_FAULTS = (Error, Hang, Frames, Corrupt)
 
 
 class Checks(_Strict, frozen=True, kw_only=True):
-    """What the scenario demands. Only what is given is checked."""
+    """The pass criteria of a scenario. Optional checks run only if they are set."""
 
-    #: "exact": each token is that of the answer without faults. "whole": all answers are complete. "any": no demand.
+    #: "exact": every token matches the failure-free baseline. "whole": all responses are complete. "any": no check.
     answers: Literal["exact", "whole", "any"] = "exact"
-    #: If two log-probabilities are closer than this, rounding decides between the tokens, and either is right.
+    #: If two logprobs are closer than this, rounding decides between the tokens, and either is accepted.
     tie: Annotated[float, Meta(ge=0)] = 1e-4
-    #: how many requests may end with an error of the server
+    #: maximum number of requests that end with an error from the server
     refused: Count | None = None
-    #: longest wait between two tokens of an answer, in milliseconds
+    #: maximum inter-token latency, in milliseconds
     stall_ms: Annotated[float, Meta(gt=0)] | None = None
     #: seconds after the last fault within which all groups have to be ready
     ready_within: Seconds | None = None
-    #: whether the answer to each moved request must say in its meta_info that it was moved
+    #: whether the response to each migrated request must report the migration in its meta_info
     redirects_marked: bool = False
-    #: how much the memory of the frontend, the launcher and each supervisor may grow once it is warm, in MB
+    #: maximum memory growth of the frontend, the launcher and each supervisor after warm-up, in MiB
     growth_mb: Annotated[float, Meta(gt=0)] | None = None
-    #: by how many open files each of them may grow
+    #: maximum growth in the number of open files of each of those processes
     growth_files: Count | None = None
-    #: how many files of ended epochs may be left in /dev/shm
+    #: maximum number of files that past epochs leave in /dev/shm
     stale_shm: Count | None = None
     failovers_at_least: Count | None = None
     failovers_at_most: Count | None = None
@@ -194,14 +194,14 @@ class Scenario(_Strict, frozen=True, kw_only=True):
 
 
 class _Loader(yaml.SafeLoader):
-    """YAML 1.1 reads 1e-4 as a text. This reads it as a number, as people mean it."""
+    """Reads 1e-4 as a number. YAML 1.1 would read it as a string."""
 
 
 _Loader.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"[-+]?\d+e[-+]?\d+", re.I), list("-+0123456789"))
 
 
 def shipped() -> dict[str, str]:
-    """The scenarios that come with the package: names and descriptions."""
+    """Return the names and descriptions of the built-in scenarios."""
     directory = files("sglang_kevlar.chaos") / "scenarios"
     names = sorted(file.name.removesuffix(".yaml") for file in directory.iterdir() if file.name.endswith(".yaml"))
     return {name: load(name).description for name in names}
@@ -230,13 +230,13 @@ def parse(text: str, file: str) -> Scenario:
     if content is None:
         raise ScenarioError(f"{file}: the file is empty")
     try:
-        scenario = msgspec.convert(content, Scenario, strict=False)  # which takes "300" for a number
+        scenario = msgspec.convert(content, Scenario, strict=False)  # accepts "300" as a number
     except msgspec.ValidationError as error:
-        what, _, place = str(error).partition(" - at `")
-        place = place.removesuffix("`").removeprefix("$").removeprefix(".")
-        valid = _valid_values(place) if what.startswith("Invalid") else []
+        what, _, location = str(error).partition(" - at `")
+        location = location.removesuffix("`").removeprefix("$").removeprefix(".")
+        valid = _valid_values(location) if what.startswith("Invalid") else []
         hint = f"; valid values are {', '.join(valid)}" if valid else ""
-        raise ScenarioError(f"{file}: {place or 'the whole file'}: {what}{hint}") from None
+        raise ScenarioError(f"{file}: {location or 'the whole file'}: {what}{hint}") from None
     if problem := _problem(scenario):
         raise ScenarioError(f"{file}: {problem}")
     if scenario.load.texts is not None:
@@ -245,9 +245,9 @@ def parse(text: str, file: str) -> Scenario:
     return scenario
 
 
-def _valid_values(place: str) -> list[str]:
-    """The words that the key at the end of ``place`` takes, as in ``faults[0].do``."""
-    key = place.rpartition(".")[2].partition("[")[0]
+def _valid_values(location: str) -> list[str]:
+    """Return the values that the last key of ``location``, such as ``faults[0].do``, accepts."""
+    key = location.rpartition(".")[2].partition("[")[0]
     if key == "do":
         return [str(fault.__struct_config__.tag) for fault in get_args(Fault)]
     answers = get_type_hints(Checks)["answers"]
@@ -257,13 +257,13 @@ def _valid_values(place: str) -> list[str]:
 def _problem(scenario: Scenario) -> str | None:
     load, checks = scenario.load, scenario.checks
     if (load.clients > 0) == (load.rate > 0):
-        return "load: one of clients and rate is needed"
+        return "load: exactly one of clients and rate is required"
     for key in ("output_tokens", "vocabulary"):
-        least, most = getattr(load, key)
-        if least > most:
-            return f"load.{key}: the first is larger than the second"
+        minimum, maximum = getattr(load, key)
+        if minimum > maximum:
+            return f"load.{key}: the minimum is larger than the maximum"
     if load.temperature and checks.answers == "exact":
-        return "checks.answers: sampled answers cannot be compared (load.temperature); demand that they are whole"
+        return "checks.answers: sampled responses cannot be compared (load.temperature); set answers: whole"
     low, high = checks.failovers_at_least, checks.failovers_at_most
     if low is not None and high is not None and low > high:
         return "checks.failovers_at_least: more than failovers_at_most"
@@ -275,7 +275,7 @@ def _problem(scenario: Scenario) -> str | None:
 
 def _problem_of(fault: Any, duration: float) -> str | None:
     if (fault.at is None) == (fault.every is None):
-        return "at: one of at and every is needed"
+        return "at: exactly one of at and every is required"
     if fault.at is not None and fault.at >= duration:
         return f"at: not within the duration of {duration:g} s"
     if fault.jitter and fault.every is None:
@@ -284,5 +284,5 @@ def _problem_of(fault: Any, duration: float) -> str | None:
         return "ready_for: only with wait_ready"
     at_all = isinstance(fault, DISRUPTIVE) and fault.group == "all"
     if at_all and not fault.allow_total_loss:
-        return "group: all of them at once needs allow_total_loss: true"
+        return "group: all groups at once requires allow_total_loss: true"
     return None

@@ -1,4 +1,4 @@
-"""Judges whether the demands of a scenario were met. What cannot be judged does not count as met."""
+"""Evaluates the checks of a scenario. A check that cannot be judged does not count as passed."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from sglang_kevlar.chaos.responses import BROKEN, Answer
 from sglang_kevlar.chaos.scenario import Checks
 from sglang_kevlar.runtime.processes.process import ProcessId
 
-#: How many wrong answers are reported one by one. Further ones are only counted.
-TOLD = 1000
-#: How many samples of a process's size are kept. When there are more, every second one is dropped.
-SAMPLES = 4096
-#: seconds for which a process has to be watched before we judge its growth
-WARM = 60.0
-#: How many durations are kept for percentiles. When there are more, every second one is dropped.
-DURATIONS = 200_000
+#: Bad responses beyond this number are only counted, not recorded individually.
+MAX_RECORDED_RESPONSES = 1000
+#: Limit on the resource samples of one process. At the limit, every second sample is dropped.
+MAX_SAMPLES = 4096
+#: A process must be observed for this long before its growth is judged.
+MIN_OBSERVATION_S = 60.0
+#: Limit on the durations stored for percentiles. At the limit, every second duration is dropped.
+MAX_DURATIONS = 200_000
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Durations:
-    """Collects durations in seconds, and drops some when there are many. The longest one always counts."""
+    """Collects durations in seconds, downsampling when there are many. The maximum is always exact."""
 
     def __init__(self) -> None:
         self._seconds = array("d")
@@ -51,7 +51,7 @@ class Durations:
         self.longest = max(self.longest, seconds)
         if self.count % self._step == 0:
             self._seconds.append(seconds)
-            if len(self._seconds) >= DURATIONS:
+            if len(self._seconds) >= MAX_DURATIONS:
                 self._seconds = self._seconds[::2]
                 self._step *= 2
         self.count += 1
@@ -67,41 +67,41 @@ class Durations:
 
 
 class Tally:
-    """Counts the answers, and reports those that are wrong."""
+    """Aggregates the results of requests, and records the bad ones in the timeline."""
 
     def __init__(self, record: Callable[..., None]) -> None:
         self._record = record
-        self._told = 0
+        self._recorded = 0
         self.ends: Counter[str] = Counter()
         self.tokens = 0
         self.redirects = 0
-        #: requests that may have been moved without their client learning of it
+        #: requests that ended early or abnormally, so that their client may have missed a migration
         self.unmarked = 0
         self.moved = 0
         self.stalls = Durations()
         self.moved_stalls = Durations()
         self.first_tokens = Durations()
 
-    def add(self, answer: Answer) -> None:
-        self.ends[answer.end] += 1
-        self.tokens += len(answer.output)
-        self.redirects += answer.redirects
-        self.moved += answer.redirects > 0
-        self.unmarked += answer.end not in ("complete", "tie")
-        if answer.streamed and answer.first_token is not None:
-            (self.moved_stalls if answer.redirects else self.stalls).add(answer.stall)
-            self.first_tokens.add(answer.first_token - answer.started)
-        if answer.end not in ("complete", "left", "frontend") and self._told < TOLD:
-            self._told += 1
+    def add(self, result: Answer) -> None:
+        self.ends[result.end] += 1
+        self.tokens += len(result.output)
+        self.redirects += result.redirects
+        self.moved += result.redirects > 0
+        self.unmarked += result.end not in ("complete", "tie")
+        if result.streamed and result.first_token is not None:
+            (self.moved_stalls if result.redirects else self.stalls).add(result.stall)
+            self.first_tokens.add(result.first_token - result.started)
+        if result.end not in ("complete", "left", "frontend") and self._recorded < MAX_RECORDED_RESPONSES:
+            self._recorded += 1
             self._record(
                 "answer",
-                end=answer.end,
-                detail=answer.detail,
-                prompt=answer.prompt,
-                asked=answer.asked,
-                got=len(answer.output),
-                redirects=answer.redirects,
-                seconds=round(answer.ended - answer.started, 3),
+                end=result.end,
+                detail=result.detail,
+                prompt=result.prompt,
+                asked=result.asked,
+                got=len(result.output),
+                redirects=result.redirects,
+                seconds=round(result.ended - result.started, 3),
             )
 
     @property
@@ -110,7 +110,7 @@ class Tally:
 
 
 class Growth:
-    """Resident memory and open files of processes that should not grow, sampled now and then."""
+    """Periodic samples of the resident memory and open files of processes, to detect leaks."""
 
     def __init__(self) -> None:
         self._samples: dict[tuple[str, ProcessId], list[tuple[float, int, int]]] = {}
@@ -123,18 +123,18 @@ class Growth:
             return
         samples = self._samples.setdefault((name, process), [])
         samples.append((now, resident, files))
-        if len(samples) >= SAMPLES:
+        if len(samples) >= MAX_SAMPLES:
             del samples[::2]
 
-    def largest(self, what: Literal[1, 2]) -> tuple[str, float] | None:
-        """Name of the process and what it has gained since a quarter of its time; ``what``: 1 bytes, 2 files.
+    def largest(self, column: Literal[1, 2]) -> tuple[str, float] | None:
+        """Return the process that grew most after the first quarter of its samples, and by how much.
 
-        None when none was watched long enough.
+        ``column``: 1 for bytes, 2 for open files. Returns None if no process was observed for long enough.
         """
         grown = [
-            (samples[-1][what] - samples[len(samples) // 4][what], name)
+            (samples[-1][column] - samples[len(samples) // 4][column], name)
             for (name, _), samples in self._samples.items()
-            if samples[-1][0] - samples[0][0] >= WARM
+            if samples[-1][0] - samples[0][0] >= MIN_OBSERVATION_S
         ]
         if not grown:
             return None
@@ -153,29 +153,29 @@ def stale_shared_memory(launch_id: str, epochs: dict[int, int]) -> list[str]:
 
 
 class Evidence(msgspec.Struct, kw_only=True):
-    """What the verdict needs to know besides the answers."""
+    """The inputs of the verdict other than the responses."""
 
     growth: Growth
-    #: whether there were reference answers
+    #: whether there were baselines to compare with
     compared: bool
     failovers: int
-    #: how many moves the server has counted
+    #: number of migrations that the server counted
     redirected: int
-    #: why the server may have missed some; empty if it has not
+    #: why that count may be incomplete; empty if it is complete
     uncounted: str
-    #: seconds from the last fault until all groups were ready; None if they were not when we stopped waiting
+    #: seconds from the last fault until all groups were ready; None if the wait ended first
     ready_after: float | None
     #: None: this was not checked, because not all groups were ready
     stale: list[str] | None
-    #: why no more faults could be done; empty if they could
+    #: why fault injection had to stop; empty if it did not
     stuck: str
-    #: whether the run was ended early, so that what is missing might still have come
+    #: whether the run was interrupted, so that a missing event might still have happened
     stopped: bool = False
 
 
 def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
-    """Judge each demand."""
-    findings = [_answers(checks, tally, evidence)]
+    """Evaluate each check."""
+    findings = [_check_responses(checks, tally, evidence)]
 
     def at_most(check: str, bound: float | None, found: float, unit: str = "") -> None:
         if bound is not None:
@@ -192,7 +192,7 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
         else:
             findings.append(Finding("ready_within", demanded, found, after <= checks.ready_within))
     if checks.redirects_marked:
-        findings.append(_marked(tally, evidence))
+        findings.append(_check_redirects_marked(tally, evidence))
     if checks.growth_mb is not None:
         findings.append(_growth("growth_mb", evidence.growth.largest(1), checks.growth_mb, 1 << 20, " MiB"))
     if checks.growth_files is not None:
@@ -218,40 +218,40 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
 
 
 def _missing(check: str, demanded: str, found: str, evidence: Evidence) -> Finding:
-    """Something did not happen that had to."""
+    """Return the finding for a required event that did not happen."""
     if evidence.stopped:
         return Finding(check, demanded, found, None, "the run was stopped")
     return Finding(check, demanded, found, False)
 
 
-def _answers(checks: Checks, tally: Tally, evidence: Evidence) -> Finding:
+def _check_responses(checks: Checks, tally: Tally, evidence: Evidence) -> Finding:
     total = sum(tally.ends.values())
     bad = {end: tally.ends[end] for end in (*BROKEN, "changed") if tally.ends[end]}
-    found = f"{total} requests, {tally.moved} of them moved"
+    found = f"{total} requests, {tally.moved} of them migrated"
     if checks.answers == "any":
         return Finding("answers", "any", found, True)
     if total == tally.ends["left"] + tally.ends["frontend"] + tally.ends["refused"]:
-        return Finding("answers", checks.answers, found, None, "no request ran to its end")
+        return Finding("answers", checks.answers, found, None, "no request ran to completion")
     if checks.answers == "exact" and not evidence.compared:
-        return Finding("answers", "exact", found, None, "there is nothing to compare them with")
+        return Finding("answers", "exact", found, None, "there are no baselines to compare with")
     note = ", ".join(f"{count} {end}" for end, count in bad.items())
     return Finding("answers", checks.answers, found, not bad, note)
 
 
-def _marked(tally: Tally, evidence: Evidence) -> Finding:
+def _check_redirects_marked(tally: Tally, evidence: Evidence) -> Finding:
     demanded, found = f"{evidence.redirected} redirects", f"{tally.redirects} marked"
     if evidence.uncounted:
         return Finding("redirects_marked", demanded, found, None, evidence.uncounted)
-    # A client that left, or whose request was refused, may not have learned that its request was moved.
+    # A client that disconnected or got an error may have missed the migration of its request.
     missing = evidence.redirected - tally.redirects
-    note = f"{tally.unmarked} requests may not have been told" if missing else ""
+    note = f"{tally.unmarked} requests ended before a migration could be reported" if missing else ""
     return Finding("redirects_marked", demanded, found, 0 <= missing <= tally.unmarked, note)
 
 
 def _growth(check: str, largest: tuple[str, float] | None, bound: float, unit: int, name: str) -> Finding:
     demanded = f"at most {bound:g}{name}"
     if largest is None:
-        return Finding(check, demanded, "", None, f"no process was watched for {WARM:g} s")
+        return Finding(check, demanded, "", None, f"no process was observed for {MIN_OBSERVATION_S:g} s")
     process, gain = largest
     return Finding(check, demanded, f"{gain / unit:.1f}{name}", gain / unit <= bound, process)
 

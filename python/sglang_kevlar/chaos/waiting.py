@@ -1,4 +1,4 @@
-"""Waits that Ctrl-C ends."""
+"""Waits that an event, such as Ctrl-C, can interrupt."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any, TypeVar
 _Result = TypeVar("_Result")
 
 
-async def unless(event: asyncio.Event, what: Coroutine[Any, Any, _Result]) -> _Result | None:
-    """The result of ``what``. When ``event`` comes first, ``what`` is cancelled, and the result is None."""
-    ended, waited = asyncio.create_task(event.wait()), asyncio.create_task(what)
+async def unless(event: asyncio.Event, coroutine: Coroutine[Any, Any, _Result]) -> _Result | None:
+    """Return the result of ``coroutine``. If ``event`` is set first, cancel ``coroutine`` and return None."""
+    interrupt, work = asyncio.create_task(event.wait()), asyncio.create_task(coroutine)
     try:
-        await asyncio.wait((ended, waited), return_when=asyncio.FIRST_COMPLETED)
-        return waited.result() if waited.done() else None
+        await asyncio.wait((interrupt, work), return_when=asyncio.FIRST_COMPLETED)
+        return work.result() if work.done() else None
     finally:
-        for task in (ended, waited):
+        for task in (interrupt, work):
             task.cancel()
-        await asyncio.gather(ended, waited, return_exceptions=True)
+        await asyncio.gather(interrupt, work, return_exceptions=True)

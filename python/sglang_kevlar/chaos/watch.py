@@ -1,4 +1,4 @@
-"""Follows the status of the server, ten times a second, and reports changes as events of the timeline."""
+"""Polls the server's status ten times a second, and records changes as timeline events."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from collections.abc import Callable
 import aiohttp
 import msgspec
 
-INTERVAL = 0.1
-#: seconds within which the server has to answer
-TIMEOUT = 10.0
+POLL_INTERVAL_S = 0.1
+REQUEST_TIMEOUT_S = 10.0
 
 
 class Pids(msgspec.Struct):
@@ -46,12 +45,12 @@ class Group(msgspec.Struct):
 
     @property
     def serves(self) -> bool:
-        """Whether the group gets requests. A suspect one does, too."""
+        """Whether requests are routed to the group. That includes a suspect group."""
         return self.state in ("ready", "suspect")
 
 
 class Failover(msgspec.Struct):
-    """A failover in the status. Its counts grow until all its requests have gone on."""
+    """A failover in the status. Its counts grow until all of its requests have resumed."""
 
     at: str
     group: int
@@ -75,11 +74,11 @@ class Status(msgspec.Struct):
 
 
 class UnreachableError(Exception):
-    """The server does not answer, or it is not SGLang-Kevlar. The message says which."""
+    """The server is unreachable, or is not SGLang-Kevlar. The message says which."""
 
 
 class Watch:
-    """``status`` is the newest one. ``record`` is called for every change."""
+    """Polls /kevlar/status under ``url``. ``status`` is the latest result; ``record`` is called for every change."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, record: Callable[..., None]) -> None:
         self._http = http
@@ -89,25 +88,25 @@ class Watch:
         self._changed = asyncio.Condition()
         self._task: asyncio.Task[None] | None = None
         self.status = Status(uptime_s=0.0, groups=[], failovers=[])
-        #: whether the server answered the last time
+        #: whether the last poll succeeded
         self.reachable = False
-        #: since when all groups have been ready, in monotonic seconds; None while one is not
+        #: since when all groups have been ready, in monotonic seconds; None while any group is not
         self.all_ready_since: float | None = None
         #: failovers since `start`, by time and group
         self.failovers: dict[tuple[str, int], Failover] = {}
         self._earlier: set[tuple[str, int]] = set()
-        #: how many times a new frontend has replaced the last one
+        #: number of frontend restarts observed
         self.new_frontends = 0
-        #: for each group that was lost and came back: how many seconds that took
-        self.returns: list[float] = []
+        #: seconds from each loss of a group until it served again
+        self.recovery_times: list[float] = []
         self._lost_at: dict[int, float] = {}
         self._counters: dict[tuple[int, int], tuple[int, int, int]] = {}
-        #: counts over all groups: shadow sessions that were begun again, frames that stores rejected, and wrong blocks
+        #: totals over all groups: resyncs of KV replication, frames that stores rejected, and wrong blocks
         self.resyncs = self.rejected_frames = self.wrong_blocks = 0
 
     async def start(self) -> None:
         """Raises UnreachableError."""
-        await self._look()
+        await self._poll()
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -116,7 +115,7 @@ class Watch:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def wait(self, condition: Callable[[Status], bool], timeout: float) -> bool:
-        """Wait for a status that fulfils ``condition``, and was asked for after this call. False: none came in time."""
+        """Wait until a poll that finishes after this call satisfies ``condition``. Returns False on a timeout."""
 
         async def met() -> None:
             async with self._changed:
@@ -133,29 +132,29 @@ class Watch:
     async def _run(self) -> None:
         while True:
             try:
-                await self._look()
+                await self._poll()
             except UnreachableError as error:
                 if self.reachable:
                     self.reachable = False
                     self._record("unreachable", reason=str(error))
             async with self._changed:
                 self._changed.notify_all()
-            await asyncio.sleep(INTERVAL)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         try:
             async with self._http.get(
-                f"{self._url}/kevlar/status", timeout=aiohttp.ClientTimeout(total=TIMEOUT)
+                f"{self._url}/kevlar/status", timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
             ) as response:
                 content = await response.read()
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise UnreachableError(f"{self._url} does not answer: {error or type(error).__name__}") from None
+            raise UnreachableError(f"{self._url} is unreachable: {error or type(error).__name__}") from None
         if response.status != 200:
             raise UnreachableError(f"{self._url}/kevlar/status: status {response.status}")
         try:
             status = self._decoder.decode(content)
         except msgspec.MsgspecError as error:
-            raise UnreachableError(f"{self._url}/kevlar/status is not that of SGLang-Kevlar: {error}") from None
+            raise UnreachableError(f"{self._url}/kevlar/status is not an SGLang-Kevlar status: {error}") from None
         if not self.reachable and self.status.groups:
             self._record("reachable")
         if status.uptime_s < self.status.uptime_s:
@@ -176,7 +175,7 @@ class Watch:
             old = known.get(group.id)
             if old is None or (old.state, old.epoch) != (group.state, group.epoch):
                 self._record("group", group=group.id, state=group.state, epoch=group.epoch, cause=group.cause)
-                self._time_return(group, old)
+                self._time_recovery(group, old)
             if group.shadow is not None:
                 self._count(group, group.shadow)
         for failover in now.failovers:
@@ -186,9 +185,9 @@ class Watch:
                     self._record("failover", group=failover.group, cause=failover.cause, detect_ms=failover.detect_ms)
                 self.failovers[key] = failover
 
-    def _time_return(self, group: Group, old: Group | None) -> None:
+    def _time_recovery(self, group: Group, old: Group | None) -> None:
         if group.serves and group.id in self._lost_at:
-            self.returns.append(time.monotonic() - self._lost_at.pop(group.id))
+            self.recovery_times.append(time.monotonic() - self._lost_at.pop(group.id))
         elif old is not None and old.serves and not group.serves:
             self._lost_at.setdefault(group.id, time.monotonic())
 

@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.ctl``: shows and maintains a running server from a terminal.
+"""``python -m sglang_kevlar.ctl``: inspect and maintain a running server from the command line.
 
-Start with `__main__`. The package speaks HTTP with the server, and needs neither SGLang nor torch.
+Start with `__main__`. The package only calls the server's HTTP API, and needs neither SGLang nor torch.
 """

@@ -14,101 +14,109 @@ from sglang_kevlar import shadow_sizing
 from sglang_kevlar.config.flag_table import url
 from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
 from sglang_kevlar.ctl import tables
-from sglang_kevlar.ctl.maintenance import Moves
+from sglang_kevlar.ctl.maintenance import Maintenance
 from sglang_kevlar.ctl.server import CommandError, Server
 
 API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
 _EXIT_STATUS = """exit status:
-  0  done
-  1  the server refuses it, or it did not come to its end in time
-  2  the command line is wrong
-  3  nobody answers at --url, or not SGLang-Kevlar
-  4  the key is missing or wrong
+  0  success
+  1  the server rejected the command, or the command timed out
+  2  invalid command line
+  3  --url is unreachable, or is not an SGLang-Kevlar server
+  4  the API key is missing or wrong
 """
 
 
 def _parser() -> argparse.ArgumentParser:
     common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="The server, or its --admin-port.")
+    common.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="Server URL, or its --admin-port.")
     common.add_argument(
         "--api-key",
         metavar="KEY",
-        help=f"The server's --api-key. Other users of this host can read it here, but not in {API_KEY}.",
+        help=f"The server's --api-key. Prefer {API_KEY}: other users of this host can read the command line.",
     )
     common.add_argument("--admin-api-key", metavar="KEY", help=f"The server's --admin-api-key, or {ADMIN_API_KEY}.")
-    common.add_argument("--json", action="store_true", help="Print JSON, for programs.")
-    waits = _waits(DRAIN_GRACE, "Requests may end where they are for this many seconds; then they are moved.")
+    common.add_argument("--json", action="store_true", help="Print machine-readable JSON.")
+    timeouts = _timeout_flags(DRAIN_GRACE, "Seconds that in-flight requests may keep running before they migrate.")
     parser = argparse.ArgumentParser(
         prog="python -m sglang_kevlar.ctl",
-        description="A running server from a terminal.",
+        description="Inspect and maintain a running server.",
         epilog=_EXIT_STATUS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    commands.add_parser("status", parents=[common], help="Groups: state, epoch, pids, requests, shadow, weights, host.")
-    commands.add_parser("failovers", parents=[common], help="Which groups were lost or emptied, and what it cost.")
-    drain = commands.add_parser(
-        "drain", parents=[common, waits], help="Give a group no new requests, and return when it runs none."
+    commands.add_parser(
+        "status", parents=[common], help="List worker groups: state, epoch, pids, requests, shadow, weights, host."
     )
-    undrain = commands.add_parser("undrain", parents=[common], help="Give it requests again. Nothing was restarted.")
+    commands.add_parser("failovers", parents=[common], help="List failovers and drains, with their cost.")
+    drain = commands.add_parser(
+        "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
+    )
+    undrain = commands.add_parser(
+        "undrain", parents=[common], help="Resume routing requests to a drained group, without a restart."
+    )
     restart = commands.add_parser(
-        "restart", parents=[common, waits], help="Empty a group, start it anew, and return when it serves."
+        "restart", parents=[common, timeouts], help="Drain a group, restart it, and wait until it is ready."
     )
     drain.add_argument("group", type=_group)
     undrain.add_argument("group", type=_group)
-    which = restart.add_mutually_exclusive_group(required=True)
-    which.add_argument("group", type=_group, nargs="?")
-    which.add_argument(
-        "--all", action="store_true", help="Restart all groups, one after the other, until one does not come back."
+    target = restart.add_mutually_exclusive_group(required=True)
+    target.add_argument("group", type=_group, nargs="?")
+    target.add_argument(
+        "--all", action="store_true", help="Rolling restart of all groups. Stops if a group does not become ready."
     )
-    for command, what in (
-        (drain, "Even if no other group serves."),
-        (restart, "Even if no other group serves, and without emptying it."),
+    for command, force_help in (
+        (drain, "Drain the group even if no other group is serving."),
+        (restart, "Restart without draining, even if no other group is serving."),
     ):
-        command.add_argument("--force", action="store_true", help=what)
-    why_refused = (
-        "Requests that cannot move to a group with their weights may run for this many seconds more; then they are "
-        "refused."
+        command.add_argument("--force", action="store_true", help=force_help)
+    weights_grace_help = (
+        "Seconds that a request may keep running if it cannot migrate to a group with its weight version. It then "
+        "fails with an error."
     )
     weights = commands.add_parser(
         "weights",
-        parents=[common, _waits(WEIGHTS_GRACE, why_refused)],
-        help="Load other weights from disk into all groups, one after the other.",
+        parents=[common, _timeout_flags(WEIGHTS_GRACE, weights_grace_help)],
+        help="Rolling weight update: load new weights from disk into one group at a time.",
     )
-    weights.add_argument("model_path", type=_whole, help="Folder of the weights, the same for every group.")
-    version = "The weight_version of answers that are made with them. Default: the last part of the path."
+    weights.add_argument(
+        "model_path", type=_absolute_path, help="Directory of the weights. Every group reads the same path."
+    )
+    version = "The weight_version that responses report. Default: the last component of the path."
     weights.add_argument("--version", metavar="NAME", help=version)
-    weights.add_argument("--load-format", metavar="FORMAT", help="Format of the weights. Default: as at the start.")
+    weights.add_argument("--load-format", metavar="FORMAT", help="Format of the weights. Default: as at startup.")
     weights.set_defaults(force=False)
-    commands.add_parser("sizing", add_help=False, help="Memory and bandwidth that a shadow takes (shadow_sizing).")
+    commands.add_parser(
+        "sizing", add_help=False, help="Estimate the memory and bandwidth of KV cache replication (shadow_sizing)."
+    )
     return parser
 
 
-def _waits(grace: float, meaning: str) -> argparse.ArgumentParser:
-    """How long a move may take. ``meaning``: that of --grace.
+def _timeout_flags(grace: float, grace_help: str) -> argparse.ArgumentParser:
+    """Return a parent parser with --grace and --timeout. ``grace_help`` is the help text of --grace.
 
-    Each command needs a parent of its own: commands share the flags of a common one.
+    A command with its own default needs its own parent, because argparse shares a parent's actions between commands.
     """
-    waits = argparse.ArgumentParser(add_help=False)
-    waits.add_argument(
+    timeouts = argparse.ArgumentParser(add_help=False)
+    timeouts.add_argument(
         "--grace",
         type=seconds,
         default=grace,
         metavar="S",
-        help=f"{meaning} Default: {grace:g}.",
+        help=f"{grace_help} Default: {grace:g}.",
     )
-    waits.add_argument(
+    timeouts.add_argument(
         "--timeout",
         type=seconds,
         default=600.0,
         metavar="S",
-        help="Longest wait for each step, in seconds. Default: 600.",
+        help="Timeout of each step, in seconds. Default: 600.",
     )
-    return waits
+    return timeouts
 
 
-def _whole(path: str) -> str:
-    """The server looks for folders from another place than whoever types this."""
+def _absolute_path(path: str) -> str:
+    """Make a local directory absolute, because the server has a different working directory."""
     return os.path.abspath(path) if os.path.isdir(path) else path
 
 
@@ -119,7 +127,7 @@ def _group(text: str) -> int:
 
 
 def seconds(text: str) -> float:
-    # argparse names this function when the text is no number.
+    # argparse puts this function's name into its error for a value that is not a number.
     value = float(text)
     if not (math.isfinite(value) and 0 <= value <= 86_400):
         raise argparse.ArgumentTypeError("must be 0 to 86400")
@@ -135,27 +143,27 @@ def run(args: argparse.Namespace) -> None:
     )
     if args.command == "status":
         status = server.status()
-        _show(args.json, status, tables.of_groups(status))
+        _show(args.json, status, tables.format_groups(status))
         return
     if args.command == "failovers":
         failovers = server.status().get("failovers", [])
-        _show(args.json, failovers, tables.of_failovers(failovers))
+        _show(args.json, failovers, tables.format_failovers(failovers))
         return
-    waits = (args.grace, args.timeout, args.force) if args.command != "undrain" else (0.0, 0.0)
-    moves = Moves(server, lambda text: print(text, file=sys.stderr, flush=True), *waits)
+    timeouts = (args.grace, args.timeout, args.force) if args.command != "undrain" else (0.0, 0.0)
+    maintenance = Maintenance(server, lambda text: print(text, file=sys.stderr, flush=True), *timeouts)
     result: Any
     if args.command == "restart":
-        result = moves.restart_all() if args.all else [moves.restart(args.group)]
+        result = maintenance.restart_all() if args.all else [maintenance.restart(args.group)]
         text = f"restarted: {', '.join(str(each['group']) for each in result)}"
     elif args.command == "weights":
-        result = moves.roll_weights(args.model_path, args.version, args.load_format)
+        result = maintenance.roll_weights(args.model_path, args.version, args.load_format)
         text = f"all groups have the weights of {args.model_path}, after {result['seconds']:.1f} s"
     elif args.command == "drain":
-        moves.drain(args.group)
+        maintenance.drain(args.group)
         result, text = {"group": args.group, "action": "drain"}, f"group {args.group} is drained and empty"
     else:
-        moves.undrain(args.group)
-        result, text = {"group": args.group, "action": "undrain"}, f"group {args.group} takes requests again"
+        maintenance.undrain(args.group)
+        result, text = {"group": args.group, "action": "undrain"}, f"group {args.group} accepts requests again"
     _show(args.json, result, text)
 
 

@@ -1,4 +1,4 @@
-"""Makes tables for people from the status of a server."""
+"""Formats the server's status as human-readable tables."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 Json = dict[str, Any]
-#: A cell has at most so many characters.
-_WIDTH = 60
+_MAX_CELL_CHARS = 60
 
 
-def of_groups(status: Json) -> str:
+def format_groups(status: Json) -> str:
     head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUN", "WAIT", "SHADOW TO", "LAG", "WEIGHTS", "HOST", "LINK"]
     rows = [_group(group) for group in status["groups"]]
     lines = [
@@ -20,7 +19,7 @@ def of_groups(status: Json) -> str:
         _table(head, rows),
     ]
     if len({group.get("version") for group in status["groups"]} - {None}) > 1:
-        lines += ["", "groups of several versions: " + ", ".join(_version(group) for group in status["groups"])]
+        lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
     if (update := status.get("weights")) is not None:
         lines += ["", _update(update)]
     lines += [
@@ -32,16 +31,16 @@ def of_groups(status: Json) -> str:
 
 
 def _update(update: Json) -> str:
-    how = f"{_cell(update['state'])}, {_seconds(update['seconds'])}"
+    details = f"{_cell(update['state'])}, {_seconds(update['seconds'])}"
     if update["state"] == "running":
-        how += f"; {_cell(update['doing'], 200)}; {progress(update)}"
+        details += f"; {_cell(update['doing'], 200)}; {progress(update)}"
     elif update["error"]:
-        how += f": {_cell(update['error'], 400)}"
-    return f"weights of {_cell(update['model_path'], 200)}, group by group: {how}"
+        details += f": {_cell(update['error'], 400)}"
+    return f"weights of {_cell(update['model_path'], 200)}, rolling update: {details}"
 
 
 def progress(update: Json) -> str:
-    """How far a weight update is that goes from group to group."""
+    """Describe the progress of a rolling weight update."""
     left = ", ".join(map(str, update["groups_left"])) or "none"
     return f"groups left: {left}; requests on the old weights: {update['requests_left']}"
 
@@ -51,7 +50,7 @@ def _group(group: Json) -> list[str]:
     processes = [pids.get("supervisor"), *(pids.get("ranks") or []), pids.get("detokenizer")]
     state = _cell(group.get("state"))
     if (left := group.get("grace_left_s")) is not None:
-        state += f" (moves in {_seconds(left)})" if left else " (moves)"
+        state += f" (migrates in {_seconds(left)})" if left else " (migrating)"
     lag = f"{_cell(shadow['lag_tokens'])} tok" if shadow.get("lag_tokens") is not None else "-"
     name = _cell(group.get("id"))
     if group.get("name") not in (None, str(group.get("id"))):
@@ -76,22 +75,22 @@ def _version(group: Json) -> str:
     return f"{_cell(group.get('id'))} has {_cell(group.get('version'))}"
 
 
-def of_failovers(failovers: Sequence[Json]) -> str:
+def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
     head = ["AT", "GROUP", "CAUSE", "DETECT", "REDIRECTED", "RECOMPUTED", "RESTORED", "STALL P50", "MAX"]
     rows = []
-    for each in failovers:
-        stall = each.get("stall_ms") or {}
+    for failover in failovers:
+        stall = failover.get("stall_ms") or {}
         rows.append(
             [
-                _cell(each.get("at")),
-                _cell(each.get("group")),
-                _cell(each.get("cause")),
-                _milliseconds(each.get("detect_ms")),
-                _cell(each.get("redirected")),
-                _cell(each.get("recomputed_tokens")),
-                _cell(each.get("restored_tokens")),
+                _cell(failover.get("at")),
+                _cell(failover.get("group")),
+                _cell(failover.get("cause")),
+                _milliseconds(failover.get("detect_ms")),
+                _cell(failover.get("redirected")),
+                _cell(failover.get("recomputed_tokens")),
+                _cell(failover.get("restored_tokens")),
                 _milliseconds(stall.get("p50")),
                 _milliseconds(stall.get("max")),
             ]
@@ -105,8 +104,8 @@ def _table(head: list[str], rows: list[list[str]]) -> str:
     return "\n".join(line.rstrip() for line in lines)
 
 
-def _cell(value: Any, width: int = _WIDTH) -> str:
-    """One line of printable characters. Names and causes come from other hosts, and must not control the terminal."""
+def _cell(value: Any, width: int = _MAX_CELL_CHARS) -> str:
+    """Return one line of printable text. Names and causes come from other hosts and must not control the terminal."""
     if value is None or value == "":
         return "-"
     text = "".join(char if char.isprintable() else "?" for char in str(value))

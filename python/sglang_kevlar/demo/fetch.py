@@ -1,10 +1,10 @@
-"""``python -m sglang_kevlar.demo.fetch MODEL PATIENCE SILENCE`` prints the folder of a model of the Hugging Face hub.
+"""``python -m sglang_kevlar.demo.fetch MODEL CONNECT_TIMEOUT STALL_TIMEOUT``: download a model, print its directory.
 
-The hub's client keeps the model in its cache. The client's own settings apply: HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and
-others. With status 1 the last line is the reason why there is no folder.
+The model goes into the cache of the Hugging Face Hub client, whose settings apply: HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE
+and others. On failure, the last line of stdout is the reason.
 
-SIGALRM ends the process when the hub has not answered after PATIENCE seconds, or when nothing of a file has come for
-SILENCE seconds. The reason is printed before: no handler would run while the client waits in code that is not Python.
+SIGALRM kills the process if the Hub has not responded within CONNECT_TIMEOUT seconds, or if a download stalls for
+STALL_TIMEOUT seconds. That reason is printed in advance, because no handler runs while the client waits in native code.
 """
 
 from __future__ import annotations
@@ -16,59 +16,59 @@ from pathlib import Path
 
 from sglang_kevlar.runtime.processes.process import die_with_parent
 
-#: What SGLang reads. The repository of a model can have the weights in other formats, too.
+#: The files that SGLang reads. A model's repository may also have the weights in other formats.
 _FILES = ("*config.json", "*token*.json", "*.jinja", "model.safetensors")
-#: what no model that chats is without
-_NEEDED = ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors")
+#: The files that every chat model has.
+_REQUIRED_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors")
 
 
-def fetch(model: str, patience: int, silence: int) -> str:
-    """The folder of ``model``. When the cache has the model, the hub is not asked."""
+def fetch(model: str, connect_timeout: int, stall_timeout: int) -> str:
+    """Return the directory of ``model``. If the model is cached, the Hub is not contacted."""
     from huggingface_hub import HfApi, constants, hf_hub_download, try_to_load_from_cache
     from huggingface_hub.utils.tqdm import tqdm
 
     class Progress(tqdm):  # type: ignore[misc]
-        """The client's own progress bar. It is told of each piece of a file."""
+        """The Hub client's progress bar, which re-arms the stall timeout for each chunk."""
 
         def update(self, n: float | None = 1) -> bool | None:
-            signal.alarm(silence)
+            signal.alarm(stall_timeout)
             return super().update(n)  # type: ignore[no-any-return]
 
     cached = try_to_load_from_cache(model, "config.json")
-    if isinstance(cached, str) and _is_whole(Path(cached).parent):
+    if isinstance(cached, str) and _is_complete(Path(cached).parent):
         return str(Path(cached).parent)
-    _say(f"asking {constants.ENDPOINT} for {model}")
-    _allow(patience, f"{constants.ENDPOINT} did not answer within {patience} s")
+    _log(f"asking {constants.ENDPOINT} for {model}")
+    _set_timeout(connect_timeout, f"{constants.ENDPOINT} did not respond within {connect_timeout} s")
     files = [file.rfilename for file in HfApi().model_info(model).siblings or ()]
-    _say(f"{model} is fetched once, and kept in the cache of the Hugging Face hub")
+    _log(f"downloading {model} into the Hugging Face cache (first run only)")
 
     def download(file: str, revision: str | None = None) -> Path:
-        _allow(silence, f"the hub answers, but nothing of {file} came for {silence} s")
+        _set_timeout(stall_timeout, f"the Hub is reachable, but the download of {file} stalled for {stall_timeout} s")
         return Path(hf_hub_download(model, file, revision=revision, tqdm_class=Progress))
 
-    # One by one: `snapshot_download` asks for a listing that mirrors of the hub may not have.
+    # Download file by file: `snapshot_download` needs a listing that mirrors of the Hub may not have.
     folder = download("config.json").parent
     for file in files:
         if any(fnmatch(file, pattern) for pattern in _FILES):
-            # The folder is named after its commit. The model may change meanwhile.
+            # The directory is named after its commit. Pin that revision, because the model may change meanwhile.
             download(file, folder.name)
     signal.alarm(0)
     return str(folder)
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(f"==> {text}", file=sys.stderr, flush=True)
 
 
-def _allow(seconds: int, otherwise: str) -> None:
-    """End this process in so many seconds, with this as its reason."""
-    print(otherwise, flush=True)
+def _set_timeout(seconds: int, reason: str) -> None:
+    """Print the reason for a timeout, and arm SIGALRM to kill this process in ``seconds``."""
+    print(reason, flush=True)
     signal.alarm(seconds)
 
 
-def _is_whole(folder: Path) -> bool:
-    """Other programs fetch only the files that they read, such as those of the tokenizer."""
-    if not all((folder / file).exists() for file in _NEEDED):
+def _is_complete(folder: Path) -> bool:
+    """Whether the cached model is complete. Other programs may have downloaded only some files, like the tokenizer."""
+    if not all((folder / file).exists() for file in _REQUIRED_FILES):
         return False
     template = folder / "chat_template.jinja"
     return template.exists() or '"chat_template"' in (folder / "tokenizer_config.json").read_text(encoding="utf-8")
@@ -80,8 +80,8 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:
         print(fetch(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))
-    except Exception as problem:  # whatever it is, the demo has another model
-        print((str(problem).strip() or type(problem).__name__).splitlines()[0])
+    except Exception as error:  # on any error, the demo falls back to the built-in model
+        print((str(error).strip() or type(error).__name__).splitlines()[0])
         return 1
     return 0
 

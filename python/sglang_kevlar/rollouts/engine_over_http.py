@@ -1,4 +1,4 @@
-"""A server that a training framework uses as if it held SGLang's engine."""
+"""An HTTP client with the interface of SGLang's in-process engine, for RL training frameworks."""
 
 from __future__ import annotations
 
@@ -15,44 +15,49 @@ import msgspec
 from sglang_kevlar.client import AsyncResumingTransport
 
 
-class _Repeating(AsyncResumingTransport):
-    """Also sends control calls again when the frontend dies. None of those below does harm when it comes twice."""
+class _RetryAllTransport(AsyncResumingTransport):
+    """Also retries control calls when the frontend crashes. All the calls below are idempotent."""
 
     def applies_to(self, request: httpx.Request) -> bool:
         return True
 
 
 def _route(name: str) -> Callable[..., Awaitable[Any]]:
-    async def call(self: EngineOverHttp, request: Any = None, _: Any = None, **given: Any) -> Any:
-        return await self.ask(name, given if request is None else msgspec.structs.asdict(request))
+    async def call(self: EngineOverHttp, request: Any = None, _: Any = None, **arguments: Any) -> Any:
+        return await self.ask(name, arguments if request is None else msgspec.structs.asdict(request))
 
     return call
 
 
 class EngineOverHttp:
-    """Has methods of SGLang's `TokenizerManager`. Each asks the route of its name."""
+    """Implements part of SGLang's `TokenizerManager`; each method calls the route of the same name.
+
+    Args:
+        url: The server's base URL.
+        on_answer: Called with each generation response, before the caller gets it.
+    """
 
     def __init__(self, url: str, on_answer: Callable[[dict[str, Any]], None]) -> None:
-        # Who calls this bounds how many calls run at once. A limit here would hold up the one that pauses the others.
+        # The caller bounds concurrency. A connection limit here could block the call that pauses the other calls.
         connections = httpx.AsyncHTTPTransport(limits=httpx.Limits(max_connections=None))
-        self._client = httpx.AsyncClient(base_url=url, timeout=None, transport=_Repeating(connections))
+        self._client = httpx.AsyncClient(base_url=url, timeout=None, transport=_RetryAllTransport(connections))
         self._on_answer = on_answer
 
     async def generate_request(self, request: Any, _: Any = None) -> AsyncIterator[dict[str, Any]]:
-        """``request`` is a `GenerateReqInput` for one answer that does not stream."""
-        given = {
+        """``request`` is a `GenerateReqInput` for a single, non-streaming response."""
+        arguments = {
             field.name: value
             for field in dataclasses.fields(request)
             if (value := getattr(request, field.name)) is not field.default
         }
-        videos = given.get("video_data") or []
-        if not all(isinstance(each, str) for each in (videos if isinstance(videos, list) else [videos])):
+        videos = arguments.get("video_data") or []
+        if not all(isinstance(video, str) for video in (videos if isinstance(videos, list) else [videos])):
             raise ValueError("video_data: decoded frames cannot be sent to the server; give each video's path or URL")
-        # Its id may be that of an earlier request, and SGLang ends what has the id of one that ended just before.
-        given.pop("rid", None)
-        answer = await self.ask("generate", given)
-        self._on_answer(answer)
-        yield answer
+        # The caller may reuse an id, and SGLang aborts a request whose id belongs to one that has just finished.
+        arguments.pop("rid", None)
+        output = await self.ask("generate", arguments)
+        self._on_answer(output)
+        yield output
 
     pause_generation = _route("pause_generation")
     continue_generation = _route("continue_generation")
@@ -64,15 +69,15 @@ class EngineOverHttp:
     stop_profile = _route("stop_profile")
 
     async def ask(self, route: str, fields: dict[str, Any]) -> Any:
-        body = json.dumps(fields, default=_plain)
+        body = json.dumps(fields, default=_to_json)
         response = await self._client.post(f"/{route}", content=body, headers={"Content-Type": "application/json"})
-        if response.is_error and route != "flush_cache":  # which SGLang's own does not raise either, while requests run
+        if response.is_error and route != "flush_cache":  # SGLang's flush does not raise either while requests run
             raise RuntimeError(f"/{route}: {response.status_code}: {response.text}")
         return response.json() if route == "generate" else None
 
 
-def _plain(value: Any) -> Any:
-    """For JSON, from an image or an array."""
+def _to_json(value: Any) -> Any:
+    """Convert an image or an array for JSON."""
     if not hasattr(value, "save"):
         return value.tolist()
     file = io.BytesIO()

@@ -1,6 +1,6 @@
-"""Gives verl's rollouts a server of SGLang-Kevlar: ``VERL_USE_EXTERNAL_MODULES=sglang_kevlar.rollouts.verl``.
+"""Runs verl's rollouts on SGLang-Kevlar: set ``VERL_USE_EXTERNAL_MODULES=sglang_kevlar.rollouts.verl``.
 
-verl imports this module in each of its processes. Its registries then have our classes for ``rollout.name=sglang``.
+verl imports this module in each of its processes, which registers these classes for ``rollout.name=sglang``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from sglang_kevlar.runtime import engine_required
 
 
 def _load() -> Any:
-    # The import must wait until someone needs it: it takes SGLang's, which most of verl's processes do not need.
+    # Import lazily: this imports SGLang, which most of verl's processes do not need.
     engine_required.raise_without_engine()
     from sglang_kevlar.rollouts.verl_replica import KevlarReplica
 

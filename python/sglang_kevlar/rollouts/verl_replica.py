@@ -1,6 +1,6 @@
-"""verl's own replica for SGLang, with a server of SGLang-Kevlar in place of the engine that verl starts.
+"""verl's SGLang replica, with an SGLang-Kevlar server instead of the engine that verl would start.
 
-So the launch gives back what verl's does. Flags, answers and updates of weights are made by verl's code.
+The launch returns what verl's does. verl's own code builds the flags, the outputs and the weight updates.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ logger = logging.getLogger(__name__)
 
 @dataclasses.dataclass(init=False, eq=False)
 class _Flags(Exception):
-    """Stands for SGLang's `ServerArgs`. verl's launch looks at its fields, calls it with all flags, and ends there."""
+    """Replaces SGLang's `ServerArgs` to capture flags. verl's launch inspects its fields, calls it, and aborts
+    there."""
 
     enable_weights_cpu_backup: bool
 
@@ -45,13 +46,13 @@ class _Flags(Exception):
 
 
 class KevlarHttpServer(SGLangHttpServer):
-    """The actor that stands for the server. The server ends with it."""
+    """The Ray actor that owns the server. The server exits with the actor."""
 
     config: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # Over HTTP, routed experts come as text, which verl reads only from a server that has a tokenizer.
+        # Over HTTP, routed experts arrive as text, which verl decodes only if the server has a tokenizer.
         self.config = dataclasses.replace(self.config, skip_tokenizer_init=False)
 
     async def launch_server(self, master_address: str | None = None, master_port: int | None = None) -> None:
@@ -67,12 +68,12 @@ class KevlarHttpServer(SGLangHttpServer):
         async_sglang_server.ServerArgs = _Flags
         try:
             await super().launch_server()
-        except _Flags as asked:
-            flags = asked.flags
+        except _Flags as captured:
+            flags = captured.flags
         else:
             raise RuntimeError("this verl starts SGLang in a way that SGLang-Kevlar does not know; use verl 0.9.1")
         if not flags.get("enable_dp_attention"):
-            # Each of them is a worker group with the whole model, and verl counts the ranks of all.
+            # Each DP replica is a worker group with the whole model, whereas verl's tp_size counts the ranks of all.
             flags["tp_size"] //= flags["dp_size"]
             flags["ep_size"] = min(flags["ep_size"], flags["tp_size"])
         return flags
@@ -80,9 +81,9 @@ class KevlarHttpServer(SGLangHttpServer):
     async def set_global_steps(self, global_steps: int) -> None:
         await self.tokenizer_manager.update_weight_version(new_version=str(global_steps), abort_all_requests=False)
 
-    def _note_version(self, answer: dict[str, Any]) -> None:
-        """verl puts `global_steps` into the answer at once. An answer may come later than the next update."""
-        version = answer["meta_info"].get("weight_version", "")
+    def _note_version(self, output: dict[str, Any]) -> None:
+        """Take `global_steps` from the response, which may arrive after the next update. verl reads it right away."""
+        version = output["meta_info"].get("weight_version", "")
         self.global_steps = int(version) if version.isdecimal() else None
 
 
@@ -91,20 +92,20 @@ class KevlarReplica(SGLangReplica):
         super().__init__(*args, **kwargs)
         if self.nnodes > 1:
             raise ValueError(
-                f"a server of SGLang-Kevlar has the GPUs of one node: tensor_model_parallel_size x data_parallel_size "
+                f"an SGLang-Kevlar server is limited to one node: tensor_model_parallel_size x data_parallel_size "
                 f"must be at most {self.gpus_per_node}, got {self.world_size}"
             )
         self.server_class = ray.remote(KevlarHttpServer)
 
 
 async def _start(flags: list[str], url: str) -> None:
-    """Returns when the server is healthy. Raises `started.ServerFailed`."""
+    """Start the server, and return when it is healthy. Raises `embedded.ServerFailed`."""
     healthy: Future[None] = Future()
 
     def serve() -> None:
         try:
             embedded.serve(flags, f"{url}/health", lambda: healthy.set_result(None))
-            raise embedded.ServerFailed("the server was ended")
+            raise embedded.ServerFailed("the server was stopped")
         except Exception as error:
             if healthy.done():
                 logger.error("%s: %s", url, error)
@@ -116,28 +117,32 @@ async def _start(flags: list[str], url: str) -> None:
 
 
 class _Adapter(AsyncHttpServerAdapter):
-    """Sends weights to the server. verl made its class for an older SGLang, whose engines have fewer methods."""
+    """Sends weights to the server. verl's class targets an older SGLang, whose engine has fewer methods."""
 
     async def begin_weight_update(self, selector: str = "all") -> None:
-        """The server begins and ends each update itself."""
+        """No-op: the server begins and ends each update itself."""
 
     async def end_weight_update(self) -> None:
-        """As above."""
+        """No-op, like `begin_weight_update`."""
 
     def serialize_tensors_per_rank(self, tensors: list[tuple[str, Any]], load_format: str | None) -> list[bytes]:
         """SGLang 1.0 asks the engine for the payloads. Each tensor has a handle for each rank."""
         return [pickle.dumps(tensors)] * len(tensors[0][1].values)
 
     async def update_weights_from_tensor(self, req: Any) -> Any:
-        """verl gives each rank the handles for all, and a rank takes the one with its number in its worker group. So
-        each group gets only those of its own GPUs."""
+        """Give each worker group only the handles of its own GPUs.
+
+        verl sends every rank the handles of all ranks, and a rank picks by its index within its worker group.
+        """
         size = (await self._make_async_request("server_info", method="GET"))["tp_size"]
-        parts = req.serialized_named_tensors
-        tensors = pickle.loads(parts[0])
-        for first in range(0, len(parts), size):
+        payloads = req.serialized_named_tensors
+        tensors = pickle.loads(payloads[0])
+        for first in range(0, len(payloads), size):
             group = slice(first, first + size)
-            own = [(name, dataclasses.replace(each, values=each.values[group])) for name, each in tensors]
-            parts[group] = [pickle.dumps(own)] * size
+            group_tensors = [
+                (name, dataclasses.replace(tensor, values=tensor.values[group])) for name, tensor in tensors
+            ]
+            payloads[group] = [pickle.dumps(group_tensors)] * size
         return await super().update_weights_from_tensor(req)
 
 

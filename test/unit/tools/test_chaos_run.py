@@ -1,4 +1,4 @@
-"""Whole runs against a server that is made to do wrong: the judge is on trial here."""
+"""Complete runs against a fake server that misbehaves on purpose, to test the verdict itself."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.runtime.processes.process import children
 from waiting import eventually
 
-#: every harm that is found in an answer, as it is called in the verdict
+# each kind of damaged response, by its name in the verdict
 HARMS = {
     "changed": "changed",
     "short": "short",
@@ -44,7 +44,7 @@ def server(tmp_path: Path) -> Iterator[FakeServer]:
 
 
 def scenario(tmp_path: Path, **parts: Any) -> str:
-    """A short one, with ``parts`` in place of what it has. However short it is, each client gets an answer."""
+    """A short scenario, with ``parts`` as overrides. However short it is, each client gets a response."""
     content: dict[str, Any] = {
         "description": "a test",
         "duration": 0.3,
@@ -74,7 +74,7 @@ def found(verdict: dict[str, Any], check: str) -> Any:
     return next(one["held"] for one in verdict["checks"] if one["check"] == check)
 
 
-def test_right_answers_pass(server: FakeServer, tmp_path: Path) -> None:
+def test_correct_responses_pass(server: FakeServer, tmp_path: Path) -> None:
     load = {"stream": 0.7, "leave": 0.2, "cache_salt": 0.3, "no_shadow": 0.3}
     checks = {"refused": 0, "ready_within": 5, "stale_shm": 0}
     status, verdict = run(server, tmp_path, duration=1.0, load=load, checks=checks)
@@ -84,13 +84,13 @@ def test_right_answers_pass(server: FakeServer, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("harm", HARMS)
 @pytest.mark.parametrize("demanded", ["exact", "whole"])
-def test_no_harm_to_an_answer_goes_unnoticed(server: FakeServer, tmp_path: Path, harm: str, demanded: str) -> None:
-    server.harm = harm  # not to the references: it answers questions for log-probabilities rightly
+def test_every_damaged_response_is_detected(server: FakeServer, tmp_path: Path, harm: str, demanded: str) -> None:
+    server.harm = harm  # the baselines are unaffected: requests for logprobs are served correctly
     load = {"hung_after": 0.5} if harm == "hung" else {}
     status, verdict = run(server, tmp_path, load=load, checks={"answers": demanded})
     end = HARMS[harm]
     if harm == "changed" and demanded == "whole":
-        assert status == 0, verdict  # it is complete, and nobody asked for the tokens
+        assert status == 0, verdict  # the response is complete, and its tokens are not checked
     elif harm == "doubled" and demanded == "whole":
         assert status == 1 and verdict["requests"].get("doubled"), verdict
     else:
@@ -99,7 +99,7 @@ def test_no_harm_to_an_answer_goes_unnoticed(server: FakeServer, tmp_path: Path,
 
 
 @pytest.mark.parametrize("harm", ["status", "error"])
-def test_a_clear_refusal_is_no_cut_but_counted(server: FakeServer, tmp_path: Path, harm: str) -> None:
+def test_an_explicit_error_counts_as_refused_not_as_cut(server: FakeServer, tmp_path: Path, harm: str) -> None:
     server.harm = harm
     status, verdict = run(server, tmp_path, checks={"answers": "any", "refused": 0})
     assert status == 1 and found(verdict, "refused") is False
@@ -108,13 +108,13 @@ def test_a_clear_refusal_is_no_cut_but_counted(server: FakeServer, tmp_path: Pat
     assert status == 0
 
 
-def test_where_nothing_was_answered_nothing_is_proved(server: FakeServer, tmp_path: Path) -> None:
+def test_a_run_without_responses_is_not_judged(server: FakeServer, tmp_path: Path) -> None:
     server.harm = "status"
     status, verdict = run(server, tmp_path)
     assert status == 1 and verdict["verdict"] == "not judged"
 
 
-def test_another_way_at_a_tie_is_right(server: FakeServer, tmp_path: Path) -> None:
+def test_divergence_at_a_tie_is_accepted(server: FakeServer, tmp_path: Path) -> None:
     server.harm, server.tie_at = "changed", 5
     fixed = {"output_tokens": [10, 10]}
     status, verdict = run(server, tmp_path, load=fixed)
@@ -132,14 +132,14 @@ def test_a_stall_is_measured(server: FakeServer, tmp_path: Path) -> None:
     assert run(server, tmp_path, checks={"stall_ms": 5000})[0] == 0
 
 
-def test_moved_requests_have_to_say_so(server: FakeServer, tmp_path: Path) -> None:
-    server.moved = 2  # of each failover, says the status; no answer does
+def test_migrated_requests_must_report_their_redirects(server: FakeServer, tmp_path: Path) -> None:
+    server.moved = 2  # the status reports this for each failover, but no response does
     kill = [{"at": 0.2, "do": "kill"}]
     status, verdict = run(server, tmp_path, faults=kill, checks={"redirects_marked": True})
     assert status == 1 and found(verdict, "redirects_marked") is False
 
 
-def test_kills_are_counted_bite_and_leave_a_group(server: FakeServer, tmp_path: Path) -> None:
+def test_kills_are_counted_take_effect_and_spare_one_group(server: FakeServer, tmp_path: Path) -> None:
     before = {name: server.pid(f"g{group}.{name}") for group in (0, 1) for name in ("rank0", "supervisor")}
     kill = {"every": 0.05, "do": "kill", "group": "random", "process": ["rank", "detokenizer", "supervisor"]}
     checks = {"failovers_at_least": 6, "ready_within": 30}
@@ -166,13 +166,13 @@ def test_choices_come_from_the_seed(server: FakeServer, tmp_path: Path) -> None:
     assert chosen[0] == chosen[1] and len(set(chosen[0])) > 1
 
 
-def test_all_groups_at_once_only_when_it_is_said(server: FakeServer, tmp_path: Path) -> None:
+def test_killing_all_groups_requires_allow_total_loss(server: FakeServer, tmp_path: Path) -> None:
     kill = {"at": 0.2, "do": "kill", "group": "all", "allow_total_loss": True}
     status, verdict = run(server, tmp_path, faults=[kill], checks={"ready_within": 30})
     assert status == 0 and verdict["kills"] == 2, verdict
 
 
-def test_too_few_and_too_many_failovers(server: FakeServer, tmp_path: Path) -> None:
+def test_a_failover_count_out_of_bounds_is_a_violation(server: FakeServer, tmp_path: Path) -> None:
     status, verdict = run(server, tmp_path, checks={"failovers_at_least": 1})
     assert status == 1 and found(verdict, "failovers_at_least") is False
     kill = [{"at": 0.2, "do": "kill"}]
@@ -180,12 +180,12 @@ def test_too_few_and_too_many_failovers(server: FakeServer, tmp_path: Path) -> N
     assert status == 1 and found(verdict, "failovers_at_most") is False
 
 
-def test_growth_that_was_not_watched_is_not_judged(server: FakeServer, tmp_path: Path) -> None:
+def test_growth_is_not_judged_after_a_short_observation(server: FakeServer, tmp_path: Path) -> None:
     status, verdict = run(server, tmp_path, checks={"growth_mb": 1, "growth_files": 0})
     assert status == 1 and found(verdict, "growth_mb") is None and found(verdict, "growth_files") is None
 
 
-def test_shared_memory_of_dead_epochs_is_found(server: FakeServer, tmp_path: Path) -> None:
+def test_stale_shared_memory_of_past_epochs_is_found(server: FakeServer, tmp_path: Path) -> None:
     left = Path("/dev/shm/kevlar-0123abcd-g0e0.window0.0")
     left.write_bytes(b"")
     try:
@@ -195,8 +195,8 @@ def test_shared_memory_of_dead_epochs_is_found(server: FakeServer, tmp_path: Pat
     assert status == 1 and found(verdict, "stale_shm") is False
 
 
-def test_a_stopped_process_is_woken(server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(faults, "BITE", 0.1)  # this server takes no process that stands still for lost
+def test_a_stopped_process_is_continued(server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(faults, "EFFECT_TIMEOUT_S", 0.1)  # this server does not detect stopped processes
     stops = [
         {"at": 0.1, "do": "slow", "seconds": 0.4},
         {"at": 0.2, "do": "stop", "process": "detokenizer", "seconds": 0.2, "group": 0},
@@ -208,10 +208,10 @@ def test_a_stopped_process_is_woken(server: FakeServer, tmp_path: Path, monkeypa
             assert state == "S", name
 
 
-def test_burdens_end_with_the_run(server: FakeServer, tmp_path: Path) -> None:
-    burdens = [{"at": 0.1, "do": "starve", "seconds": 600, "loops": 2}, {"at": 0.1, "do": "memory", "seconds": 600}]
-    burdens[1]["leave"] = 100_000  # GiB: takes nothing
-    assert run(server, tmp_path, faults=burdens)[0] == 0
+def test_resource_hogs_exit_with_the_run(server: FakeServer, tmp_path: Path) -> None:
+    hogs = [{"at": 0.1, "do": "starve", "seconds": 600, "loops": 2}, {"at": 0.1, "do": "memory", "seconds": 600}]
+    hogs[1]["leave"] = 100_000  # GiB, so nothing is allocated
+    assert run(server, tmp_path, faults=hogs)[0] == 0
     left = [pid for pid in children(os.getpid()) if b"chaos.resource_hog" in Path(f"/proc/{pid}/cmdline").read_bytes()]
     assert not left
 
@@ -225,13 +225,15 @@ def test_an_open_loop_is_bounded(server: FakeServer, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_texts_of_an_editor_on_windows(encoding: str, tmp_path: Path) -> None:
+def test_a_prompt_file_saved_on_windows_is_read(encoding: str, tmp_path: Path) -> None:
     file = tmp_path / "texts.txt"
     file.write_text("Für wen?\n\nWozu?\n", encoding)
     assert make_prompts(Load(clients=1, texts=str(file)), 1) == ["Für wen?", "Wozu?"]
 
 
-def test_texts_that_are_not_there(server: FakeServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_prompt_file_is_an_error(
+    server: FakeServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = scenario(tmp_path, load={"texts": "none.txt"})
     assert main([path, "--url", server.url, "--out", str(tmp_path / "out")]) == 2
     assert "none.txt" in capsys.readouterr().err
@@ -245,7 +247,7 @@ def test_texts_that_are_not_there(server: FakeServer, tmp_path: Path, capsys: py
         ({"at": 0, "do": "frames"}, "--allow-chaos"),
     ],
 )
-def test_what_this_server_cannot_suffer(
+def test_a_scenario_that_does_not_fit_the_server_is_rejected(
     server: FakeServer, tmp_path: Path, capsys: pytest.CaptureFixture[str], fault: dict[str, Any], said: str
 ) -> None:
     path = scenario(tmp_path, faults=[fault])
@@ -254,7 +256,7 @@ def test_what_this_server_cannot_suffer(
     assert said in capsys.readouterr().err
 
 
-def test_interrupted_it_still_gives_a_verdict(server: FakeServer, tmp_path: Path) -> None:
+def test_an_interrupted_run_still_gives_a_verdict(server: FakeServer, tmp_path: Path) -> None:
     path, out = scenario(tmp_path), tmp_path / "out"
     command = [sys.executable, "-m", "sglang_kevlar.chaos", path, "--url", server.url, "--out", str(out)]
     process = subprocess.Popen([*command, "--minutes", "30"], stdout=subprocess.DEVNULL)
@@ -269,24 +271,24 @@ def test_interrupted_it_still_gives_a_verdict(server: FakeServer, tmp_path: Path
     assert json.loads((out / "verdict.json").read_text())["verdict"] == "held"
 
 
-def test_faults_come_within_the_time_asked_for(
+def test_slow_baselines_do_not_delay_the_faults_beyond_their_budget(
     server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Also where an answer takes so long that all prompts would take many times as long."""
-    monkeypatch.setattr(run_module, "LEAST_REFERENCES", 0.5)
-    monkeypatch.setattr(run_module, "PROGRESS", 0.15)
+    """This also holds if responses are so slow that all baselines would take many times as long."""
+    monkeypatch.setattr(run_module, "MIN_BASELINE_BUDGET_S", 0.5)
+    monkeypatch.setattr(run_module, "PROGRESS_INTERVAL_S", 0.15)
     server.thinking = 0.2
     kill = [{"every": 0.1, "do": "kill"}]
     began = time.monotonic()
     status, verdict = run(server, tmp_path, duration=1.0, load={"prompts": 500}, faults=kill)
     assert time.monotonic() - began < 50, "100 s for the answers without faults"
     assert status == 0 and verdict["kills"] > 0 and 1 <= verdict["prompts"] < 20, verdict
-    assert " of 500 prompts are answered" in capsys.readouterr().out
+    assert " of 500 baselines fetched" in capsys.readouterr().out
 
-    server.thinking = 60  # not even one answer comes in time
+    server.thinking = 60  # not even one baseline arrives in time
     status, verdict = run(server, tmp_path, duration=1.0, faults=kill)
     assert status == 1 and verdict["kills"] > 0 and verdict["requests"]["complete"] > 0
-    assert found(verdict, "answers") is None, "there is nothing to compare the answers with"
+    assert found(verdict, "answers") is None, "there are no baselines to compare with"
 
 
 def interrupted_after(seconds: float) -> threading.Timer:
@@ -295,7 +297,7 @@ def interrupted_after(seconds: float) -> threading.Timer:
     return timer
 
 
-def test_interrupted_before_the_first_fault_it_says_that_nothing_was_judged(server: FakeServer, tmp_path: Path) -> None:
+def test_a_run_interrupted_before_the_first_fault_is_not_judged(server: FakeServer, tmp_path: Path) -> None:
     server.thinking = 60
     timer = interrupted_after(1)
     checks = {"failovers_at_least": 1, "ready_within": 5}
@@ -305,10 +307,10 @@ def test_interrupted_before_the_first_fault_it_says_that_nothing_was_judged(serv
     assert found(verdict, "failovers_at_least") is None and found(verdict, "ready_within") is True
 
 
-def test_interrupted_it_does_not_wait_for_requests_without_end(
+def test_an_interrupted_run_does_not_wait_forever_for_requests(
     server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_module, "LAST_WORDS", 0.5)
+    monkeypatch.setattr(run_module, "STOP_TIMEOUT_S", 0.5)
     server.harm = "hung"
     timer = interrupted_after(1)
     status, verdict = run(server, tmp_path, "--minutes", "9", checks={"redirects_marked": True})

@@ -1,4 +1,4 @@
-"""Scenarios: those that come with the package are right, and what is wrong with others is said with its place."""
+"""The built-in scenarios are valid, and errors in other scenarios name their location."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_scenario_is_read() -> None:
     assert scenario.checks.answers == "exact"
 
 
-def test_those_that_come_with_it_are_valid_and_say_what_they_do() -> None:
+def test_built_in_scenarios_are_valid_and_have_descriptions() -> None:
     descriptions = shipped()
     assert {"kills", "stops", "starved", "frames", "mixed"} <= descriptions.keys()
     assert all(descriptions.values())
@@ -67,7 +67,7 @@ def test_those_that_come_with_it_are_valid_and_say_what_they_do() -> None:
         ("description: a test", "description: [a", "not YAML"),
     ],
 )
-def test_an_error_names_the_file_and_the_place(old: str, new: str, place: str) -> None:
+def test_an_error_names_the_file_and_the_location(old: str, new: str, place: str) -> None:
     assert old in GOOD
     with pytest.raises(ScenarioError) as caught:
         parse(GOOD.replace(old, new), "dir/x.yaml")
@@ -76,21 +76,21 @@ def test_an_error_names_the_file_and_the_place(old: str, new: str, place: str) -
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
-def test_a_file_of_an_editor_on_windows_is_read(encoding: str, tmp_path: Path) -> None:
+def test_a_scenario_saved_on_windows_is_read(encoding: str, tmp_path: Path) -> None:
     file = tmp_path / "mine.yaml"
     text = GOOD.replace("a test", "für später").replace("\n", "\r\n")
     file.write_bytes((codecs.BOM_UTF16_BE if encoding == "utf-16-be" else b"") + text.encode(encoding))
     assert load(str(file)) == parse(GOOD.replace("a test", "für später"), "")
 
 
-def test_a_file_in_an_old_encoding_says_what_to_do(tmp_path: Path) -> None:
+def test_a_legacy_encoding_is_rejected_with_advice(tmp_path: Path) -> None:
     file = tmp_path / "mine.yaml"
     file.write_bytes(GOOD.replace("a test", "für später").encode("latin-1"))
     with pytest.raises(ScenarioError, match="not text in UTF-8"):
         load(str(file))
 
 
-def test_what_is_not_there_is_said() -> None:
+def test_a_missing_or_unreadable_scenario_is_reported() -> None:
     with pytest.raises(ScenarioError, match="no such file"):
         load("no-such-scenario")
     with pytest.raises(ScenarioError, match="cannot be read"):
@@ -103,7 +103,7 @@ def command(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_command_checks_a_file_without_a_server(tmp_path) -> None:
+def test_validate_works_without_a_server(tmp_path) -> None:
     file = tmp_path / "mine.yaml"
     file.write_text(GOOD)
     assert command(str(file), "--validate").returncode == 0
@@ -114,12 +114,12 @@ def test_the_command_checks_a_file_without_a_server(tmp_path) -> None:
     assert "kills" in command("--list").stdout
 
 
-def test_without_a_server_it_says_so_and_ends(tmp_path) -> None:
+def test_an_unreachable_server_is_reported_without_a_traceback(tmp_path) -> None:
     ended = command("kills", "--url", "http://127.0.0.1:9", "--out", str(tmp_path))
-    assert ended.returncode == 2 and "does not answer" in ended.stderr and "Traceback" not in ended.stderr
+    assert ended.returncode == 2 and "is unreachable" in ended.stderr and "Traceback" not in ended.stderr
 
 
-def test_it_imports_neither_torch_nor_sglang() -> None:
+def test_chaos_imports_neither_torch_nor_sglang() -> None:
     command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.chaos.__main__"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang", "numpy"} & set(done.stdout.split())
@@ -139,6 +139,6 @@ def test_a_description_is_optional_and_a_number_may_be_quoted() -> None:
         ("duration: 10", "duration: 10\nchecks: {answers: same}", "exact, whole, any"),
     ],
 )
-def test_an_unknown_word_is_refused_with_the_valid_ones(right: str, wrong: str, valid: str) -> None:
+def test_an_unknown_value_is_rejected_with_the_valid_ones(right: str, wrong: str, valid: str) -> None:
     with pytest.raises(ScenarioError, match=f"; valid values are {valid}"):
         parse(GOOD.replace(right, wrong), "x.yaml")

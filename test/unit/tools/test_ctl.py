@@ -1,4 +1,4 @@
-"""`sglang_kevlar.ctl` as a process, against a small server that behaves as ours does."""
+"""`sglang_kevlar.ctl` against a fake server."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.ctl import tables
-from sglang_kevlar.ctl.maintenance import Moves
-from sglang_kevlar.ctl.server import CommandError, KeyRefused, Server, Unreachable
+from sglang_kevlar.ctl.maintenance import Maintenance
+from sglang_kevlar.ctl.server import AuthenticationError, CommandError, Server, UnreachableError
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 
 class Fake:
-    """Groups that drain at once, or never (``stuck``), and are back ``looks`` looks at the status after a restart."""
+    """Groups drain at once, or never (``stuck``), and are ready again ``polls`` status polls after a restart."""
 
     def __init__(self) -> None:
         self.groups = [self.group(0), self.group(1)]
         self.keys: tuple[str, str] | None = None
         self.asked: list[str] = []
         self.stuck: set[int] = set()
-        #: whose drain is forgotten, as by a frontend that starts anew; that die while they drain
+        #: groups whose drain is forgotten, as after a frontend restart; groups that crash while they drain
         self.forgets: set[int] = set()
         self.dies: set[int] = set()
-        #: never back
+        #: groups that never become ready again
         self.lost: set[int] = set()
         self.back: dict[int, int] = {}
         self.answer: bytes | None = None
-        #: of the status: what becomes of a weight update, look by look
+        #: the state of a weight update in each successive status
         self.updates: list[dict[str, Any] | None] = []
         self.bodies: list[Any] = []
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
@@ -55,9 +55,9 @@ class Fake:
         }  # fmt: skip
 
     def status(self) -> dict[str, Any]:
-        for number, looks in list(self.back.items()):
-            self.back[number] = looks - 1
-            if looks <= 0:
+        for number, polls in list(self.back.items()):
+            self.back[number] = polls - 1
+            if polls <= 0:
                 del self.back[number]
                 self.groups[number].update(state="ready", epoch=self.groups[number]["epoch"] + 1)
         stall = {"p50": 12.3456, "max": 50.0}
@@ -139,67 +139,67 @@ def ctl(fake: Fake | str, *words: str, **environment: str) -> subprocess.Complet
     return subprocess.run(command, capture_output=True, text=True, timeout=50, env={**os.environ, **environment})
 
 
-def moves(fake: Fake, said: list[str], timeout: float = 5.0, force: bool = False) -> Moves:
+def moves(fake: Fake, lines_logged: list[str], timeout: float = 5.0, force: bool = False) -> Maintenance:
     """In virtual time."""
     now = [0.0]
 
     def sleep(seconds: float) -> None:
         now[0] += seconds
 
-    return Moves(Server(fake.url, None, None), said.append, 1.0, timeout, force, lambda: now[0], sleep)
+    return Maintenance(Server(fake.url, None, None), lines_logged.append, 1.0, timeout, force, lambda: now[0], sleep)
 
 
-def test_status_and_failovers_for_people_and_programs(fake: Fake) -> None:
+def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     fake.groups[1].update(state="draining", grace_left_s=3.2, cause="an \x1b[31mescape")
     shown = ctl(fake, "status")
     assert shown.returncode == 0, shown.stderr
     lines = shown.stdout.splitlines()
     assert lines[2].split()[:5] == ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS"]
     assert "10 20 30" in lines[3] and "14 tok" in lines[3]
-    assert "draining (moves in 3 s)" in lines[4]
+    assert "draining (migrates in 3 s)" in lines[4]
     assert "an ?[31mescape" in shown.stdout and "\x1b" not in shown.stdout
     assert json.loads(ctl(fake, "status", "--json").stdout)["groups"] == fake.groups
-    failovers = tables.of_failovers(fake.status()["failovers"])
+    failovers = tables.format_failovers(fake.status()["failovers"])
     assert "rank0 exited" in failovers and "12.3 ms" in failovers and "50.0 ms" in failovers
-    assert tables.of_failovers([]) == "none"
-    # An older server says less.
-    assert "rank0" in tables.of_failovers([{"cause": "rank0 exited", "group": 0}])
+    assert tables.format_failovers([]) == "none"
+    # An older server reports fewer fields.
+    assert "rank0" in tables.format_failovers([{"cause": "rank0 exited", "group": 0}])
 
 
-def test_restart_all_goes_one_after_the_other(fake: Fake) -> None:
-    said: list[str] = []
-    done = moves(fake, said).restart_all()
+def test_restart_all_restarts_one_group_at_a_time(fake: Fake) -> None:
+    lines_logged: list[str] = []
+    done = moves(fake, lines_logged).restart_all()
     assert [(each["group"], each["epoch"]) for each in done] == [(0, 2), (1, 2)]
     drain = "/kevlar/groups/{}/drain?deadline=1.0"
     assert fake.asked == [
         drain.format(0), "/kevlar/groups/0/restart", drain.format(1), "/kevlar/groups/1/restart"
     ]  # fmt: skip
-    assert any("group 1: ready, epoch 2" in line for line in said)
+    assert any("group 1: ready, epoch 2" in line for line in lines_logged)
 
 
-def test_a_rolling_restart_stops_at_the_first_that_does_not_come_back(fake: Fake) -> None:
+def test_a_rolling_restart_stops_at_the_first_group_that_stays_down(fake: Fake) -> None:
     fake.lost.add(0)
-    with pytest.raises(CommandError, match=r"group 0 is not back after 5 s.*restarted: 0 of 2; left alone: 1"):
+    with pytest.raises(CommandError, match=r"group 0 is not ready after 5 s.*restarted: 0 of 2; skipped: 1"):
         moves(fake, []).restart_all()
     assert all("groups/0" in path for path in fake.asked)
 
 
-def test_a_group_that_hangs_while_it_starts_is_restarted_at_once(fake: Fake) -> None:
+def test_a_group_that_hangs_at_startup_is_restarted_without_draining(fake: Fake) -> None:
     fake.groups[0]["state"] = "down"
     fake.groups[1].update(state="starting", running=0)
     assert moves(fake, []).restart(1)["epoch"] == 2
     assert fake.asked == ["/kevlar/groups/1/restart"]
 
 
-def test_a_group_that_does_not_get_empty_goes_on_serving(fake: Fake) -> None:
+def test_a_restart_whose_drain_times_out_undrains_the_group(fake: Fake) -> None:
     fake.stuck.add(0)
-    with pytest.raises(CommandError, match="1 requests still run there"):
+    with pytest.raises(CommandError, match="1 requests are still running"):
         moves(fake, []).restart(0)
     assert fake.asked[-1] == "/kevlar/groups/0/undrain" and fake.groups[0]["state"] == "ready"
     assert moves(fake, [], force=True).restart(0)["epoch"] == 2, "--force does not restart it"
 
 
-def test_a_group_that_is_lost_while_it_drains_serves_when_it_is_back(fake: Fake) -> None:
+def test_a_group_that_crashes_while_draining_is_undrained(fake: Fake) -> None:
     fake.dies.add(0)
     with pytest.raises(CommandError, match="it is down"):
         moves(fake, []).restart(0)
@@ -207,17 +207,17 @@ def test_a_group_that_is_lost_while_it_drains_serves_when_it_is_back(fake: Fake)
 
 
 @pytest.mark.parametrize("act", ["drain", "restart"])
-def test_a_frontend_that_has_forgotten_a_drain_is_not_taken_for_an_empty_group(fake: Fake, act: str) -> None:
+def test_a_drain_that_the_frontend_forgot_is_an_error(fake: Fake, act: str) -> None:
     fake.forgets.add(0)
-    with pytest.raises(CommandError, match="group 0 drains no more"):
+    with pytest.raises(CommandError, match="group 0 is no longer draining"):
         getattr(moves(fake, []), act)(0)
     assert "/kevlar/groups/0/restart" not in fake.asked
 
 
-def test_the_last_group_is_not_emptied_unless_told_so(fake: Fake) -> None:
+def test_draining_the_last_serving_group_requires_force(fake: Fake) -> None:
     fake.groups[1]["state"] = "down"
     for act in (moves(fake, []).restart, moves(fake, []).drain):
-        with pytest.raises(CommandError, match="no other group serves"):
+        with pytest.raises(CommandError, match="no group other than 0 is serving"):
             act(0)
     with pytest.raises(CommandError, match="group 1 is down"):
         moves(fake, []).restart(1)
@@ -229,14 +229,14 @@ def test_the_last_group_is_not_emptied_unless_told_so(fake: Fake) -> None:
 def test_drain_and_undrain(fake: Fake) -> None:
     drained = ctl(fake, "drain", "1", "--grace", "0", "--json")
     assert drained.returncode == 0 and json.loads(drained.stdout) == {"group": 1, "action": "drain"}
-    assert "drains, 0 requests run" in drained.stderr
+    assert "draining, 0 requests running" in drained.stderr
     assert ctl(fake, "undrain", "1").returncode == 0
     assert fake.asked == ["/kevlar/groups/1/drain?deadline=0.0", "/kevlar/groups/1/undrain"]
     unknown = ctl(fake.url.removeprefix("http://"), "drain", "7")
-    assert unknown.returncode == 1 and "there is no group 7; there are: 0, 1" in unknown.stderr
+    assert unknown.returncode == 1 and "there is no group 7; known groups: 0, 1" in unknown.stderr
 
 
-def test_each_command_has_its_own_time_for_requests_to_end(fake: Fake) -> None:
+def test_each_command_has_its_own_default_grace_period(fake: Fake) -> None:
     fake.updates = [update("done")]
     assert ctl(fake, "drain", "1").returncode == 0
     assert ctl(fake, "weights", ".").returncode == 0
@@ -244,7 +244,7 @@ def test_each_command_has_its_own_time_for_requests_to_end(fake: Fake) -> None:
     assert (fake.bodies[0]["deadline"], fake.bodies[0]["model_path"]) == (600.0, os.getcwd())
 
 
-def test_what_is_wrong_is_said_with_a_status_of_its_own(fake: Fake) -> None:
+def test_each_kind_of_error_has_its_own_exit_status(fake: Fake) -> None:
     fake.keys = ("user", "admin")
     refused = ctl(fake, "status")
     assert refused.returncode == 4 and "key is missing or wrong" in refused.stderr
@@ -260,28 +260,28 @@ def test_what_is_wrong_is_said_with_a_status_of_its_own(fake: Fake) -> None:
         Server(fake.url, None, None).maintain(0, "restart")
     for answer in (b"<html>", b"[1]", b'{"groups": 1}'):
         fake.answer = answer
-        with pytest.raises(Unreachable, match="not as SGLang-Kevlar"):
+        with pytest.raises(UnreachableError, match="not from an SGLang-Kevlar server"):
             Server(fake.url, None, None).status()
 
 
 @pytest.mark.parametrize(
     "url", ["http://127.0.0.1:9", "http://no.such.host.invalid", "nonsense", "http://[::", "http://localhost:abc", ""]
 )
-def test_a_server_that_is_not_there(url: str) -> None:
-    with pytest.raises(Unreachable) as caught:
+def test_an_unreachable_server_is_reported(url: str) -> None:
+    with pytest.raises(UnreachableError) as caught:
         Server(url, None, None, timeout=5).status()
-    assert not isinstance(caught.value, KeyRefused) and caught.value.exit_status == 3
+    assert not isinstance(caught.value, AuthenticationError) and caught.value.exit_status == 3
 
 
-def test_it_goes_on_when_the_frontend_is_away_for_a_while(fake: Fake) -> None:
-    """Of the frontend, that starts anew while a group is waited for."""
+def test_a_restart_survives_a_temporarily_unreachable_frontend(fake: Fake) -> None:
+    """The frontend restarts while the command waits for a group."""
     real, away = Server.status, [0]
 
     class Away(Server):
         def status(self) -> dict[str, Any]:
             if len(fake.asked) == 2 and away[0] < 5:
                 away[0] += 1
-                raise Unreachable("away")
+                raise UnreachableError("away")
             return real(self)
 
     made = moves(fake, [])
@@ -294,14 +294,14 @@ def update(state: str, **changes: Any) -> dict[str, Any]:
     return {"state": state, "error": None, "doing": "", "seconds": 1.25, **groups} | changes
 
 
-def test_weights_are_waited_for(fake: Fake) -> None:
+def test_weights_waits_for_the_rolling_update(fake: Fake) -> None:
     taken = update("running", doing="worker group 0: loads the weights")
     fake.updates = [taken, taken, update("running", doing="worker group 1: its requests end", groups_left=[1])]
     fake.updates.append(update("done"))
-    said: list[str] = []
-    assert moves(fake, said).roll_weights("/new", "two", None)["seconds"] == 1.25
+    lines_logged: list[str] = []
+    assert moves(fake, lines_logged).roll_weights("/new", "two", None)["seconds"] == 1.25
     assert fake.bodies == [{"model_path": "/new", "weight_version": "two", "load_format": None, "deadline": 1.0}]
-    assert said == [
+    assert lines_logged == [
         "worker group 0: loads the weights; groups left: 0, 1; requests on the old weights: 3",
         "worker group 1: its requests end; groups left: 1; requests on the old weights: 3",
     ]
@@ -309,20 +309,20 @@ def test_weights_are_waited_for(fake: Fake) -> None:
     assert (done.returncode, done.stdout) == (0, "all groups have the weights of /new, after 1.2 s\n")
 
 
-def test_weights_that_are_not_taken(fake: Fake) -> None:
+def test_weights_reports_a_failed_or_stalled_update(fake: Fake) -> None:
     fake.updates = [update("failed", error="worker group 0: not found")]
     failed = ctl(fake, "weights", "/new")
-    assert failed.returncode == 1 and "no group has the weights: worker group 0: not found" in failed.stderr
-    assert "group by group: failed, 1" in ctl(fake, "status").stdout
+    assert failed.returncode == 1 and "no group has the new weights: worker group 0: not found" in failed.stderr
+    assert "rolling update: failed, 1" in ctl(fake, "status").stdout
     fake.updates = [None]
     with pytest.raises(CommandError, match="restarted during the update"):
         moves(fake, []).roll_weights("/new", None, None)
     fake.updates = [update("running", doing="waits")]
-    with pytest.raises(CommandError, match="nothing has changed for 6 s: waits"):
+    with pytest.raises(CommandError, match="no progress for 6 s: waits"):
         moves(fake, []).roll_weights("/new", None, None)
 
 
-def test_sizing_is_shadow_sizing(tmp_path: Any) -> None:
+def test_sizing_runs_shadow_sizing(tmp_path: Any) -> None:
     config = {"num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2, "hidden_size": 64}
     (tmp_path / "config.json").write_text(json.dumps(config))
     command = [sys.executable, "-m", "sglang_kevlar.ctl", "sizing", "--model-path", str(tmp_path)]
@@ -330,7 +330,7 @@ def test_sizing_is_shadow_sizing(tmp_path: Any) -> None:
     assert shown.returncode == 0 and "--shadow-memory is for each rank" in shown.stdout
 
 
-def test_it_needs_no_engine() -> None:
+def test_ctl_does_not_need_sglang() -> None:
     command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.ctl.__main__"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang"} & set(done.stdout.split())

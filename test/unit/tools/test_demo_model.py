@@ -1,4 +1,4 @@
-"""Which model the demo serves: fetched from a hub on 127.0.0.1, or the built-in one, with the reason said."""
+"""The demo downloads its model from a local mock of the Hub, or falls back to the built-in model with a warning."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HF_HOME", str(tmp_path))
     with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))  # and nobody listens
+        closed.bind(("127.0.0.1", 0))  # bound, but not listening
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{closed.getsockname()[1]}")
         yield
 
@@ -40,7 +40,7 @@ def test_the_model_is_fetched_once(
         monkeypatch.setenv("HF_ENDPOINT", url)
         folder = Path(model_of(demo.flags()))
     asked, fetched, *_ = capfd.readouterr().err.splitlines()
-    assert url in asked and "is fetched once" in fetched and folder.is_relative_to(tmp_path)
+    assert url in asked and "first run only" in fetched and folder.is_relative_to(tmp_path)
     for name in ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "model.safetensors"):
         assert (folder / name).read_bytes() == (original / name).read_bytes()
     assert model_of(demo.flags()) == str(folder), "the hub is gone, and the cache is not"
@@ -48,7 +48,7 @@ def test_the_model_is_fetched_once(
 
 
 @pytest.mark.parametrize("missing", ["tokenizer_config.json", "chat_template.jinja", "model.safetensors"])
-def test_what_another_program_left_out_is_fetched(missing: str, models: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_incompletely_cached_model_is_completed(missing: str, models: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with model_hub.serving(demo.MODEL, models / "llama-f32") as url:
         monkeypatch.setenv("HF_ENDPOINT", url)
         file = Path(model_of(demo.flags()), missing)
@@ -62,16 +62,16 @@ def test_without_a_network_the_built_in_model_is_served(
 ) -> None:
     assert model_of(demo.flags()) == BUILT_IN
     _, first, second = capfd.readouterr().err.splitlines()
-    assert "Connection refused" in first and "built-in model is served" in second
+    assert "Connection refused" in first and "built-in model instead" in second
 
     monkeypatch.setattr(demo, "PATIENCE", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert model_of(demo.flags()) == BUILT_IN
-    assert "did not answer within 1 s" in capfd.readouterr().err
+    assert "did not respond within 1 s" in capfd.readouterr().err
 
 
-def test_a_storage_that_falls_silent_is_not_waited_for(
+def test_a_stalled_download_times_out(
     models: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture
 ) -> None:
     monkeypatch.setattr(demo, "SILENCE", 2)
@@ -80,11 +80,11 @@ def test_a_storage_that_falls_silent_is_not_waited_for(
         began = time.monotonic()
         assert model_of(demo.flags()) == BUILT_IN
     assert time.monotonic() - began < 60, "the hub's client tries for minutes"
-    assert "nothing of model.safetensors came for 2 s" in capfd.readouterr().err
+    assert "model.safetensors stalled for 2 s" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("own", [None, "0"])
-def test_xet_is_not_used_unless_the_user_wants_it(own: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_xet_is_disabled_unless_the_user_enables_it(own: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
     if own is not None:
         monkeypatch.setenv("HF_HUB_DISABLE_XET", own)

@@ -1,4 +1,4 @@
-"""What a server is asked for in place of SGLang's engine."""
+"""The HTTP requests that `EngineOverHttp` sends for calls to SGLang's engine interface."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def asked(call: Any, status: int = 200) -> list[tuple[str, dict[str, Any]]]:
 answers: list[dict[str, Any]] = []
 
 
-def test_a_request_has_what_was_given_and_no_id() -> None:
+def test_a_request_has_only_the_given_fields_and_no_rid() -> None:
     picture = Image.fromarray(numpy.arange(48, dtype=numpy.uint8).reshape(4, 4, 3))
     request = GenerateReqInput(
         rid="a", input_ids=numpy.array([1, 2]), return_logprob=True, logprob_start_len=0, image_data=[picture]
@@ -66,6 +66,6 @@ def test_a_control_call_goes_to_the_route_of_its_name() -> None:
     assert asked(lambda engine: engine.flush_cache()) == [("/flush_cache", {})]
 
 
-def test_a_refusal_is_raised_with_its_reason() -> None:
+def test_an_error_response_is_raised_with_its_message() -> None:
     with pytest.raises(RuntimeError, match=r"continue_generation: 400: .*weight_version"):
         asked(lambda engine: engine.continue_generation(), status=400)

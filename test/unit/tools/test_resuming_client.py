@@ -1,4 +1,4 @@
-"""The resuming transports against a real HTTP server behind a proxy that cuts connections wherever it likes."""
+"""The resuming transports against a real HTTP server, behind a proxy that cuts connections at arbitrary points."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ FAST = {"backoff": 0.001, "backoff_max": 0.01}
 
 
 class Service:
-    """A server of kept requests, which can be replaced by one that knows nothing, behind a faulty proxy."""
+    """A server with resumable streams behind a faulty proxy. It can be replaced by a server that has lost its state."""
 
     def __init__(self) -> None:
         self.started = 0
-        #: seconds that an answer that is no stream takes
+        #: seconds that a non-streaming response takes
         self.takes = 0.0
-        #: what becomes of the next connections: bytes of the answer that pass (None: all), or what is answered instead
+        #: faults of the next connections: response bytes to let through (None: all), or a response to send instead
         self.faults: list[int | bytes | None] = []
         self.then: Callable[[], int | bytes | None] = lambda: None
         self.connections = 0
@@ -188,7 +188,7 @@ def answer(
     on_chunk: Callable[[], object] = lambda: None,
     **options: Any,
 ) -> bytes:
-    """All that the caller gets."""
+    """Everything that the caller receives."""
 
     async def run() -> bytes:
         own, got = AsyncResumingTransport(transport, **FAST | options), b""
@@ -222,7 +222,7 @@ def words(events: bytes) -> list[str]:
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_cut_anywhere_every_event_comes_once(service: Service, seed: int, mode: str) -> None:
+def test_every_event_arrives_once_wherever_the_connection_is_cut(service: Service, seed: int, mode: str) -> None:
     chance = random.Random(seed)
     service.then = lambda: chance.choice([0, chance.randrange(1, 400), chance.randrange(300, 4000), UNAVAILABLE])
     events = answer(URL.format(service.port), body(60, seed=seed), mode, attempts=60)
@@ -231,7 +231,7 @@ def test_cut_anywhere_every_event_comes_once(service: Service, seed: int, mode: 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_response_without_events_is_put_together(service: Service, seed: int) -> None:
+def test_a_non_sse_response_is_resumed(service: Service, seed: int) -> None:
     chance = random.Random(seed)
     service.faults = [chance.randrange(8_000) for _ in range(5)]
     got = json.loads(answer(URL.format(service.port), body(1000, stream=False)))
@@ -239,7 +239,7 @@ def test_a_response_without_events_is_put_together(service: Service, seed: int) 
     assert service.started == 1 and service.connections == 6
 
 
-def test_under_openais_client(service: Service) -> None:
+def test_streams_resume_under_the_openai_client(service: Service) -> None:
     service.faults = [0, 1500, UNAVAILABLE, 2500]
     url = f"http://127.0.0.1:{service.port}/v1"
     http = httpx.Client(transport=ResumingTransport(**FAST))
@@ -266,7 +266,7 @@ def test_under_openais_client(service: Service) -> None:
 
 
 def test_openais_own_retries_run_a_request_with_a_key_once(service: Service) -> None:
-    """Without our transport: an answer that is no stream survives its connection by the header alone."""
+    """Without the resuming transport: the header alone lets a non-streaming response survive its connection."""
     service.faults = [0, 300]
     with openai.OpenAI(base_url=f"http://127.0.0.1:{service.port}/v1", api_key="k") as client:
         answer = client.chat.completions.create(
@@ -280,16 +280,16 @@ def test_openais_own_retries_run_a_request_with_a_key_once(service: Service) -> 
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_server_that_forgot_it_is_an_error_and_nothing_begins_anew(service: Service, mode: str) -> None:
+def test_a_request_that_the_server_forgot_fails_and_is_not_run_again(service: Service, mode: str) -> None:
     service.faults = [2500]
     with pytest.raises(ResumeError, match=r"404.*no request with this Idempotency-Key") as raised:
         answer(URL.format(service.port), body(50), mode, on_chunk=service.forget)
     assert raised.value.status == 404 and service.started == 1
 
 
-def test_a_server_that_ends_says_that_another_one_goes_on() -> None:
+def test_a_handover_line_makes_the_transport_resume() -> None:
     exchange = sglang_kevlar.client._Exchange(httpx.Request("POST", "http://x/generate"), b"", ResumingTransport())
-    exchange._events = True
+    exchange._is_sse = True
     event, told = b'id: r:1.0\ndata: "\\nretry: 1"\n\n', b'retry: 1000\ndata: {"error": {}}\n\n'
     for pieces in ([event + told], [event, told], [event + told[:9], told[9:]]):
         assert b"".join(map(exchange.feed, pieces)) == event
@@ -302,7 +302,7 @@ def test_a_server_that_ends_says_that_another_one_goes_on() -> None:
         exchange.rest()
 
 
-def test_it_gives_up_with_the_last_error(service: Service) -> None:
+def test_giving_up_raises_the_last_error(service: Service) -> None:
     service.then = lambda: 0
     with pytest.raises(httpx.TransportError):
         answer(URL.format(service.port), body(), attempts=4)
@@ -315,8 +315,8 @@ def test_it_gives_up_with_the_last_error(service: Service) -> None:
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_an_answer_may_take_longer_than_all_read_timeouts_together(service: Service, mode: str) -> None:
-    """The server works on it and says nothing: that is no failed attempt."""
+def test_a_response_may_take_longer_than_all_read_timeouts_together(service: Service, mode: str) -> None:
+    """A server that is still generating sends nothing. That is not a failed attempt."""
     service.takes = 1.5
     timeout = httpx.Timeout(10, read=0.2)
     got = json.loads(answer(URL.format(service.port), body(3, stream=False), mode, timeout, attempts=2))
@@ -324,7 +324,7 @@ def test_an_answer_may_take_longer_than_all_read_timeouts_together(service: Serv
     assert service.started == 1 and service.connections > 3
 
 
-def test_silence_is_bounded(service: Service) -> None:
+def test_silence_limits_the_wait_for_data(service: Service) -> None:
     service.takes = 20
     began = time.monotonic()
     with httpx.Client(transport=ResumingTransport(**FAST, silence=1), timeout=0.2) as client:
@@ -334,7 +334,7 @@ def test_silence_is_bounded(service: Service) -> None:
     assert service.started == 1 and service.connections > 1
 
 
-def test_patience_bounds_the_time_as_well(service: Service) -> None:
+def test_patience_limits_the_time_spent_on_retries(service: Service) -> None:
     later = format_datetime(datetime.now(UTC) + timedelta(seconds=20), usegmt=True)
     for number, retry_after in enumerate(("9", "9.5", later, "9" * 400), 1):
         service.then = lambda at=retry_after: UNAVAILABLE.replace(b"retry-after: 0", f"retry-after: {at}".encode())
@@ -344,14 +344,14 @@ def test_patience_bounds_the_time_as_well(service: Service) -> None:
 
 
 @pytest.mark.parametrize("retry_after", ["", "soon", "-1", "Wed, 21 Oct 2015 07:28:00 GMT", "\u00b2"])
-def test_a_retry_after_that_asks_for_no_wait(retry_after: str) -> None:
+def test_a_retry_after_without_a_delay_is_handled(retry_after: str) -> None:
     answers = [httpx.Response(503, headers=[(b"retry-after", retry_after.encode("latin-1"))]), httpx.Response(200)]
     transport = ResumingTransport(httpx.MockTransport(lambda _: answers.pop(0)), **FAST, patience=5)
     with httpx.Client(transport=transport) as client:
         assert client.post("http://x/generate", json={}).status_code == 200
 
 
-def test_what_the_server_says_not_to_repeat_is_not_repeated(service: Service) -> None:
+def test_x_should_retry_false_prevents_a_retry(service: Service) -> None:
     service.then = lambda: UNAVAILABLE.replace(b"retry-after: 0", b"x-should-retry: false")
     with httpx.Client(transport=ResumingTransport(**FAST)) as client:
         assert client.post(URL.format(service.port), json=body()).status_code == 503
@@ -362,7 +362,7 @@ def test_what_the_server_says_not_to_repeat_is_not_repeated(service: Service) ->
     assert raised.value.status == 503 and service.connections == 3
 
 
-def test_openais_client_of_the_example_does_not_begin_a_request_anew(service: Service) -> None:
+def test_the_documented_openai_client_does_not_run_a_request_again(service: Service) -> None:
     service.then = lambda: 0
     names = {"openai": openai, "httpx": httpx, "AsyncResumingTransport": AsyncResumingTransport}
     names["ResumingTransport"] = lambda: ResumingTransport(**FAST, attempts=2)
@@ -377,7 +377,7 @@ def test_openais_client_of_the_example_does_not_begin_a_request_anew(service: Se
 
 
 class Proxy:
-    """An HTTP proxy that answers by itself, when ``together`` requests are there."""
+    """An HTTP proxy that responds by itself, once ``together`` requests have arrived."""
 
     def __init__(self, together: int = 1) -> None:
         self.asked: list[str] = []
@@ -420,7 +420,7 @@ def test_proxies_of_the_environment_are_used(service: Service, mode: str, monkey
     asyncio.run(run())
 
 
-def test_more_requests_run_at_once_than_httpx_would_let(service: Service) -> None:
+def test_concurrency_exceeds_the_default_limit_of_httpx(service: Service) -> None:
     count = 150
 
     async def run() -> list[str]:
@@ -433,10 +433,10 @@ def test_more_requests_run_at_once_than_httpx_would_let(service: Service) -> Non
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_who_waits_for_a_server_of_its_host_does_not_take_its_port(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tcp_self_connect_does_not_block_the_servers_port(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     port = free()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
-    with pytest.raises(httpx.RemoteProtocolError):  # of a server that says what the client has said
+    with pytest.raises(httpx.RemoteProtocolError):  # the self-connected client reads its own request
         answer(URL.format(port), body(), mode, attempts=1)
     with socket.socket() as server:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -444,8 +444,8 @@ def test_who_waits_for_a_server_of_its_host_does_not_take_its_port(mode: str, mo
         server.listen()
 
 
-def test_the_next_server_is_asked(service: Service) -> None:
-    """One that refuses connections, and one that lets them fall: the request goes where it is served."""
+def test_a_request_fails_over_to_the_next_server(service: Service) -> None:
+    """One server refuses connections and another drops them; the request reaches the server that works."""
     service.faults = [700, 1500]
     urls = ["http://127.0.0.1:9", f"http://127.0.0.1:{service.port}"]
     events = answer("http://nowhere.invalid/v1/chat/completions", body(30), base_urls=urls)
@@ -453,7 +453,7 @@ def test_the_next_server_is_asked(service: Service) -> None:
     assert service.started == 1
 
 
-def test_a_server_that_falls_silent_is_not_waited_for_again() -> None:
+def test_a_server_that_timed_out_is_not_tried_again_first() -> None:
     asked: list[str] = []
 
     class Silent(httpx.SyncByteStream):
@@ -476,7 +476,7 @@ def test_a_server_that_falls_silent_is_not_waited_for_again() -> None:
     assert asked == ["a", "b"]
 
 
-def test_other_requests_are_left_alone(service: Service) -> None:
+def test_non_generation_requests_pass_through(service: Service) -> None:
     seen: list[httpx.Request] = []
 
     def handle(request: httpx.Request) -> httpx.Response:
@@ -490,8 +490,8 @@ def test_other_requests_are_left_alone(service: Service) -> None:
     assert len(seen) == 3 and not any("idempotency-key" in request.headers for request in seen)
 
 
-def test_a_server_that_keeps_nothing_is_passed_through() -> None:
-    """Plain SGLang: its error before an answer is tried again, a cut is the caller's."""
+def test_a_server_without_resumable_streams_is_passed_through() -> None:
+    """With an unmodified SGLang server, an error before the response is retried, and a cut reaches the caller."""
     answers: list[Any] = [httpx.ConnectError("x"), httpx.Response(502), None]
 
     class Cut(httpx.SyncByteStream):
@@ -516,7 +516,7 @@ def test_a_server_that_keeps_nothing_is_passed_through() -> None:
     assert got == [b"data: a\n\n"] and not answers
 
 
-def test_an_answer_of_another_request_is_an_error() -> None:
+def test_a_response_with_another_request_id_is_an_error() -> None:
     class Cut(httpx.SyncByteStream):
         def __iter__(self) -> Iterator[bytes]:
             yield b"id: a:1.0\ndata: a\n\nid: a:2.0\nda"
@@ -533,14 +533,14 @@ def test_an_answer_of_another_request_is_an_error() -> None:
     with httpx.Client(transport=ResumingTransport(httpx.MockTransport(handle), **FAST)) as client:
         with contextlib.ExitStack() as stack:
             response = stack.enter_context(client.stream("POST", "http://x/generate"))
-            with pytest.raises(ResumeError, match="another request than a"):
+            with pytest.raises(ResumeError, match="a different request than a"):
                 list(response.iter_raw())
 
 
 @pytest.mark.parametrize("lines", [0, 1, 2, 3])
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_a_response_that_another_server_goes_on_with_says_the_same_in_other_bytes(lines: int, mode: str) -> None:
-    """Latencies and times differ, and so do lengths: of a response without events the caller gets whole lines."""
+def test_a_response_resumes_on_another_server_whose_bytes_differ(lines: int, mode: str) -> None:
+    """Timestamps and latencies differ, and so do lengths. For a non-SSE response, the caller gets complete lines."""
     words = [f'{{"word": {number}, "latency": %s}}' for number in range(3)]
     first = "".join(f"{word % 0.25}\n" for word in words).encode()
     second = "".join(f"{word % 0.123456789}\n" for word in words).encode()
@@ -571,8 +571,8 @@ def test_a_response_that_another_server_goes_on_with_says_the_same_in_other_byte
     assert [json.loads(line)["word"] for line in got.splitlines()] == list(range(len(first.splitlines())))
 
 
-def test_ids_of_events_are_handed_back_as_they_came() -> None:
-    """Also those with a number and the tag of a frontend."""
+def test_event_ids_are_sent_back_unchanged() -> None:
+    """That includes ids with a number and a frontend's tag."""
     asked: list[str | None] = []
     name = "r~1:x:7.2~a1b2"
 

@@ -1,4 +1,4 @@
-description: frames of the shadow are harmed in every way, and groups are killed that the others shadow
+description: KV replication frames are corrupted in every way, and the replicated groups are killed
 # Needs a server with --allow-chaos.
 duration: 300
 load:

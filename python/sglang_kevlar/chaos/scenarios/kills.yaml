@@ -1,7 +1,7 @@
-description: kill -9 of a random process of a random group, as long as another one serves
-# The run of a thousand kills: --kills 1000. Start the server with --restart-backoff 0.1 --restart-backoff-max 0.5
-# (otherwise a group that is killed within 30 s of its start waits up to 30 s for the next one), and, as a request may
-# well lose several groups one after the other, with --max-redirects 50 --poison-deaths 5.
+description: kill -9 of a random process in a random group, as long as another group is serving
+# For the thousand-kill run, add --kills 1000. Start the server with --restart-backoff 0.1 --restart-backoff-max 0.5
+# (otherwise a group that is killed within 30 s of its start waits up to 30 s to restart), and with --max-redirects 50
+# --poison-deaths 5, because one request may lose several groups in a row.
 duration: 300
 load:
   clients: 6
@@ -15,13 +15,13 @@ load:
 faults:
   - every: 1.5
     jitter: 0.9
-    # With three groups or more also while one of them starts.
+    # With three or more groups, also kill while one of them is starting.
     wait_ready: false
     do: kill
     group: random
     process: [rank, rank, detokenizer]
     rank: random
-  # Its successor has all imports before it.
+  # Less often, because a new supervisor has to repeat all imports.
   - every: 40
     jitter: 0.9
     wait_ready: false

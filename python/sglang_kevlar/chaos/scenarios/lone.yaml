@@ -1,7 +1,7 @@
-description: kill -9 of a random rank of the server's only group, a moment after it serves again
-# For a host with one group, as with --tp-size 8. Requests wait while the group is gone, and go on in its next epoch.
+description: kill -9 of a random rank of the server's only group, shortly after each recovery
+# For a host with one group, as with --tp-size 8. Requests wait while the group is down, and resume in its next epoch.
 # Start the server with --restart-backoff 0.02 --restart-backoff-max 0.05 --max-redirects 50 --poison-deaths 50, because
-# a request may well lose its group several times.
+# one request may lose its group several times.
 duration: 300
 load:
   clients: 6

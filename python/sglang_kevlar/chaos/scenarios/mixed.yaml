@@ -1,4 +1,4 @@
-description: everything that can happen, in turn and for hours (--minutes); nothing may grow or be left
+description: soak test with a mix of faults, for hours (--minutes); nothing may leak
 # Needs a server with --allow-chaos.
 duration: 600
 load:

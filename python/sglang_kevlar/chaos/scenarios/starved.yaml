@@ -1,4 +1,4 @@
-description: too little CPU and memory for seconds; whoever is lost by that was a false alarm
+description: CPU and memory starvation for seconds; any failover is a false alarm
 duration: 240
 load:
   clients: 4

@@ -1,4 +1,4 @@
-description: processes are stopped (SIGSTOP) for seconds, and woken again if they are still there
+description: processes are stopped (SIGSTOP) for seconds, and continued if they still exist
 duration: 300
 load:
   clients: 6
@@ -14,7 +14,7 @@ faults:
     process: [rank, detokenizer]
     rank: random
     seconds: 3
-  # A stopped supervisor serves as well as ever: no group is lost by this.
+  # A group keeps serving while its supervisor is stopped, so this causes no failover.
   - every: 30
     do: slow
     group: random
