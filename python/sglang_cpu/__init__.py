@@ -1,7 +1,7 @@
 """Lets SGLang serve on a CPU with plain torch, without CUDA and without compiled kernels.
 
-SGLang calls `activate`, and then asks the class in `platform` for devices, KV pools and defaults. What that class
-cannot change, `hooks` replaces in SGLang's modules: start reading there. The other modules have the replacements.
+SGLang calls `activate`, and then asks the class in `platform` for devices, KV pools and defaults. `hooks` patches what
+that class cannot change in SGLang's modules: start reading there. The other modules have the replacements.
 `torchvision_shim` is for every process that imports SGLang.
 
 This package imports nothing of ``sglang_kevlar``. README.md says how to use it alone.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 
-#: With this environment variable set to 1, SGLang is only imported, as by a router, and nothing that computes changes.
+#: Set to 1 in a process that only imports SGLang, such as a router. The model computation is then not patched.
 NO_MODEL = "SGLANG_CPU_NO_MODEL"
 
 
@@ -23,7 +23,7 @@ def activate() -> str | None:
     """The dotted path of the CPU platform's class, or None if this machine has an accelerator.
 
     SGLang calls this once in each process (entry point group ``sglang.srt.platforms``). It is also None with
-    ``SGLANG_USE_CPU_ENGINE=1``, which asks for upstream's own CPU engine (``sgl_kernel``).
+    ``SGLANG_USE_CPU_ENGINE=1``, which asks for SGLang's own CPU engine (``sgl_kernel``).
     """
     import torch
 
@@ -35,7 +35,7 @@ def activate() -> str | None:
 
 
 def register() -> None:
-    """Replace what SGLang needs on a CPU, if this machine has no accelerator. A second call does nothing.
+    """Apply the CPU replacements if this machine has no accelerator. A second call does nothing.
 
     SGLang calls this at the start of each process (entry point group ``sglang.srt.plugins``). The platform's class does
     the same when SGLang imports the model runner. With more than one rank that is too late, because SGLang has set the

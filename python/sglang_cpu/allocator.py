@@ -15,7 +15,7 @@ from sglang.srt.mem_cache.allocator import (
 def build_allocator(size: int, page_size: int, *args: Any, **kwargs: Any) -> BaseTokenToKVPoolAllocator:
     """The allocator for a pool of ``size`` slots.
 
-    Upstream asks a platform for one class for all page sizes, but has a simpler one for page size 1.
+    SGLang asks a platform for one class for all page sizes, but has a simpler allocator for page size 1.
     """
     if page_size == 1:
         return TokenToKVPoolAllocator(size, *args, **kwargs)
@@ -23,7 +23,7 @@ def build_allocator(size: int, page_size: int, *args: Any, **kwargs: Any) -> Bas
 
 
 class TorchPagedAllocator(PagedTokenToKVPoolAllocator):  # type: ignore[misc]  # mypy does not follow sglang
-    """Upstream's paged allocator, with torch in place of its two Triton kernels.
+    """SGLang's paged allocator, with torch in place of its two Triton kernels.
 
     When the pool is full, it returns None, and unlike those kernels reads nothing outside of the list of free pages.
     """
@@ -69,7 +69,7 @@ class TorchPagedAllocator(PagedTokenToKVPoolAllocator):  # type: ignore[misc]  #
         self, prefix_lens: torch.Tensor, seq_lens: torch.Tensor, last_loc: torch.Tensor, num_tokens: int
     ) -> torch.Tensor | None:
         page_size = self.page_size
-        # The pages that each request has, and the new ones that it needs. The last page of a prefix is filled up first.
+        # Count the pages that each request owns, and the new ones that it needs. The last prefix page is filled first.
         owned = (prefix_lens + page_size - 1) // page_size
         new_pages = (seq_lens + page_size - 1) // page_size - owned
         total_new = int(new_pages.sum())

@@ -1,6 +1,6 @@
 """Makes results independent of the other requests in a batch, for --enable-deterministic-inference on a CPU.
 
-Upstream does this with Triton kernels. Here are functions in torch in their place.
+SGLang does this with Triton kernels, which these torch functions replace.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ def enable(enable_bmm: bool = True) -> None:
     Products with fewer than 4 rows round differently from larger ones (measured with MKL in float32). So every product
     is computed in blocks of exactly ``BLOCK_ROWS`` rows. All other operations of torch_native work on one row or one
     request at a time already. One thing is not covered: with more than two tensor-parallel ranks, gloo adds their
-    results in an order that depends on the place in the buffer.
+    results in an order that depends on the position in the buffer.
 
-    The parameter is that of upstream's ``enable_batch_invariant_mode``, which this function replaces.
+    The parameter is that of SGLang's ``enable_batch_invariant_mode``, which this function replaces.
     """
     global _library
     if _library is None:

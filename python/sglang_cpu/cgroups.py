@@ -1,4 +1,4 @@
-"""How much CPU time and memory the control groups (cgroups) of this process leave it.
+"""The CPU time and memory that are available to this process under its cgroup limits.
 
 systemd, Slurm and container engines set such limits. A process is also under those of all parent groups.
 """
@@ -23,13 +23,13 @@ def cores() -> int:
             *_numbers(group / "cpu.cfs_quota_us"),
             *_numbers(group / "cpu.cfs_period_us"),
         ]
-        if len(limit) == 2 and min(limit) > 0:  # a quota of -1 is none
+        if len(limit) == 2 and min(limit) > 0:  # a quota of -1 means unlimited
             count = min(count, limit[0] // limit[1])
     return max(1, count)
 
 
 def free_memory() -> int:
-    """How many bytes this process can still take until a group is at its limit. Huge if there is no limit."""
+    """How many more bytes this process can allocate before a cgroup reaches its limit. Huge if there is no limit."""
     free = _UNLIMITED
     for group in _groups("memory"):
         names = ("memory.max", "memory.high", "memory.limit_in_bytes")
@@ -41,7 +41,7 @@ def free_memory() -> int:
 
 
 def available_memory() -> int:
-    """How many bytes new processes can use, by the groups of this process and by what the host has."""
+    """How many bytes new processes can use, given this process's cgroups and the host's available memory."""
     free = free_memory()
     for line in _MEMORY.read_text(encoding="utf-8").splitlines():
         if line.startswith("MemAvailable:"):
@@ -50,17 +50,17 @@ def available_memory() -> int:
 
 
 def _cached_files(group: Path) -> int:
-    """Bytes that count as used, and that the kernel gives away when a process needs memory."""
+    """Bytes of page cache, which count as used but which the kernel reclaims when a process needs memory."""
     try:
         counted = dict(line.split() for line in (group / "memory.stat").read_text(encoding="utf-8").splitlines())
     except OSError:
         return 0
-    # In the first version of cgroups, only the names with "total" include the groups below.
+    # In cgroup v1, only the "total_" counters include child groups.
     return sum(int(counted.get(f"total_{name}", counted.get(name, 0))) for name in ("active_file", "inactive_file"))
 
 
 def _groups(controller: str) -> Iterator[Path]:
-    """The directories of the groups whose limits hold for this process, in both versions of cgroups."""
+    """The directories of the cgroups whose limits apply to this process, in both cgroup v1 and v2."""
     try:
         memberships = (_PROCESS / "cgroup").read_text(encoding="utf-8").splitlines()
         mounts = (_PROCESS / "mountinfo").read_text(encoding="utf-8").splitlines()

@@ -1,8 +1,8 @@
-"""Computes attention for one new token of each request, in fewer calls of torch and with the same results, bit for bit.
+"""Decode attention with fewer torch calls, and bit-identical results.
 
 SGLang's ``torch_native`` backend looks up the slots of each request in every layer, and copies keys and values out of
-the pool. Here, the slots are looked up once in a forward pass. And if the slots of a request follow each other, as they
-mostly do with a single stream, nothing is copied.
+the pool. Here, the slots are looked up once per forward pass. If a request's slots are contiguous, as they usually are
+with a single stream, nothing is copied.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sglang_cpu.torch_attention import Batch, decode_by
 
 
 def make_init_metadata(original: Callable[..., None]) -> Callable[..., None]:
-    """Replaces ``TorchNativeAttnBackend.init_forward_metadata``, which upstream calls before each forward pass."""
+    """Replaces ``TorchNativeAttnBackend.init_forward_metadata``, which SGLang calls before each forward pass."""
 
     def init_forward_metadata(self: Any, forward_batch: Any) -> None:
         self.sglang_cpu_slots = None
@@ -50,7 +50,7 @@ make_decode = decode_by(_decode)
 
 
 def _slots(slots: torch.Tensor) -> torch.Tensor | slice:
-    """The slots as a slice if they follow each other, because indexing with a slice copies nothing."""
+    """The slots as a slice if they are contiguous, because indexing with a slice copies nothing."""
     if len(slots) > 0:
         first, last = int(slots[0]), int(slots[-1]) + 1
         if last - first == len(slots) and bool((slots[1:] > slots[:-1]).all()):

@@ -1,5 +1,4 @@
-"""Lets the experts of a model be spread over the ranks of a group (``--ep-size``), and attention be data-parallel
-(``--attn-dp-size``), without compiled kernels."""
+"""Expert parallelism (``--ep-size``) and data-parallel attention (``--attn-dp-size``) without compiled kernels."""
 
 from __future__ import annotations
 
@@ -10,10 +9,10 @@ import torch
 
 
 def make_forward(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
-    """Replaces ``fused_moe_native.moe_forward_native``, which treats the number -1 like that of an expert.
+    """Replaces ``fused_moe_native.moe_forward_native``, which treats -1 as a valid expert id.
 
-    Upstream puts -1 in place of each expert that belongs to another rank. A rank has to return the sum over its own
-    experts, and upstream then adds the results of all ranks.
+    SGLang puts -1 in place of each expert that belongs to another rank. A rank has to return the sum over its own
+    experts, and SGLang then adds the results of all ranks.
     """
 
     def forward(layer: Any, x: torch.Tensor, topk_output: Any, moe_runner_config: Any) -> torch.Tensor:
@@ -39,13 +38,13 @@ def prepare_attention(replace: Callable[[str, str, Any], None]) -> None:
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
     from sglang.srt.layers.dp_attention import memcpy_cpu
 
-    # These two are upstream's answer to "is this its own CPU engine?". Here they only choose functions without kernels.
+    # These two tell SGLang that it runs its own CPU engine. Here they only select functions that need no kernels.
     replace("sglang.srt.model_executor.forward_batch_info", "_is_cpu", True)
     replace("sglang.srt.distributed.parallel_state", "_is_cpu", True)
     replace("sglang.srt.layers.dp_attention", "memcpy_func", memcpy_cpu)
-    # The other function needs NCCL. This one is made of an all-reduce.
+    # The original needs NCCL. The replacement is built on an all-reduce.
     GroupCoordinator.reduce_scatterv = _reduce_scatterv
-    # Parts with fewer requests than others are filled up with requests of this length.
+    # DP ranks with fewer requests than the others are padded with requests of this length.
     TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda self: 1
 
 

@@ -1,8 +1,8 @@
 """Replaces functions of SGLang that do not work on a CPU, or are slow there, and that no platform method covers.
 
-This happens only in processes that load a model, and only on this platform. It sets attributes of SGLang's modules, and
-raises an error at once if one is missing. SGLang has a registry for such changes, but that only logs what it could not
-apply, and applies everything later.
+This happens only in processes that load a model, and only on this platform. The module sets attributes of SGLang's
+modules, and raises an error immediately if one is missing. SGLang has a hook registry for such changes, but it applies
+them later, and only logs those that fail.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ def register_cpu_hooks() -> None:
     hybrid_models.accept_flags(_replace)
     if loads_no_model():
         return
-    # For sampling with a seed. Upstream has this hash for a CPU only in sgl_kernel.
+    # For sampling with a seed. SGLang has this hash for a CPU only in sgl_kernel.
     _replace("sglang.srt.layers.sampler", "murmur_hash32", batch_invariance.murmur_hash32)
     for name, make in (
         ("sampling_from_probs_torch", seeded_sampling.make_unrestricted),
         ("top_k_top_p_min_p_sampling_from_probs_torch", seeded_sampling.make_restricted),
     ):
         _replace("sglang.srt.layers.sampler", name, make(_find("sglang.srt.layers.sampler", name)))
-    # Replaced in the package, because upstream imports it from there each time that it needs it.
+    # Replaced in the package, because SGLang imports it from there each time that it needs it.
     _replace("sglang.srt.batch_invariant_ops", "enable_batch_invariant_mode", batch_invariance.enable)
-    # Upstream imports this one, too, each time that it needs it.
+    # SGLang imports this one, too, each time that it needs it.
     experts = "sglang.srt.layers.moe.fused_moe_native"
     _replace(experts, "moe_forward_native", expert_parallel.make_forward(_find(experts, "moe_forward_native")))
     _replace("sglang.srt.distributed.bootstrap", "_bind_threads_if_cpu", _bind_threads)
-    # On arm64, upstream's function calls sgl_kernel, which is missing here.
+    # On arm64, SGLang's function calls sgl_kernel, which is missing here.
     _replace("sglang.srt.distributed.bootstrap", "_init_cpu_threads_env", _no_thread_environment)
     backend = _find("sglang.srt.layers.attention.torch_native_backend", "TorchNativeAttnBackend")
     dispatch = _find("sglang.srt.models.deepseek_common.attention_backend_handler", "AttentionBackendRegistry")
@@ -86,11 +86,11 @@ def register_cpu_hooks() -> None:
         operation = _find(place, name)
         setattr(operation, method, make(getattr(operation, method)))
     torch.nn.Module.__call__ = lean_operations.make_call(torch.nn.Module.__call__)
-    # Without this, each layer multiplies by nothing where no request of the batch has an adapter. With a small model,
+    # Otherwise each layer runs its LoRA products even if no request in the batch has an adapter. With a small model,
     # that took a quarter of the time.
     adapters = _find("sglang.srt.lora.backend.torch_backend", "TorchNativeLoRABackend")
     if not hasattr(adapters, "skip_inactive_lora_batches"):
-        raise RuntimeError("sglang cannot skip adapters that no request has any more; the CPU platform turns that on")
+        raise RuntimeError("sglang no longer has skip_inactive_lora_batches, which the CPU platform enables")
     adapters.skip_inactive_lora_batches = True
     _replace("sglang.srt.mem_cache.cpp_utils.native_hash", "_load_native_hash_module", page_hashes.load)
     unpinned = _UnpinnedTorch()
@@ -136,7 +136,7 @@ def _same_tensor(tensor: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
 
 
 class _UnpinnedTorch:
-    """Replaces the name ``torch`` in a module that uses pinned memory. It is the same, but ignores ``pin_memory``."""
+    """A proxy for ``torch`` that ignores ``pin_memory``, for modules that request pinned memory."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(torch, name)

@@ -1,4 +1,4 @@
-"""HiCache on a CPU: KV that leaves the pool is kept in other memory of the same machine."""
+"""HiCache on a CPU: KV that is evicted from the pool is stored in a second pool in host memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def apply() -> None:
     if version("sglang") == "0.5.21":
         return
     import_module(f"{_POOLS}.common").ALLOC_MEMORY_FUNCS["cpu"] = _allocate
-    # Only drivers of accelerators can pin memory, into which pages are read from a storage.
+    # Reads from a storage backend would go into pinned memory, which needs an accelerator's driver.
     import_module(f"{_POOLS}.base").HostKVCache.pin_memory = property(lambda self: False, lambda self, value: None)
     for kind in ("mha", "mla"):
         module: Any = import_module(f"{_POOLS}.{kind}")
@@ -24,7 +24,7 @@ def apply() -> None:
 
 
 def _allocate(dims: Sequence[int], dtype: torch.dtype, device: str, allocator: Any, **_: Any) -> torch.Tensor:
-    """Upstream would register the memory with a GPU's driver."""
+    """SGLang would register the memory with a GPU's driver."""
     memory: torch.Tensor = allocator.allocate(dims, dtype=dtype, device=device)
     return memory
 

@@ -1,6 +1,6 @@
-"""What models with caps, linear attention and recurrent states need on a CPU in place of GPU kernels.
+"""CPU replacements for the GPU kernels of models with soft-capping, linear attention or recurrent states.
 
-SGLang 0.5.21 gets none of it.
+None of this applies to SGLang 0.5.21.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _OPS = "sglang.kernels.ops"
 def accept_flags(replace: Replace) -> None:
     if version("sglang") == "0.5.21":
         return
-    # Upstream refuses gpt-oss with torch_native, but for MLX, because that has no windows or sinks. Here it has both.
+    # SGLang rejects gpt-oss with torch_native, except on MLX, because it lacks windows and sinks. Here it has both.
     for name in ("is_mps", "use_mlx"):
         replace("sglang.srt.arg_groups.model_hook", name, lambda: True)
 
@@ -40,7 +40,7 @@ def apply(replace: Replace) -> None:
         ("mamba.causal_conv1d_triton", "causal_conv1d_update", recurrent.convolve_tokens),
         ("mamba.mamba_state_scatter_triton", "track_mamba_states_all_layers", recurrent.track_states),
         ("mamba.mamba_state_scatter_triton", "track_mamba_states_if_needed", recurrent.track_states_of_layer),
-        # Upstream imports these two from the package.
+        # SGLang imports these two from the package.
         ("mamba.triton_ops", "mamba_chunk_scan_combined", state_space.extend),
         ("mamba.triton_ops", "selective_state_update", state_space.decode),
         ("activation.softcap", "_softcap_logits", cap_logits),
@@ -67,7 +67,7 @@ def apply(replace: Replace) -> None:
     FusedRMSNormGated.forward = recurrent.gated_norm
     RMSNorm.forward = recurrent.norm_before_gate
 
-    # Upstream gives this module a convolution only for devices that it knows.
+    # SGLang gives this module a convolution only for devices that it knows.
     from sglang.srt.layers.attention.mamba import mamba
 
     for suffix in ("", "_triton"):
@@ -82,7 +82,7 @@ def cap_logits(logits: torch.Tensor, cap: float | None, output: torch.Tensor | N
 
 
 def make_choice(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Replaces ``fused_topk_native``, to which ERNIE 4.5 gives the bias of its experts as a row."""
+    """Replaces ``fused_topk_native``, to which ERNIE 4.5 passes its expert bias as a row vector."""
 
     def choose(*args: Any, correction_bias: torch.Tensor | None = None, **options: Any) -> Any:
         return original(*args, correction_bias=None if correction_bias is None else correction_bias.view(-1), **options)

@@ -1,7 +1,7 @@
-"""Computes the small operations of a model in fewer calls of torch, with the same results, bit for bit.
+"""Computes a model's small operations with fewer torch calls, and bit-identical results.
 
-On a CPU, each call of torch takes some 10 us, however small the tensors are. Upstream's ``forward_native`` methods make
-a hundred calls in each layer. With a small model and one stream, that was a third of the time.
+On a CPU, each torch call takes about 10 us, however small the tensors are. SGLang's ``forward_native`` methods make a
+hundred calls in each layer. With a small model and one stream, that was a third of the time.
 """
 
 from __future__ import annotations
@@ -78,34 +78,34 @@ def make_rotary(original: Callable[..., Any]) -> Callable[..., Any]:
         ):
             return original(self, positions, query, key, offsets, fused_set_kv_buffer_arg)
         cos, sin = _angles(self, positions)
-        # Sizes are given, because there may be no token: a part of data-parallel attention then only joins the others.
+        # Sizes are explicit because there may be no tokens: an idle DP rank only joins the collectives.
         both = query.shape[1] + key.shape[1]
         heads = torch.cat((query, key), dim=-1).view(len(positions), both // self.head_size, self.head_size)
         # A head has two halves a and b, which become a cos - b sin and b cos + a sin. Both are computed at once.
-        turned = heads.roll(self.head_size // 2, -1).mul_(sin).add_(heads.mul_(cos)).view(len(positions), both)
+        rotated = heads.roll(self.head_size // 2, -1).mul_(sin).add_(heads.mul_(cos)).view(len(positions), both)
         width = query.shape[1]
-        return turned.narrow(1, 0, width).contiguous(), turned.narrow(1, width, key.shape[1]).contiguous()
+        return rotated.narrow(1, 0, width).contiguous(), rotated.narrow(1, width, key.shape[1]).contiguous()
 
     return forward
 
 
-#: The angles of the last pass for each rotary embedding. A tensor in the module itself would count as one of the
-#: model's weights, which a group that starts again asks for by name.
-_KNOWN_ANGLES: WeakKeyDictionary[Any, tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = WeakKeyDictionary()
+#: The angles of the last forward pass for each rotary embedding. A tensor on the module itself would count as a model
+#: weight, which a restarting group requests by name.
+_ANGLE_CACHE: WeakKeyDictionary[Any, tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = WeakKeyDictionary()
 
 
 def _angles(rotary: Any, positions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """The cosines and sines for these positions, each of shape (tokens, 1, head). The first half of the sines is
     negated.
 
-    All layers of a forward pass ask for the same values, so they are kept. They are kept together with a copy of the
-    positions, because upstream writes the positions of each pass into the same tensor.
+    All layers of a forward pass need the same values, so they are cached. The cache holds a copy of the positions,
+    because SGLang writes the positions of each pass into the same tensor.
     """
-    known = _KNOWN_ANGLES.get(rotary)
+    known = _ANGLE_CACHE.get(rotary)
     if known is None or not torch.equal(known[0], positions):
         cos, sin = rotary.cos_sin_cache.index_select(0, positions).to(torch.float32).chunk(2, dim=-1)
         both = torch.cat((cos, cos), dim=-1).unsqueeze(1), torch.cat((-sin, sin), dim=-1).unsqueeze(1)
-        known = _KNOWN_ANGLES[rotary] = (positions.clone(), *both)
+        known = _ANGLE_CACHE[rotary] = (positions.clone(), *both)
     return known[1], known[2]
 
 
@@ -118,7 +118,7 @@ def make_linear(original: Callable[..., Any]) -> Callable[..., Any]:
     def forward(self: Any, input_: torch.Tensor, *args: Any, **options: Any) -> Any:
         whole = self.__dict__.get("sglang_cpu_whole")
         if whole is None:
-            whole = self.__dict__["sglang_cpu_whole"] = _is_whole(self)
+            whole = self.__dict__["sglang_cpu_whole"] = _is_unsharded(self)
         if args or options or not whole:
             return original(self, input_, *args, **options)
         return linear(input_, self.weight, self.bias), None
@@ -126,7 +126,7 @@ def make_linear(original: Callable[..., Any]) -> Callable[..., Any]:
     return forward
 
 
-def _is_whole(layer: Any) -> bool:
+def _is_unsharded(layer: Any) -> bool:
     """Whether the layer has all of its weights on this rank, and they are not quantised."""
     from sglang.srt.layers.linear import RowParallelLinear
     from sglang.srt.layers.quantization.unquant import UnquantizedLinearMethod

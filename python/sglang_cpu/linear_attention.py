@@ -1,8 +1,8 @@
 """Gated delta networks, the linear attention of Qwen3-Next and Qwen3.5, on a CPU.
 
-A head keeps a matrix (value width, key width) for each request. For each token it forgets a part of that, corrects what
-it reads there with the token's key, and reads again with the token's query. SGLang's kernels compute many tokens at
-once, with other rounding than one after the other. Here it is always one after the other.
+Each head has a state matrix (value width, key width) for each request. For each token, the state decays, is corrected
+by the delta rule at the token's key, and is read with the token's query. SGLang's kernels process chunks of tokens,
+which rounds differently from a sequential scan. Here the scan is always sequential.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch.nn.functional import softplus
 
 from sglang_cpu.recurrent import exactly, round_state
 
-#: Upstream's prefix cache takes a state at the beginning of each so many tokens of a prefill.
+#: During a prefill, SGLang's prefix cache checkpoints the state at the start of each chunk of this many tokens.
 CHUNK = 64
 
 
@@ -26,9 +26,9 @@ def gates(
     beta: float = 1.0,
     threshold: float = 20.0,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Replaces ``fused_gdn_gating``: the logarithm of what a state keeps, and how far it is corrected."""
-    kept = -A_log.double().exp() * softplus(a.double() + dt_bias.double(), beta, threshold)
-    return kept.float().unsqueeze(0), exactly(torch.sigmoid, b.float()).unsqueeze(0)
+    """Replaces ``fused_gdn_gating``: returns the log of the state's decay, and the strength of its correction."""
+    decay = -A_log.double().exp() * softplus(a.double() + dt_bias.double(), beta, threshold)
+    return decay.float().unsqueeze(0), exactly(torch.sigmoid, b.float()).unsqueeze(0)
 
 
 def extend(
@@ -49,12 +49,12 @@ def extend(
 ) -> tuple[torch.Tensor, None, torch.Tensor | None]:
     """Replaces ``chunk_gated_delta_rule``. Tensors are (1, tokens, heads, width), one request after the other.
 
-    Returns the outputs, and the states that the prefix cache may take. SGLang 1.0 wants one of these states of each
-    request in ``track_state`` instead: that at the beginning of chunk ``track_chunk_idx``.
+    Returns the outputs, and the state checkpoints for the prefix cache. SGLang 1.0 instead wants one checkpoint for
+    each request in ``track_state``: the state at the start of chunk ``track_chunk_idx``.
     """
     assert use_qk_l2norm_in_kernel and not head_first
     query, key, value = _heads(q[0], k[0], v[0], scale or q.shape[-1] ** -0.5)
-    kept = exactly(torch.exp, g[0])
+    decay = exactly(torch.exp, g[0])
     out = torch.empty_like(value)
     states = []
     starts = cu_seqlens.tolist()
@@ -67,7 +67,7 @@ def extend(
                 if track_state is not None and track_chunk_idx is not None and track_chunk_idx[index] == chunk:
                     track_state[index] = state[0]
             at = slice(token, token + 1)
-            out[at] = _step(state, query[at], key[at], value[at], kept[at], beta[0, at])
+            out[at] = _step(state, query[at], key[at], value[at], decay[at], beta[0, at])
             round_state(state, initial_state.dtype)
         if inplace_update:
             initial_state[slot] = state[0]
@@ -105,7 +105,7 @@ def decode(
 
 
 def _heads(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, scale: float) -> tuple[torch.Tensor, ...]:
-    """Queries and keys of length 1, as many as there are value heads."""
+    """L2-normalize queries and keys, and repeat them to match the number of value heads."""
     times = v.shape[-2] // q.shape[-2]
     query, key = (
         each * torch.rsqrt((each * each).sum(-1, keepdim=True) + 1e-6) for each in (q.float(), k.float().contiguous())
@@ -118,15 +118,14 @@ def _step(
     query: torch.Tensor,
     key: torch.Tensor,
     value: torch.Tensor,
-    kept: torch.Tensor,
+    decay: torch.Tensor,
     beta: torch.Tensor,
 ) -> torch.Tensor:
-    """One token of each request. ``state`` (requests, heads, value width, key width) becomes that behind the token.
+    """Advance ``state`` (requests, heads, value width, key width) in place by one token of each request.
 
-    Each operation rounds each of its results on its own, or sums up a row of one state. So the other requests make no
-    difference.
+    Each operation is elementwise, or sums a row of one state. So the result does not depend on the other requests.
     """
-    state.mul_(kept[..., None, None])
+    state.mul_(decay[..., None, None])
     key = key.unsqueeze(-2)
     correction = (value - (state * key).sum(-1)) * beta.unsqueeze(-1)
     state.add_(correction.unsqueeze(-1) * key)

@@ -1,7 +1,7 @@
 """Multi-head latent attention (MLA, as in DeepSeek V2 and later) in plain torch.
 
 The KV pool has one vector for each token, its *latent*, which all heads share. Attention is computed on the latents
-themselves: upstream multiplies the queries into their space, and the values are the first part of the keys. Prefill and
+themselves: SGLang multiplies the queries into their space, and the values are the first part of the keys. Prefill and
 decode use the same code, with and without a cached prefix. So results are the same, up to rounding, whatever was
 cached.
 """
@@ -25,14 +25,14 @@ _NO_SPARSE = "sparse attention (DSA) is not served on CPU"
 
 
 class NoSparsePool(DSATokenToKVPool):  # type: ignore[misc]  # mypy does not follow sglang
-    """Upstream asks for this class even if the model has no sparse attention. It refuses only when it is used."""
+    """A placeholder: SGLang asks for this class even if the model has no sparse attention. Instantiating it fails."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         raise NotImplementedError(_NO_SPARSE)
 
 
 def build_pool(*args: Any, index_head_dim: int | None = None, **kwargs: Any) -> MLATokenToKVPool:
-    """Make upstream's KV pool for latents. ``index_head_dim`` is given if the model has sparse attention.
+    """Make SGLang's KV pool for latents. ``index_head_dim`` is given if the model has sparse attention.
 
     Raises:
         NotImplementedError: the model has sparse attention.
@@ -43,9 +43,9 @@ def build_pool(*args: Any, index_head_dim: int | None = None, **kwargs: Any) -> 
 
 
 def absorb_always(attention: Any, forward_batch: Any) -> Any:
-    """Tell upstream to compute every batch on latents. This is our entry in its ``AttentionBackendRegistry``.
+    """Tell SGLang to compute every batch on latents. This is our entry in its ``AttentionBackendRegistry``.
 
-    Upstream has no entry for torch_native, and would use the one for Triton. A prefill without a prefix would then pass
+    SGLang has no entry for torch_native, and would use the one for Triton. A prefill without a prefix would then pass
     the keys and values of each head to the backend. But torch_native reads the pool, which has only latents.
     """
     return AttnForwardMethod.MLA
@@ -71,7 +71,7 @@ def _holds_latents(k_cache: torch.Tensor, v_cache: torch.Tensor) -> bool:
 
 
 def _compute(backend: Any, batch: Batch) -> bool:
-    """The latents of the new tokens must be in the pool already. Drafts with branches are computed as elsewhere."""
+    """The latents of the new tokens must already be in the pool. Branching drafts use the generic path."""
     if not _holds_latents(batch.k_cache, batch.v_cache) or getattr(backend, "sglang_cpu_tree", None) is not None:
         return False
     rank = batch.v_cache.shape[-1]
@@ -79,7 +79,7 @@ def _compute(backend: Any, batch: Batch) -> bool:
     for slots, prefix, part in batch.requests():
         end, start = len(slots), part.start - prefix
         # This is computed in float32 even for models of lower precision, as fused kernels do. Blocks begin at multiples
-        # of QUERIES. So the sums for a position always have the same length, however a prompt was cut into chunks.
+        # of QUERIES. So the sums for a position always have the same length, however a prompt was chunked.
         # Batch invariance needs that.
         latent = torch.zeros(-(-end // QUERIES) * QUERIES, batch.query.shape[2])
         latent[:end] = batch.k_cache[slots, 0]

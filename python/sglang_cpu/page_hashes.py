@@ -1,7 +1,7 @@
-"""Hashes pages of tokens for SGLang's events about KV, with the same results as SGLang's own module.
+"""Hashes pages of tokens for SGLang's KV events, with the same results as SGLang's native module.
 
-SGLang compiles that module when it is first needed. This takes a minute or more on a small machine, during which no
-request is answered, and it needs a compiler and the headers of OpenSSL.
+SGLang compiles that module on first use. That takes a minute or more on a small machine, during which no request is
+served, and it needs a compiler and the OpenSSL headers.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ _LARGEST = 2**32 - 1
 
 
 class PageHashes:
-    """Stands for the compiled module."""
+    """Replaces the compiled module."""
 
     @staticmethod
     def get_hash(
         tokens: array[int], length: int, width: int, pairs: bool, prior: bytes | None, page: int | None = None
     ) -> str | list[str]:
-        """One hash for all tokens, or one for each page. Every hash covers what is before it, too.
+        """One hash for all tokens, or one for each page. Each hash is chained to the previous one.
 
         Each of the ``length`` positions has ``width`` tokens. With ``pairs`` it has one, and is hashed with the next.
         """

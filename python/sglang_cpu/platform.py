@@ -14,14 +14,14 @@ from sglang.srt.platforms.interface import SRTPlatform
 logger = logging.getLogger(__name__)
 
 #: The size of the KV pool without --max-total-tokens. Otherwise every rank would take most of the machine's free
-#: memory, and groups that start at the same time would count the same memory. Upstream takes fewer slots if memory is
+#: memory, and groups that start at the same time would count the same memory. SGLang takes fewer slots if memory is
 #: short.
 DEFAULT_MAX_TOTAL_TOKENS = 65_536
-#: The largest batch without --max-running-requests. Upstream would take 2,048 or more, and reserve memory for so many
-#: contexts (134 MB at 16,384 positions). A large batch gains nothing here, because torch_native attention computes one
-#: request after the other.
+#: The maximum batch size without --max-running-requests. SGLang would take 2,048 or more, and reserve memory for so
+#: many contexts (134 MB at 16,384 positions). A large batch gains nothing here, because torch_native attention computes
+#: one request after the other.
 DEFAULT_MAX_RUNNING_REQUESTS = 256
-#: Recurrent states in the pool without --max-mamba-cache-size. Upstream would take almost half of the free memory. A
+#: Recurrent states in the pool without --max-mamba-cache-size. SGLang would take almost half of the free memory. A
 #: running request needs up to five.
 DEFAULT_MAX_RECURRENT_STATES = 160
 
@@ -32,12 +32,12 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
     """A CPU without ``sgl_kernel``: SGLang's versions of all operations in plain torch, and gloo between ranks."""
 
     def __init__(self) -> None:
-        # Upstream's `@torch.compile` decorators read this variable when modules are imported, which is later. Compiling
+        # SGLang's `@torch.compile` decorators read this variable when modules are imported, which is later. Compiling
         # would need a C++ compiler, and delay the first request by half a minute.
         os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
 
     def is_out_of_tree(self) -> bool:
-        # Upstream asks only platforms outside of its own source for their classes and backends.
+        # SGLang asks only platforms outside of its own source for their classes and backends.
         return True
 
     def is_cpu(self) -> bool:
@@ -45,19 +45,19 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
         return version("sglang").startswith("0.")
 
     def get_device(self, local_rank: int | None = 0) -> Any:
-        # When upstream resolves the flags, it passes no rank and expects the device's name.
+        # When SGLang resolves the flags, it passes no rank and expects the device's name.
         return "cpu" if local_rank is None else super().get_device(local_rank)
 
     def is_pin_memory_available(self, device: torch.device | None = None) -> bool:
         return False
 
     def apply_server_args_defaults(self, server_args: Any) -> None:
-        """Set the flags that the user has not given. Upstream calls this in the process that resolves the flags."""
+        """Set the flags that the user has not given. SGLang calls this in the process that resolves the flags."""
         if server_args.device not in (None, "cpu"):
             return
         from sglang.srt.arg_groups import choices
 
-        # With --enable-deterministic-inference, upstream refuses attention backends that are not in these lists.
+        # With --enable-deterministic-inference, SGLang refuses attention backends that are not in these lists.
         # torch_native may be in them: it computes each request by itself, and a cached prefix does not change its
         # results.
         for names in (
@@ -67,7 +67,7 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
             if _ATTENTION not in names:
                 names.append(_ATTENTION)
 
-        # Upstream has set the backend of its own CPU engine by now, whose kernels are missing here.
+        # SGLang has set the backend of its own CPU engine by now, whose kernels are missing here.
         if server_args.attention_backend in (None, "intel_amx") and not (
             server_args.prefill_attention_backend or server_args.decode_attention_backend
         ):
@@ -78,7 +78,7 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
             server_args.max_running_requests = DEFAULT_MAX_RUNNING_REQUESTS
         if server_args.max_mamba_cache_size is None:
             server_args.max_mamba_cache_size = DEFAULT_MAX_RECURRENT_STATES
-        # For --enable-hierarchical-cache: upstream has its other ways to copy KV for devices only.
+        # For --enable-hierarchical-cache: SGLang's other I/O backends work only with accelerators.
         server_args.hicache_io_backend, server_args.hicache_mem_layout = "direct", "layer_first"
         # Always on, since no flag could turn it off again. It costs no latency: a new request ends the sleep at once.
         server_args.sleep_on_idle = True
@@ -88,9 +88,9 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
             server_args.lora_backend = "torch_native"
 
     def init_backend(self) -> None:
-        """Apply our replacements. Upstream calls this when it imports `model_runner`.
+        """Apply our replacements. SGLang calls this when it imports `model_runner`.
 
-        With several ranks, that is too late, because upstream sets the number of threads before. So our plug-in applies
+        With several ranks, that is too late, because SGLang sets the number of threads before. So our plugin applies
         them earlier (`sglang_cpu.register`).
         """
         from sglang_cpu.hooks import register_cpu_hooks
@@ -101,7 +101,7 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
         return _ATTENTION
 
     def get_kv_pool_cls(self, *, kind: str) -> Any:
-        """The class for a kind of KV pool, or None for upstream's own.
+        """The class for a kind of KV pool, or None for SGLang's own.
 
         SGLang 0.5.22 and later call this, and for every kind, whatever the model is. Earlier versions call the next two
         methods.
@@ -121,7 +121,7 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
         return build_pool
 
     def get_paged_allocator_cls(self) -> Any:
-        """The function that makes the allocator. Upstream passes it the page size, which may be 1."""
+        """The function that makes the allocator. SGLang passes it the page size, which may be 1."""
         from sglang_cpu.allocator import build_allocator
 
         return build_allocator
@@ -132,13 +132,14 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
         return algorithm in ALGORITHMS
 
     def get_speculative_worker_cls(self, algorithm: str) -> None:
-        """Upstream asks for a class of our own right before it imports its own one."""
+        """SGLang asks for a platform's worker class right before it imports its own."""
         from sglang_cpu import speculation
 
         speculation.prepare()
 
     def support_mamba_cache_extra_buffer(self) -> bool:
-        """Whether the prefix cache can take recurrent states while their requests run (`recurrent.track_states`)."""
+        """Whether the prefix cache can checkpoint recurrent states while their requests run
+        (`recurrent.track_states`)."""
         return True
 
     def get_compile_backend(self, mode: str | None = None) -> str:

@@ -1,7 +1,7 @@
-"""What layers with a recurrent state have in common on a CPU: a short convolution, gates, and norms with a gate.
+"""CPU operations that all recurrent layers share: a short convolution, gates, and gated norms.
 
-A moved request goes on exactly if its state has the same bits, whether its tokens came in one prefill, in chunks or one
-by one. So each operation here gives the same result for a token alone and for many.
+A migrated request resumes exactly only if its state is bit-identical whether its tokens arrived in one prefill, in
+chunks or one by one. So each operation here gives the same result for a token alone and in a batch.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from torch.nn.functional import silu
 
 
 def exactly(function: Callable[[torch.Tensor], torch.Tensor], x: torch.Tensor) -> torch.Tensor:
-    """The function in double precision, rounded to that of ``x``.
+    """Apply the function in double precision, and round the result to the dtype of ``x``.
 
-    In single precision, torch computes the last values of a tensor in another way than the others. So the result for a
-    token would depend on how many tokens there are.
+    In single precision, torch computes the tail of a tensor differently from the rest. So the result for a token would
+    depend on the number of tokens.
     """
     return function(x.double()).to(x.dtype)
 
 
 def round_state(state: torch.Tensor, kind: torch.dtype) -> None:
-    """To the precision of the pool, which a request's state has between two tokens that are computed one by one."""
+    """Round to the pool's dtype, as happens to a request's state between two decode steps."""
     if kind is not state.dtype:
         state.copy_(state.to(kind))
 
@@ -31,8 +31,8 @@ def round_state(state: torch.Tensor, kind: torch.dtype) -> None:
 def make_configured(original: Callable[[Any], None]) -> Callable[[Any], None]:
     """Replaces ``KVCacheConfigurator.__post_init__``, which is called before the states are allocated.
 
-    Without ``SGLANG_MAMBA_CONV_DTYPE``, upstream keeps the last inputs of a convolution in bf16 whatever the model's
-    type is. Then a request would not go on exactly.
+    Without ``SGLANG_MAMBA_CONV_DTYPE``, SGLang stores the convolution state in bf16 whatever the model's dtype is, and
+    a request would not resume exactly.
     """
 
     def configure(self: Any) -> None:
@@ -112,7 +112,7 @@ def _convolved(inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | 
 def norm_before_gate(self: Any, x: torch.Tensor, z: torch.Tensor | None = None) -> torch.Tensor:
     """Replaces ``forward`` of SGLang's ``RMSNorm`` for linear attention."""
     if self.group_size is not None or not self.norm_before_gate:
-        raise NotImplementedError("a norm in groups or behind its gate has no version for CPUs")
+        raise NotImplementedError("a grouped norm, or a norm after its gate, is not implemented on CPU")
     return gated_norm(self, x, z)
 
 
@@ -146,7 +146,7 @@ def add_gated_expert(
     *,
     do_add: bool,
 ) -> None:
-    """Replaces ``_launch_fused_gate_sigmoid_mul``: the expert that all tokens share has a gate of its own."""
+    """Replaces ``_launch_fused_gate_sigmoid_mul``: the shared expert has its own gate."""
     gate = torch.sigmoid((hidden_states.float() * gate_weight.float()).sum(-1, keepdim=True))
     gated = gate * shared_output
     if do_add:

@@ -1,12 +1,12 @@
 """Samples with a seed so that a request's tokens do not depend on the other requests in its batch.
 
-Two functions of upstream's sampler are replaced for requests with a seed. Upstream draws a random number for each token
-id if no request of the batch has top_k, top_p or min_p. If one has, it draws for the ranks of tokens by their
-probability. So with the same seed, a request gets other tokens when it runs beside one with top_p. And with
-deterministic inference, a request with min_p fails an assertion, which ends the scheduler.
+Two functions of SGLang's sampler are replaced for requests with a seed. If no request in the batch has top_k, top_p or
+min_p, SGLang generates a random number for each token id. Otherwise it generates one for each position in the sorted
+distribution. So with the same seed, a request gets different tokens when it is batched with one that has top_p. And
+with deterministic inference, a request with min_p fails an assertion, which crashes the scheduler.
 
-Here, random numbers always belong to token ids. The probabilities need not add up to 1, because the method (the maximum
-of Gumbel variables) gives the same token if all are scaled.
+Here, random numbers always belong to token ids. The probabilities need not add up to 1, because Gumbel-max sampling
+gives the same token if all of them are scaled.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import torch
 
 
 def draw(probs: torch.Tensor, seed: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-    """Draw one token id for each row of ``probs`` (n, vocabulary), with upstream's function.
+    """Sample one token id for each row of ``probs`` (n, vocabulary), with SGLang's function.
 
     Returns a tensor (n, 1).
     """

@@ -25,8 +25,8 @@ def compute_threads(ranks: int) -> int:
 def bind_rank(rank: int, ranks: int) -> None:
     """Set the number of threads of this rank, and its cores if ``SGLANG_CPU_OMP_THREADS_BIND`` says so.
 
-    ``OMP_NUM_THREADS`` counts more than our own choice. ``SGLANG_CPU_OMP_THREADS_BIND`` has the cores of each rank, as
-    in ``0-3|4-7``. Upstream's own function for that needs ``sgl_kernel``.
+    ``OMP_NUM_THREADS`` takes precedence over the default. ``SGLANG_CPU_OMP_THREADS_BIND`` has the cores of each rank,
+    as in ``0-3|4-7``. SGLang's own function for that needs ``sgl_kernel``.
 
     Raises:
         ValueError: the variable has no entry for this rank, or cannot be read.

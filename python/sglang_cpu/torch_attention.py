@@ -1,11 +1,10 @@
 """Computes what the attention of SGLang's ``torch_native`` backend lacks, or computes more slowly.
 
-That is attention behind a cached prefix, for several drafts at once, that sees only the last tokens (a sliding window),
-that has sinks, or whose scores are capped. Layers with a window have a KV pool of their own, which is smaller: a token
-that has left the window loses its slot there. The backend writes to the slots of that pool, but reads at the slots of
-the other one.
+That is attention after a cached prefix, over a draft tree, with a sliding window, with sinks, or with soft-capped
+scores. Sliding-window layers have their own, smaller KV pool, in which a token loses its slot when it leaves the
+window. The backend writes to the slots of that pool, but reads at the slots of the full pool.
 
-Other modules compute more kinds of attention, each in its way, and leave the rest to what was there before.
+Other modules add more kinds of attention. Each handles its own cases, and passes the rest to the function it wraps.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ QUERIES = 256
 
 @dataclass(eq=False, slots=True)
 class Batch:
-    """What upstream calls ``_run_sdpa_forward_extend`` with, in this order, and ``_run_sdpa_forward_decode``."""
+    """The arguments of ``_run_sdpa_forward_extend``, in this order, and of ``_run_sdpa_forward_decode``."""
 
     #: (tokens, heads, width), like ``output``
     query: torch.Tensor
@@ -37,7 +36,7 @@ class Batch:
     req_to_token: torch.Tensor
     req_pool_indices: torch.Tensor
     seq_lens: torch.Tensor
-    #: of each request, how many tokens come before the new ones, and how many are new; None for decode, with one new
+    #: for each request, the number of prefix tokens and of new tokens; None for decode, which has one new token
     extend_prefix_lens: torch.Tensor | None
     extend_seq_lens: torch.Tensor | None
     encoder_lens: torch.Tensor | None = None
@@ -48,8 +47,7 @@ class Batch:
     sliding_window_size: int | None = None
 
     def requests(self) -> Iterator[tuple[torch.Tensor, int, slice]]:
-        """Of each request: the slots of all its tokens, how many come before the new ones, and where in ``query`` these
-        are."""
+        """Yield for each request: the slots of all its tokens, its prefix length, and its slice of ``query``."""
         lengths = self.seq_lens.tolist()
         new = [1] * len(lengths) if self.extend_seq_lens is None else self.extend_seq_lens.tolist()
         start = 0
@@ -58,7 +56,7 @@ class Batch:
             start += count
 
     def attend(self, part: slice, key: torch.Tensor, value: torch.Tensor, mask: torch.Tensor | None) -> None:
-        """Compute attention for a part of ``query``. ``key`` and ``value``: (heads, tokens, width)."""
+        """Compute attention for a slice of ``query``. ``key`` and ``value``: (heads, tokens, width)."""
         attended = scaled_dot_product_attention(
             self.query[part].transpose(0, 1).unsqueeze(0),
             key.unsqueeze(0),
@@ -124,7 +122,7 @@ def make_forward(original: Callable[..., torch.Tensor]) -> Callable[..., torch.T
 
 
 def _compute(backend: Any, batch: Batch) -> bool:
-    """Layers with a window, sinks or a cap, drafts, and tokens behind a cached prefix."""
+    """Layers with a window, sinks or a cap, drafts, and tokens after a cached prefix."""
     trees = getattr(backend, "sglang_cpu_tree", None)  # of drafts, see `speculation.attention`
     special = trees is not None or batch.sliding_window_size is not None or not _is_plain(backend)
     if not special and not _computes_prefix(batch):
@@ -145,9 +143,9 @@ def _is_plain(backend: Any) -> bool:
 def _computes_prefix(batch: Batch) -> bool:
     """Whether the backend would also compute the positions of a cached prefix, and throw the results away.
 
-    So a few tokens behind a long prefix would cost as much as the whole context. That happens at every cache hit, at
-    every later chunk of a prompt, and when a request moves to another group. With batch invariance, a token has to be
-    computed in the same way with and without a cached prefix, so all positions are.
+    So a few tokens after a long prefix would cost as much as the whole context. That happens at every cache hit, at
+    every later chunk of a prompt, and when a request migrates to another group. With batch invariance, a token has to
+    be computed in the same way with and without a cached prefix, so all positions are.
     """
     if batch.extend_prefix_lens is None or not batch.causal or batch.is_cross_attn or batch.encoder_lens is not None:
         return False
@@ -155,15 +153,15 @@ def _computes_prefix(batch: Batch) -> bool:
 
 
 def _cap(backend: Any) -> float:
-    """What no score of the layer exceeds, as in Gemma 2, or 0."""
+    """The layer's soft cap on attention scores, as in Gemma 2, or 0."""
     layer = getattr(backend, "sglang_cpu_layer", None)
     return 0.0 if layer is None else layer.logit_cap or 0.0
 
 
 def _attend(backend: Any, batch: Batch, slots: torch.Tensor, part: slice, tree: torch.Tensor | None) -> None:
-    """Attention of the last tokens of one request. ``slots``: of all its tokens, in the pool without windows.
+    """Attention for the last tokens of one request. ``slots`` has all its tokens' slots in the full pool.
 
-    A token sees itself and a window of tokens before it. ``tree`` says which of the last tokens see which.
+    A token attends to itself and a window of earlier tokens. ``tree`` is the attention mask among the last tokens.
     """
     window, total, count = batch.sliding_window_size, len(slots), part.stop - part.start
     start = total - count
@@ -183,7 +181,7 @@ def _attend(backend: Any, batch: Batch, slots: torch.Tensor, part: slice, tree: 
         key, value = (each[:, begin - earliest : last - earliest] for each in (keys, values))
         rows = slice(part.start + first - start, part.start + last - start)
         mask = _visible(begin, first, last, window, tree) if last - first > 1 else None
-        if cap := _cap(backend):  # no model has sinks beside it
+        if cap := _cap(backend):  # no model has both a cap and sinks
             assert batch.scaling is not None
             capped = _attend_capped(batch.query[rows].transpose(0, 1), key, value, mask, batch.scaling, cap)
             batch.output[rows] = capped.transpose(0, 1)
@@ -210,12 +208,12 @@ def _attend_capped(
 
 
 def _visible(begin: int, first: int, last: int, window: int | None, tree: torch.Tensor | None) -> torch.Tensor:
-    """Which of the tokens from ``begin`` on those from ``first`` on see."""
+    """The attention mask for queries from position ``first`` on, and keys from ``begin`` on."""
     own, other = torch.arange(first, last), torch.arange(begin, last)
     mask = other <= own.unsqueeze(1)
     if tree is not None:
         mask[:, first - begin :] = tree
-        # Several drafts may stand at the same position.
+        # Several drafts may share a position.
         own = other[first - begin :] = first + tree.sum(1) - 1
     if window is not None:
         mask &= other >= own.unsqueeze(1) - window
@@ -225,7 +223,7 @@ def _visible(begin: int, first: int, last: int, window: int | None, tree: torch.
 def _with_sinks(
     key: torch.Tensor, value: torch.Tensor, mask: torch.Tensor | None, sinks: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """A sink is the score of one more token for a head, whose value is zero. That token comes last here."""
+    """A sink is the score of an extra token for each head, whose value is zero. That token comes last here."""
     queries = 1 if mask is None else len(mask)
     scores = key.new_zeros(len(sinks), queries, key.shape[1] + 1)
     if mask is not None:

@@ -4,7 +4,7 @@ SGLang imports torchvision at many places, through transformers. The compiled op
 libraries and do not load. The import then fails, because it refers to two operators that do not exist. So we declare
 these two before the import. Nothing here calls them.
 
-Of torchaudio SGLang uses only what is written in Python. So we tell torchaudio that it has no compiled operators.
+SGLang uses only the pure Python parts of torchaudio. So we tell torchaudio that it has no compiled operators.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _library: object | None = None
 
 
 def install() -> None:
-    """Prepare both imports. To be called before torchvision, torchaudio, transformers or SGLang is imported.
+    """Prepare both imports. Call this before torchvision, torchaudio, transformers or SGLang is imported.
 
     It does nothing if torch was built for CUDA or ROCm, if there is no such package, or if the operators load. A second
     call does nothing either.

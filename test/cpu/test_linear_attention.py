@@ -96,7 +96,7 @@ def decoded(layer: Layer) -> None:
 
 @pytest.mark.parametrize("way", [chunks, decoded])
 @pytest.mark.parametrize("kind", [torch.float32, torch.bfloat16])
-def test_a_state_has_the_same_bits_however_its_tokens_came(way: Any, kind: torch.dtype) -> None:
+def test_a_state_is_bit_identical_however_its_tokens_are_chunked(way: Any, kind: torch.dtype) -> None:
     whole, layer = Layer(kind), Layer(kind)
     whole.prefill(TOKENS, TOKENS)
     way(layer)
@@ -106,7 +106,7 @@ def test_a_state_has_the_same_bits_however_its_tokens_came(way: Any, kind: torch
         assert torch.equal(torch.stack(ours), torch.stack(expected))
 
 
-def test_the_prefix_cache_is_offered_the_state_of_each_64_tokens(whole: Layer) -> None:
+def test_the_prefix_cache_gets_a_checkpoint_every_64_tokens(whole: Layer) -> None:
     layer = Layer()
     tracked = layer.prefill(128, 5)
     assert tracked.shape[:2] == (1, 3)  # at 0 and 64 tokens, and at 0 of the other request
@@ -115,7 +115,7 @@ def test_the_prefix_cache_is_offered_the_state_of_each_64_tokens(whole: Layer) -
     assert torch.equal(tracked[0, 1], other.states[3])
 
 
-def test_the_outputs_are_those_of_the_formula(whole: Layer) -> None:
+def test_the_outputs_match_the_formula(whole: Layer) -> None:
     layer = Layer()
     inputs = torch.cat([torch.zeros(3, CHANNELS), layer.inputs[1]]).double()
     mixed = torch.nn.functional.silu(sum(inputs[i : i + TOKENS] * layer.weight[:, i] for i in range(4)))

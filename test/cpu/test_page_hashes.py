@@ -21,6 +21,6 @@ TOKENS = array("q", range(5))
         (array("q"), 0, False, None, 2, []),
     ],
 )
-def test_hashes_are_those_of_the_compiled_module(tokens, length, pairs, prior, page, begin) -> None:
+def test_hashes_match_the_compiled_module(tokens, length, pairs, prior, page, begin) -> None:
     hashes = PageHashes.get_hash(tokens, length, 2 if pairs else 1, pairs, prior, page)
     assert (hashes[:10] if page is None else [each[:10] for each in hashes]) == begin

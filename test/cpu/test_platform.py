@@ -26,13 +26,13 @@ torchvision_shim.install()
 FOLDER = Path(sglang_cpu.__file__).parent
 
 
-def test_plugin_takes_over_without_an_accelerator(monkeypatch):
+def test_plugin_is_active_without_an_accelerator(monkeypatch):
     monkeypatch.delenv("SGLANG_USE_CPU_ENGINE", raising=False)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     assert activate() == "sglang_cpu.platform.TorchCpuPlatform"
 
 
-def test_plugin_steps_aside_for_an_accelerator_and_for_upstreams_cpu_engine(monkeypatch):
+def test_plugin_is_inactive_with_an_accelerator_or_sglangs_cpu_engine(monkeypatch):
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("cuda"))
     assert activate() is None
@@ -83,7 +83,7 @@ def platform(monkeypatch, upstream):
     return TorchCpuPlatform()
 
 
-def test_defaults_fill_only_what_is_open(platform):
+def test_defaults_fill_only_unset_flags(platform):
     open_args = _arguments(device="cpu", attention_backend="intel_amx")
     platform.apply_server_args_defaults(open_args)
     assert open_args.attention_backend == "torch_native"
@@ -115,7 +115,7 @@ def test_deterministic_inference_accepts_torch_native(platform):
 @pytest.mark.parametrize(
     ("cores", "ranks", "expected"), [(1, 1, 1), (2, 1, 2), (2, 2, 1), (2, 4, 1), (16, 1, 15), (16, 2, 7), (64, 4, 15)]
 )
-def test_cores_are_shared_out(monkeypatch, cores, ranks, expected):
+def test_cores_are_divided_among_ranks(monkeypatch, cores, ranks, expected):
     monkeypatch.setattr(threads.os, "sched_getaffinity", lambda _: set(range(cores)))
     assert threads.compute_threads(ranks) == expected
 
@@ -143,7 +143,7 @@ def test_hooks_fit_the_installed_sglang():
     assert done.returncode == 0, done.stderr
 
 
-def test_sglang_takes_gpt_oss(tmp_path):
+def test_sglang_accepts_gpt_oss(tmp_path):
     config = {"architectures": ["GptOssForCausalLM"], "model_type": "gpt_oss", "num_hidden_layers": 2}
     (tmp_path / "config.json").write_text(json.dumps(config))
     done = warm.program(PROGRAMS / "resolve_server_args.py", str(tmp_path))
@@ -159,7 +159,7 @@ def test_a_hook_whose_target_moved_is_refused(upstream):
         hooks._replace("no_such_module", "name", object())
 
 
-def test_sglang_finds_it_in_a_package_of_somebody_else(tmp_path):
+def test_sglang_finds_the_plugin_when_it_is_vendored(tmp_path):
     """With the entry points of its README, and where there is no SGLang-Kevlar."""
     shutil.copytree(FOLDER, tmp_path / "sglang_cpu")
     declared = tomllib.loads(re.search(r"```toml\n(.*?)```", (FOLDER / "README.md").read_text(), re.DOTALL)[1])

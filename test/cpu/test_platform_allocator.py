@@ -60,7 +60,7 @@ def test_page_size_one_gets_the_plain_allocator():
 
 @pytest.mark.parametrize("page_size", [2, 3, 16, 64])
 @pytest.mark.parametrize("need_sort", [False, True])
-def test_a_random_life_of_requests_agrees_with_the_reference(page_size, need_sort):
+def test_a_random_workload_agrees_with_the_reference(page_size, need_sort):
     rng = random.Random(page_size)
     size = page_size * 40
     ours, reference = _build(size, page_size, need_sort), Reference(size, page_size)

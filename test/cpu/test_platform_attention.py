@@ -49,12 +49,12 @@ def attend(extend: Any, lengths: list[tuple[int, int]], **options: Any) -> torch
     "lengths", [[(1, 1)], [(500, 3), (0, 20), (17, 300)], [(0, 5)], [(128, torch_attention.QUERIES + 1)]]
 )
 @pytest.mark.parametrize("options", [{}, {"sliding_window_size": 16}, {"causal": False}])
-def test_like_upstream(lengths: list[tuple[int, int]], options: dict[str, Any]) -> None:
+def test_attention_after_a_prefix_matches_sglang(lengths: list[tuple[int, int]], options: dict[str, Any]) -> None:
     ours = attend(torch_attention.make_extend(UPSTREAM), lengths, **options)
     torch.testing.assert_close(ours, attend(UPSTREAM, lengths, **options), rtol=1e-5, atol=1e-6)
 
 
-def test_costs_its_own_tokens_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attention_after_a_prefix_computes_only_the_new_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     queries: list[int] = []
     plain = torch_attention.scaled_dot_product_attention
     monkeypatch.setattr(
@@ -66,7 +66,7 @@ def test_costs_its_own_tokens_only(monkeypatch: pytest.MonkeyPatch) -> None:
     assert queries == [2, 1]
 
 
-def test_batch_invariance_keeps_upstreams(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_invariance_keeps_sglangs_attention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_invariance, "enabled", lambda: True)
     monkeypatch.delattr(torch_attention, "scaled_dot_product_attention")
     attend(torch_attention.make_extend(UPSTREAM), [(800, 2)])

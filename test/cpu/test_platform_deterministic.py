@@ -55,7 +55,7 @@ def test_a_row_of_a_product_is_the_same_in_every_batch(dtype, inner, outer):
         assert torch.equal(batch_invariance.addmm(bias, a[start:stop], b), whole_biased[start:stop])
 
 
-def test_products_of_nothing():
+def test_products_of_empty_matrices_work():
     assert batch_invariance.mm(torch.zeros(0, 8), torch.zeros(8, 3)).shape == (0, 3)
 
 
@@ -78,7 +78,7 @@ def _case(n=6, vocabulary=300):
     return probs, torch.arange(n) + 100, torch.arange(n) * 7
 
 
-def test_an_unrestricted_request_draws_the_same_beside_a_restricted_one(sampler):
+def test_an_unrestricted_request_samples_the_same_when_batched_with_a_restricted_one(sampler):
     probs, seeds, positions = _case()
     alone = seeded_sampling.make_unrestricted(_forbidden)(probs, seeds, positions)
     everything = torch.full((6,), 1 << 30)

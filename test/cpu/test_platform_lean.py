@@ -33,7 +33,7 @@ def refused(*_: Any, **__: Any) -> None:
 
 @pytest.mark.parametrize("rows", ROWS)
 @pytest.mark.parametrize("width", [64, 576, 4096])
-def test_norm(rows: int, width: int) -> None:
+def test_norm_matches_sglang(rows: int, width: int) -> None:
     norm = SimpleNamespace(
         weight=torch.randn(width), variance_epsilon=1e-5, hidden_size=width, override_orig_dtype=None,
         variance_size_override=None, fp32_residual=False, cast_x_before_out_mul=False,
@@ -52,7 +52,7 @@ class Rotary(SimpleNamespace):
 
 
 @pytest.mark.parametrize("rows", ROWS)
-def test_rotary(rows: int) -> None:
+def test_rotary_matches_sglang(rows: int) -> None:
     rotary = Rotary(
         cos_sin_cache=torch.randn(500, 64), head_size=64, rotary_dim=64, is_neox_style=True,
         _apply_rotary_emb_wrapped=apply_rotary_emb,
@@ -73,12 +73,12 @@ def test_rotary(rows: int) -> None:
 
 
 @pytest.mark.parametrize("rows", ROWS)
-def test_silu(rows: int) -> None:
+def test_silu_matches_sglang(rows: int) -> None:
     x = torch.randn(rows, 3072)
     assert torch.equal(lean_operations.silu_and_mul(None, x), SILU(None, x))
 
 
-def test_linear() -> None:
+def test_linear_matches_sglang() -> None:
     layer = SimpleNamespace(
         quant_method=UnquantizedLinearMethod(), input_size=576, output_size=960, output_size_per_partition=960,
         skip_bias_add=False, weight=torch.randn(960, 576), bias=torch.randn(960),
@@ -91,7 +91,7 @@ def test_linear() -> None:
         assert lean_operations.make_linear(lambda *_: "upstream's")(other, x) == "upstream's"
 
 
-def test_a_module_without_hooks_is_called_at_once() -> None:
+def test_a_module_without_hooks_is_called_directly() -> None:
     call = lean_operations.make_call(lambda *_: "torch's")
     module = torch.nn.Linear(4, 4)
     with torch.no_grad():
@@ -107,7 +107,7 @@ def test_a_module_without_hooks_is_called_at_once() -> None:
 
 @pytest.mark.parametrize("scattered", [False, True])
 @pytest.mark.parametrize("lengths", [[1], [77], [300, 5, 1]])
-def test_decode(lengths: list[int], scattered: bool) -> None:
+def test_decode_attention_matches_sglang(lengths: list[int], scattered: bool) -> None:
     slots = torch.randperm(1000) if scattered else torch.arange(1000)
     table = torch.stack([slots[300 * row : 300 * row + 300] for row in range(3)]).to(torch.int32)
     query, caches = torch.randn(len(lengths), 9, 64), torch.randn(2, 1000, 3, 64)

@@ -99,7 +99,7 @@ def test_a_decode_step_is_dense_attention() -> None:
         torch.testing.assert_close(other.double(), expected[1, [position + 1]], rtol=1e-5, atol=1e-5)
 
 
-def test_a_prefill_behind_a_prefix_costs_its_own_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_prefill_after_a_prefix_computes_only_the_new_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     queries: list[int] = []
     plain = mla_attention.attend
     monkeypatch.setattr(mla_attention, "attend", lambda query, *args: queries.append(len(query)) or plain(query, *args))
@@ -117,7 +117,7 @@ def invariant(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("invariant")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_with_batch_invariance_no_bit_depends_on_the_cut(dtype: torch.dtype) -> None:
+def test_with_batch_invariance_no_bit_depends_on_chunking(dtype: torch.dtype) -> None:
     layer = Layer(dtype)
     whole = layer.run(mla_attention.make_extend, [(0, CONTEXT), (0, CONTEXT)])
     for cuts in (*CUTS, [(17, 300), (299, 301)]):
@@ -145,7 +145,7 @@ def pool(**more: Any) -> Any:
     )  # fmt: skip
 
 
-def test_the_pool_is_upstreams_own_which_can_be_shadowed() -> None:
+def test_the_pool_is_sglangs_own_and_can_be_replicated() -> None:
     made = pool(index_head_dim=None, start_layer=0, end_layer=2)
     assert type(made) is MLATokenToKVPool
     assert PoolRows(made).row_bytes == [WIDTH * 4] * 2
@@ -158,7 +158,7 @@ def test_sparse_attention_is_refused() -> None:
         pool(index_head_dim=64)
 
 
-def test_upstream_asks_us_how_to_compute_and_hands_over_whole_latents() -> None:
+def test_sglang_uses_the_absorbed_path_and_passes_whole_latents() -> None:
     # In a process of its own: hooks replace module attributes.
     done = warm.program(PROGRAMS / "check_mla_hooks.py")
     assert done.returncode == 0, done.stderr

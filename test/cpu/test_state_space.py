@@ -47,7 +47,7 @@ def decode(token: int, pool: torch.Tensor) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", [torch.float32, torch.bfloat16])
-def test_a_state_has_the_same_bits_however_its_tokens_came(kind: torch.dtype) -> None:
+def test_a_state_is_bit_identical_however_its_tokens_are_chunked(kind: torch.dtype) -> None:
     empty = torch.zeros(HEADS, WIDTH, STATE)
     out, last, grid, tracked = prefill(0, TOKENS, empty, kind, track=21)
     first, state, *_ = prefill(0, 21, empty, kind)
@@ -60,7 +60,7 @@ def test_a_state_has_the_same_bits_however_its_tokens_came(kind: torch.dtype) ->
     assert torch.equal(pool[2], last)
 
 
-def test_the_outputs_are_those_of_the_formula() -> None:
+def test_the_outputs_match_the_formula() -> None:
     out, *_ = prefill(0, TOKENS, torch.zeros(HEADS, WIDTH, STATE), torch.float32)
     state = torch.zeros(HEADS, WIDTH, STATE, dtype=torch.float64)
     for token in range(TOKENS):

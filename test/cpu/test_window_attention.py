@@ -92,7 +92,7 @@ def test_a_prefill_sees_its_window_and_its_sinks(monkeypatch, window, sinks, inv
 
 
 @pytest.mark.parametrize(("window", "sinks"), [(16, None), (16, SINKS), (None, SINKS)])
-def test_a_decode_step_does_too(window, sinks) -> None:
+def test_a_decode_step_sees_its_window_and_its_sinks(window, sinks) -> None:
     torch.testing.assert_close(*attended([(0, 1), (90, 1), (16, 1)], window, sinks, True), rtol=1e-4, atol=1e-5)
 
 

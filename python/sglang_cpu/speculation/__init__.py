@@ -1,7 +1,7 @@
 """Lets SGLang decode speculatively on a CPU with plain torch.
 
-SGLang has a path for its own CPU engine, whose kernels are in ``sgl_kernel``. We have it take this path with kernels of
-ours, which are in `trees` and `slots`. `attention` is what ``torch_native`` lacks.
+SGLang has a code path for its own CPU engine, whose kernels are in ``sgl_kernel``. This package selects that path and
+supplies the kernels, in `trees` and `slots`. `attention` adds what ``torch_native`` lacks.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from sglang_cpu import batch_invariance
 #: replaces a name in a module: ``module, name, value``
 Replace = Callable[[str, str, Any], None]
 
-#: what works on this platform
+#: the algorithms that this platform supports
 ALGORITHMS = ("EAGLE", "EAGLE3", "STANDALONE", "NGRAM")
 
 _KERNELS = "sglang.kernels.ops.speculative"
 
 
 def apply(replace: Replace) -> None:
-    # Draft trees are sampled with this hash, which upstream has for a CPU only in sgl_kernel.
+    # Draft trees are sampled with this hash, which SGLang has for a CPU only in sgl_kernel.
     replace("sglang.kernels.ops.sampling.murmur_hash", "murmur_hash32", batch_invariance.murmur_hash32)
 
 
 @cache
 def prepare() -> None:
-    """Replace what SGLang's workers for speculative decoding need. To be called before they are imported.
+    """Replace what SGLang's workers for speculative decoding need. Call this before they are imported.
 
     Raises:
         RuntimeError: this version of SGLang lacks something that is replaced.
@@ -42,7 +42,7 @@ def prepare() -> None:
 
     indices = ModuleType(f"{_KERNELS}.reconstruct_tree")
     indices.reconstruct_indices_from_tree_mask_func = trees.indices_of_mask  # type: ignore[attr-defined]
-    sys.modules[indices.__name__] = indices  # upstream's does not import without compiled kernels
+    sys.modules[indices.__name__] = indices  # SGLang's does not import without compiled kernels
     for name, kernels in (
         (
             f"{_KERNELS}.spec_tree",
@@ -62,8 +62,8 @@ def prepare() -> None:
             f"{_KERNELS}.eagle",
             {"fill_accept_out_cache_loc_cpu": slots.of_accepted, "fill_bonus_tokens_cpu": slots.last_accepted},
         ),
-        # The KV pool tries this one when it is made. Later, torch copies its rows.
-        ("sglang.kernels.ops.kvcache.cache_move", {"copy_all_layer_kv_cache_cpu": _nothing}),
+        # The KV pool tests this kernel when it is created. Later, torch copies its rows.
+        ("sglang.kernels.ops.kvcache.cache_move", {"copy_all_layer_kv_cache_cpu": _no_op}),
         ("sglang.srt.mem_cache.allocation", {"assign_req_to_token_pool_cpu": slots.give}),
         ("sglang.srt.speculative.eagle_utils", {}),
         ("sglang.srt.speculative.eagle_worker_common", {}),
@@ -80,8 +80,8 @@ def prepare() -> None:
     attention.install()
     if not torch.cuda.is_available():
         # Many models call it when a draft takes over their embedding.
-        torch.cuda.synchronize = _nothing
+        torch.cuda.synchronize = _no_op
 
 
-def _nothing(*_: Any, **__: Any) -> None:
+def _no_op(*_: Any, **__: Any) -> None:
     return None

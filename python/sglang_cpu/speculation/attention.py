@@ -12,7 +12,7 @@ from sglang_cpu.speculation.trees import visible
 
 
 def install() -> None:
-    """Extend the backend, and have upstream's factory make it for draft models."""
+    """Extend the backend, and have SGLang's factory make it for draft models."""
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
     from sglang.srt.speculative.draft_utils import DraftBackendFactory
 
@@ -27,7 +27,7 @@ def make_factory(original: Callable[..., Any]) -> Callable[..., Any]:
         self: Any, backend_name: str, backend_map: dict[str, Any], error_template: str, stamps_children: bool = False
     ) -> Any:
         def make() -> tuple[str, Any]:
-            # Only drafts of several steps have an own backend. For the rest, the draft model has the usual one.
+            # Only multi-step drafting has its own backend. Otherwise the draft model uses the default one.
             steps = DraftSteps(self.draft_model_runner, self.topk, self.speculative_num_steps)
             return "torch_native", steps if stamps_children else None
 
@@ -69,9 +69,9 @@ def make_extend(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Te
 
 
 class DraftSteps:
-    """What upstream expects of a backend for a draft model that guesses several tokens, one step after the other.
+    """The backend interface that SGLang expects for a draft model that proposes several tokens, one per step.
 
-    In each step, a request has ``topk`` branches. Upstream gives each branch a run of slots behind the context.
+    In each step, a request has ``topk`` branches. SGLang gives each branch a run of slots after the context.
     """
 
     def __init__(self, model_runner: Any, topk: int, steps: int) -> None:

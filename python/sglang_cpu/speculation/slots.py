@@ -12,28 +12,28 @@ import torch
 def of_drafts(
     rows: torch.Tensor, table: torch.Tensor, seq_lens: torch.Tensor, out: torch.Tensor, _: int, topk: int, steps: int
 ) -> None:
-    """The slots behind the context, ``topk * steps`` for each request."""
-    places = seq_lens.unsqueeze(1) + torch.arange(topk * steps)
-    out.copy_(table[rows.unsqueeze(1), places].flatten())
+    """The slots after the context, ``topk * steps`` for each request."""
+    positions = seq_lens.unsqueeze(1) + torch.arange(topk * steps)
+    out.copy_(table[rows.unsqueeze(1), positions].flatten())
 
 
 def of_positions(
     rows: torch.Tensor, table: torch.Tensor, begins: torch.Tensor, ends: torch.Tensor, out: torch.Tensor, _: int
 ) -> None:
     """The slots of positions ``begins[i]`` to ``ends[i]``, one request after the other."""
-    request, place = _places(begins, ends)
-    out[: len(place)] = table[rows[request], place].to(out.dtype)
+    request, position = _token_positions(begins, ends)
+    out[: len(position)] = table[rows[request], position].to(out.dtype)
 
 
 def give(
     rows: torch.Tensor, table: torch.Tensor, begins: torch.Tensor, ends: torch.Tensor, new: torch.Tensor, _: int
 ) -> None:
     """Write the slots ``new`` into the table, at positions ``begins[i]`` to ``ends[i]``."""
-    request, place = _places(begins, ends)
-    table[rows[request], place] = new.to(table.dtype)
+    request, position = _token_positions(begins, ends)
+    table[rows[request], position] = new.to(table.dtype)
 
 
-def _places(begins: torch.Tensor, ends: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _token_positions(begins: torch.Tensor, ends: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """For each token the number of its request, and its position."""
     counts = (ends - begins).long()
     request = torch.repeat_interleave(counts)
@@ -48,7 +48,7 @@ def of_accepted(accept_index: torch.Tensor, slots: torch.Tensor, out: torch.Tens
 
 
 def last_accepted(tokens: torch.Tensor, counts: torch.Tensor, out: torch.Tensor, width: int) -> None:
-    """The last of the accepted tokens of each request. ``tokens`` has ``width`` places for each."""
+    """The last of the accepted tokens of each request. ``tokens`` has ``width`` entries for each."""
     out.copy_(tokens.view(-1, width).gather(1, counts.long().unsqueeze(1) - 1).squeeze(1))
 
 

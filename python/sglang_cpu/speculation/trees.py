@@ -1,6 +1,6 @@
-"""Draft trees: who follows whom, and which path the model itself would have taken.
+"""Draft trees: their construction, and the path that the target model accepts.
 
-A tree has ``n`` nodes, with the last token that is known for certain at its root. Nodes come after their parents. Each
+A tree has ``n`` nodes, with the last verified token at its root. Nodes come after their parents. Each
 node has a link to its first child and to its next sibling, or -1. Signatures are those of SGLang's compiled kernels.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import torch
 
-#: upstream's ``TreeMaskMode.QLEN_ONLY``: the mask says which nodes a node sees, and nothing of the context before
+#: SGLang's ``TreeMaskMode.QLEN_ONLY``: the mask covers only the nodes, and not the context before them
 NODES_ONLY = 1
 
 
@@ -28,15 +28,15 @@ def build_tree(
 ) -> None:
     """Put drafts into a tree, and describe it in the tensors from ``mask`` on.
 
-    ``selected`` (requests, n - 1) has the numbers of the drafts among all that were tried, in ascending order. The
-    draft model tried ``topk`` tokens behind each node that it went on from, and ``parent_list`` has the numbers of
-    those nodes.
+    ``selected`` (requests, n - 1) has the indices of the chosen drafts among all candidates, in ascending order. The
+    draft model proposed ``topk`` tokens after each node that it expanded, and ``parent_list`` has the indices of those
+    nodes.
     """
     if mask_mode != NODES_ONLY:
         raise NotImplementedError(f"tree mask mode {mask_mode} on a CPU")
     requests = len(seq_lens)
     behind = selected // topk
-    # With a single step, all drafts are behind the root, and there is no list.
+    # With a single step, all drafts are children of the root, and there is no list.
     wanted = torch.nn.functional.pad(parent_list, (0, 1)).gather(1, behind)
     place = (selected.unsqueeze(1) == wanted.unsqueeze(2)).int().argmax(2)
     parents = torch.full((requests, n), -1)
@@ -100,26 +100,26 @@ def accept_matching_path(
     retrive_next_sibling: torch.Tensor,
     target_predict: torch.Tensor,
 ) -> None:
-    """Follow each tree from its root as long as a draft is what the model said behind the node before.
+    """Follow each tree from its root as long as a draft matches the target model's prediction after its parent.
 
-    ``target_predict`` (requests, n) has what the model says behind each node. The first three tensors are written: what
-    it said behind accepted nodes, the numbers of these nodes, and how many drafts are among them.
+    ``target_predict`` (requests, n) has the prediction after each node. The first three tensors are outputs: the
+    predictions after the accepted nodes, the indices of those nodes, and the number of accepted drafts.
     """
-    drafts, said = candidates.tolist(), target_predict.tolist()
+    drafts, predicted = candidates.tolist(), target_predict.tolist()
     firsts, siblings, numbers = retrive_next_token.tolist(), retrive_next_sibling.tolist(), retrive_index.tolist()
     longest = accept_index.shape[1]
     for request, number in enumerate(numbers):
         node, path = 0, [0]
         while len(path) < longest:
             child = firsts[request][node]
-            while child != -1 and drafts[request][child] != said[request][node]:
+            while child != -1 and drafts[request][child] != predicted[request][node]:
                 child = siblings[request][child]
             if child == -1:
                 break
             path.append(child)
             node = child
         for place, node in enumerate(path):
-            predicts[number[node]] = said[request][node]
+            predicts[number[node]] = predicted[request][node]
             accept_index[request, place] = number[node]
         accept_token_num[request] = len(path) - 1
 

@@ -1,9 +1,14 @@
-"""Everything that depends on SGLang's internals and its versions: what we rely on, and what we change.
+"""Compatibility with SGLang's releases: the declared dependencies on its internals, release adapters, and fixes.
 
-Start reading in `contract`, which checks at the start of each process that SGLang has what `seams_0_5_21.txt` and
-`seams_0_5_23.txt` declare. There are three ways to change SGLang: `patches` changes its source, `plugin` puts functions
-of ours around its own, and `differences` has code for one version or another. README.md says how to support a
-new version.
+Other packages import SGLang too: `server` and `worker` subclass it, and most features call it. This package holds:
 
-The package ``sglang_cpu`` has the changes that SGLang needs on a CPU.
+* the contract: `contract` checks at process startup that SGLang has every name that the seam tables declare, for all
+  packages, and `state` lists what happens to each request field, message type and route at a failover;
+* everything that differs between release lines (`adapter`, with `v1_0` and `v0_5`);
+* changes to SGLang: source `patches`, and the `hooks` that `plugin` registers, such as the guards that fail one bad
+  request instead of crashing the scheduler (`sampling_guard`, `slow_requests`, `logit_processors`);
+* the handling of SGLang's arguments and commands (`saved_args`, `server_args_flags`, `command`).
+
+Start with `contract`. README.md says how to support a new release. The package ``sglang_cpu`` has the changes that
+SGLang needs on a CPU.
 """

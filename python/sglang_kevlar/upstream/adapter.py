@@ -1,9 +1,9 @@
 """The adapter of the installed SGLang release line: ``from sglang_kevlar.upstream.adapter import outputs_api``.
 
-Each line has a package with the same modules, and each module has the same names in every line. `v1_0` is the plain
-one and documents them. An older line translates, and holds the guards for faults that later lines have fixed, so
-dropping a line deletes a folder. A module is imported on first use, because most import parts of SGLang that only one
-kind of process needs.
+Each line has a package with the same modules, and each module has the same names in every line. `v1_0` calls SGLang
+directly and documents the interface. An older line translates, and holds workarounds for bugs that later lines have
+fixed, so dropping a line deletes a folder. A module is imported on first use, because most import parts of SGLang that
+only one kind of process needs.
 """
 
 from __future__ import annotations

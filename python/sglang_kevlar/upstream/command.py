@@ -1,9 +1,9 @@
-"""Lets SGLang's own commands start our server: by ``--model-type kevlar``, and in our container images.
+"""Lets SGLang's own commands start SGLang-Kevlar: with ``--model-type kevlar``, and in our container images.
 
-``python3 -m sglang.launch_server ...`` and ``sglang serve ...`` start SGLang's server there, as everywhere else. With
-the environment variable ``SGLANG_KEVLAR_REPLACE=1``, they start ours instead. That is for users who can set a
-container's variables but not its command. A ``.pth`` file in the image calls `replace` whenever a Python starts. That
-is early enough: importing SGLang takes seconds, and would be for nothing.
+In the images, ``python3 -m sglang.launch_server ...`` and ``sglang serve ...`` start SGLang's server by default. With
+``SGLANG_KEVLAR_REPLACE=1`` they start SGLang-Kevlar instead, for users who can set a container's environment but not
+its command. A ``.pth`` file in the image calls `replace` at every interpreter startup, before seconds are wasted on
+importing SGLang.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from pathlib import PurePath
 from typing import Any
 
 REPLACE = "SGLANG_KEVLAR_REPLACE"
-#: The same as `config.plan.EXIT_CONFIG`. It is not imported, because every Python of the image loads this module.
+#: Duplicates `config.plan.EXIT_CONFIG` to avoid an import: every Python process in the image loads this module.
 _EXIT_CONFIG = 78
 
 
 def flags(argv: Sequence[str], original: Sequence[str]) -> list[str] | None:
-    """The flags for the server, if this Python was started to run SGLang's server, or else None.
+    """Return the server's flags if this interpreter was started to run SGLang's server, and otherwise None.
 
     ``argv`` and ``original`` are ``sys.argv`` and ``sys.orig_argv`` while the interpreter starts.
     """
     if argv[:1] == ["-m"]:
-        # The interpreter's own options stand before the module's name, so it is found from the end.
+        # Interpreter options precede the module name, so index from the end.
         module = original[-len(argv)].removeprefix("-m")
         return list(argv[1:]) if module == "sglang.launch_server" else None
     if len(argv) < 2 or PurePath(argv[0]).name != "sglang" or argv[1] != "serve":
@@ -51,7 +51,7 @@ def _serve(arguments: Sequence[str]) -> None:
 
 
 def replace() -> None:
-    """Run our server in place of this process, if it was to be SGLang's server and the environment variable is set."""
+    """Exec SGLang-Kevlar if this process was started as SGLang's server and the environment variable is set."""
     wanted = os.environ.get(REPLACE, "")
     if wanted in ("", "0"):
         return
@@ -60,13 +60,11 @@ def replace() -> None:
         return
     try:
         if wanted != "1":
-            raise ValueError(
-                f"{REPLACE} is 1 (upstream's commands start SGLang-Kevlar), 0 or not set, and not {wanted!r}"
-            )
+            raise ValueError(f"{REPLACE} must be 1 (SGLang's commands start SGLang-Kevlar), 0 or unset, got {wanted!r}")
         if sys.argv[0] == "-m":
             os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.launch_server", *given])
         _serve(sys.argv[2:])
     except (OSError, ValueError) as error:
-        # Python only prints an error that a .pth file raises, and goes on. So SGLang's server would start after all.
+        # Python only prints an exception from a .pth file and continues, so SGLang's server would start after all.
         print(f"sglang-kevlar: error: {error}", file=sys.stderr, flush=True)
         os._exit(_EXIT_CONFIG)

@@ -1,8 +1,8 @@
 """Checks that SGLang still has everything that we rely on.
 
-Each thing that we import, call, override or read is a *seam*. ``v1_0/seams_1_0_1.txt`` lists them all, and says how to
-write them; the tables of older releases are differences to it. If an essential seam has moved, a process does not start
-(`check`). If an optional one has, its feature is switched off (`holds`), so a new release serves on its first day.
+Each name that we import, call, override or read is a *seam*. ``v1_0/seams_1_0_1.txt`` lists them all and documents the
+syntax; the tables of older releases are diffs against it. If an essential seam has changed, the process does not start
+(`check`). If an optional seam has changed, its feature is disabled (`holds`), so a new release works on its first day.
 ``scripts/check_upstream.py`` checks the same tables against the source of a release that is not installed.
 """
 
@@ -39,26 +39,26 @@ OPTIONAL = {
     "exact-speculation": "With speculative decoding, a seeded request may get other tokens after a failover",
     "sampling-guard": "A request without any possible token crashes its worker group",
     "logit-processor-guard": "An exception in a custom logit processor crashes its worker group",
-    "slow-grammar-guard": "A request with a very slow grammar is not ended",
+    "slow-grammar-guard": "A request with a very slow grammar is not aborted",
     "profiler-guard": "A profile that fails crashes its worker group",
     "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
     "stream-fast-path": "Text-only streams go through SGLang's endpoints, which takes more CPU time per token",
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",
     "schema-cache": "The schemas of tools are validated again for every request",
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
-    "settings-reload": "After a rollout, the router needs a restart to take the workers' new settings",
+    "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """What SGLang has under one name."""
+    """The signature, attributes or value that SGLang has under one name."""
 
-    #: the names of a function's parameters, or None if it is no function or they are not known
+    #: the names of a function's parameters; None if it is not a function or they are unknown
     parameters: tuple[str, ...] | None = None
     #: whether the function accepts any further keyword argument
     open_ended: bool = False
-    #: the attributes of a class's objects, or None if it is no class
+    #: the attributes of a class's instances; None if it is not a class
     fields: frozenset[str] | None = None
     value: str | int | None = None
 
@@ -79,24 +79,25 @@ def declarations(supported: str) -> tuple[Seam, ...]:
 
 
 def without(seams: Iterable[Seam], absent: set[str]) -> tuple[Seam, ...]:
-    """``seams`` without these targets and attributes. Raises ValueError if one of ``absent`` is not among them."""
-    met: set[str] = set()
-    kept = []
+    """Remove the ``absent`` targets and attributes from ``seams``. Raises ValueError if any of them is not there."""
+    matched: set[str] = set()
+    remaining = []
     for seam in seams:
         gone = {name for name in seam.fields if f"{seam.target}.{name}" in absent}
-        met |= {f"{seam.target}.{name}" for name in gone}
+        matched |= {f"{seam.target}.{name}" for name in gone}
         if seam.target in absent:
-            met.add(seam.target)
+            matched.add(seam.target)
         elif not gone or len(gone) < len(seam.fields):
-            kept.append(msgspec.structs.replace(seam, fields=tuple(name for name in seam.fields if name not in gone)))
-    if unknown := sorted(absent - met):
+            remaining.append(
+                msgspec.structs.replace(seam, fields=tuple(name for name in seam.fields if name not in gone))
+            )
+    if unknown := sorted(absent - matched):
         raise ValueError(f"absent seams that are not declared: {', '.join(unknown)}")
-    return tuple(kept)
+    return tuple(remaining)
 
 
 def check(role: Role) -> None:
-    """Check the essential seams of this kind of process. Raises `UpstreamMismatchError`, which names all that have
-    moved.
+    """Check the essential seams of this process role. Raises `UpstreamMismatchError`, which lists all changed seams.
 
     This imports SGLang's modules.
     """
@@ -113,12 +114,12 @@ def moved(feature: str) -> tuple[str, ...]:
 
 
 def holds(feature: str) -> bool:
-    """Whether an optional feature can be used. Every process of a server comes to the same answer."""
+    """Whether an optional feature can be used. Every process of a server gets the same result."""
     return not moved(feature)
 
 
 def holds_or_warn(feature: str) -> bool:
-    """`holds`, for the one process that tells the operator about this feature."""
+    """Like `holds`, but logs a warning. Only one process should call this for each feature."""
     if problems := moved(feature):
         logger.warning("%s, because SGLang %s has changed: %s.", OPTIONAL[feature], release(), "; ".join(problems))
     return not problems
@@ -129,7 +130,7 @@ def _problems(seams: Iterable[Seam]) -> tuple[str, ...]:
 
 
 def judge(seam: Seam, source: Source) -> Iterator[str]:
-    """What has changed about a seam, as texts that name it."""
+    """Yield a message for each way in which a seam has changed."""
     try:
         shape = source.shape(seam.module, seam.name)
     except LookupError as error:
@@ -181,7 +182,7 @@ class InstalledSource:
 
 
 def assigned_attributes(code: CodeType) -> set[str]:
-    """The attributes that a function assigns, of whatever object. `dis` itself would take seconds for a scheduler."""
+    """Return the attributes that a function assigns, on any object. `dis` would take seconds for the scheduler."""
     names, high = set(), 0
     for operation, argument in zip(code.co_code[::2], code.co_code[1::2], strict=True):
         if operation == dis.opmap["STORE_ATTR"]:
@@ -216,18 +217,18 @@ def _function_shape(function: Any) -> Shape:
 
 # --- the tables
 
-#: The kind of process that uses a seam. The check is made only there, because it imports the seam's module. ``prepare``
-#: is the process that resolves the flags, ``cpu`` is a rank on a CPU, and ``client`` a program of the
-#: user's: one in SGLang's frontend language, or ``sglang serve``.
+#: The kind of process that uses a seam. Only that process checks it, because the check imports the seam's module.
+#: ``prepare`` is the process that resolves the flags, ``cpu`` is a rank on a CPU, and ``client`` is a user's program:
+#: one in SGLang's frontend language, or ``sglang serve``.
 Role = Literal["prepare", "frontend", "gateway", "rank", "detokenizer", "cpu", "client"]
 
-#: a line that begins a part of the table, or an entry with the indented lines that belong to it
+#: a section heading, or an entry with its indented continuation lines
 _ENTRY = re.compile(r"^\[(?P<part>.*)\]|^(?P<module>[\w.]+)(?::(?P<cls>\w+))?(?P<items>.*(?:\n[ ]+.*)*)", re.MULTILINE)
 _ITEM = re.compile(r"(?P<ours>def )?(?P<name>[\w.]+)(?:\((?P<parameters>[^)]*)\)| = (?P<value>\w+))?")
 
 
 class Seam(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing of SGLang that we import, call, subclass, replace or read."""
+    """A name in SGLang that we import, call, subclass, replace or read."""
 
     #: ``package.module:Qualified.name``
     target: str

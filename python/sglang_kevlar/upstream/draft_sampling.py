@@ -1,8 +1,8 @@
-"""Samples behind each node of a draft tree the token that a decode step at that position would sample.
+"""For each node of a draft tree, sample the next token exactly as a decode step at that position would.
 
-With a seed, SGLang draws one random number for each draft, so the output depends on where each verification step began,
-and a resumed request would get other tokens. Here the seed and the node's position alone decide. SGLang's greedy
-verification then accepts the path that the sampled tokens follow. Nothing here waits for the device.
+With a seed, SGLang generates one random number for each draft, so the output depends on where each verification step
+began, and a resumed request would get different tokens. Here only the seed and the node's position matter. SGLang's
+greedy verification then accepts the path that the sampled tokens follow. Nothing here synchronizes with the device.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ def sample_behind_nodes(
 
 
 def leave_only(tokens: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
-    """Overwrite ``logits``, so that each row allows nothing but its one of ``tokens``."""
+    """Overwrite ``logits`` so that each row allows only its entry of ``tokens``."""
     return logits.fill_(float("-inf")).scatter_(1, tokens.unsqueeze(1), 0.0)
 
 
 def on_accepted_paths(flags: torch.Tensor | None, accepted: torch.Tensor, counts: torch.Tensor) -> torch.Tensor | None:
-    """Pick the flags of the nodes on each request's accepted path, and 0 behind it: (requests, the longest path)."""
+    """Gather the flags along each request's accepted path, padded with 0: (requests, the longest path)."""
     if flags is None:
         return None
     return flags.view(-1)[accepted.clamp(min=0).long()] * first_columns(counts, accepted.shape[1])

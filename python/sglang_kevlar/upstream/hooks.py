@@ -16,7 +16,7 @@ SAMPLING_INFO = "sglang.srt.sampling.sampling_batch_info.SamplingBatchInfo"
 
 
 class Hook(NamedTuple):
-    """A function of ours that runs after, or in place of, the function of SGLang that ``target`` names."""
+    """A function that runs after, or around, the SGLang function that ``target`` names."""
 
     target: str
     function: Callable[..., Any]

@@ -1,25 +1,25 @@
-"""Hides lines of SGLang's log that mean nothing to anybody. Every process would write them."""
+"""Suppresses harmless SGLang warnings and log lines, which every process would otherwise repeat."""
 
 from __future__ import annotations
 
 import logging
 import warnings
 
-#: Python's warnings begin with one of these texts.
+#: prefixes of the suppressed Python warnings
 _WARNINGS = (
     "ORJSONResponse is deprecated",  # SGLang's endpoints use it
     "When constructing TokenizerInfo from a huggingface tokenizer",  # xgrammar finds the stop tokens by itself
-    "Warning only once for all operators",  # we put operators in place of torch's on purpose (`sglang_cpu`)
+    "Warning only once for all operators",  # `sglang_cpu` overrides torch operators on purpose
 )
-#: for each logger, how such lines begin
+#: prefixes of the suppressed log lines, by logger
 _LINES = {
-    # The launcher has raised this limit as far as it may.
+    # The launcher has already raised this limit as far as it can.
     "sglang.srt.utils.process": ("Fail to set RLIMIT_NOFILE",),
-    # The launcher has said that it shuts down, and this would be said of each request that comes later.
+    # The launcher has already logged the shutdown, and the second line would repeat for each later request.
     "sglang.srt.managers.tokenizer_manager": ("SIGTERM received. signum=None",),
     "sglang.srt.entrypoints.http_server": ("[http_server] Error: this server is shutting down",),
 }
-#: The same where no GPU can be used: they say that something for GPUs is missing.
+#: Suppressed only in builds without GPU support, where they report missing GPU features.
 _WARNINGS_ON_CPU = ("Only CUDA", "Triton is not supported on current platform")
 _LINES_ON_CPU = {
     "sglang.srt.models.registry": ("Ignore import error when loading sglang.srt.models.inkling",),
@@ -36,24 +36,24 @@ _OLD_NAMES = {"sglang.srt.utils.process": "sglang.srt.utils.common"}
 _LOGGERS_ON_CPU = ("sglang.kernels.jit.utils.arch",)
 
 
-class _Without(logging.Filter):
-    def __init__(self, beginnings: tuple[str, ...]) -> None:
+class _PrefixFilter(logging.Filter):
+    def __init__(self, prefixes: tuple[str, ...]) -> None:
         super().__init__()
-        self._beginnings = beginnings
+        self._prefixes = prefixes
 
     def filter(self, record: logging.LogRecord) -> bool:
-        return not str(record.msg).startswith(self._beginnings)
+        return not str(record.msg).startswith(self._prefixes)
 
 
 def silence() -> None:
-    """To be called before SGLang is imported, once in a process."""
+    """Install the filters. Call this once in each process, before SGLang is imported."""
     import torch
 
     on_cpu = not (torch.version.cuda or torch.version.hip)
     for message in _WARNINGS + (_WARNINGS_ON_CPU if on_cpu else ()):
         warnings.filterwarnings("ignore", message)
-    for name, beginnings in (_LINES | (_LINES_ON_CPU if on_cpu else {})).items():
-        for each in {name, _OLD_NAMES.get(name, name)}:
-            logging.getLogger(each).addFilter(_Without(beginnings))
+    for name, prefixes in (_LINES | (_LINES_ON_CPU if on_cpu else {})).items():
+        for logger_name in {name, _OLD_NAMES.get(name, name)}:
+            logging.getLogger(logger_name).addFilter(_PrefixFilter(prefixes))
     for name in _LOGGERS_ON_CPU if on_cpu else ():
         logging.getLogger(name).setLevel(logging.ERROR)

@@ -1,7 +1,7 @@
-"""Lets a custom logit processor that raises an error end its own request only.
+"""Confines an exception in a custom logit processor to the request that caused it.
 
-Upstream calls a processor once for all requests that have the same one. An error there would end the scheduler. Two
-requests can also cause it together: upstream's own `DisallowedTokensLogitsProcessor` takes only one list of tokens.
+SGLang calls a processor once for all requests that share it, and an exception there would crash the scheduler. Two
+requests can also cause one together: SGLang's `DisallowedTokensLogitsProcessor` accepts only one list of tokens.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: the last errors, by the hashes of their serialized processors
+#: recent error messages, by the hash of the serialized processor
 _errors: dict[int, str] = {}
-_KEPT = 100
+_MAX_ERRORS = 100
 
 
 def refuse_unreadable(req: Req) -> None:
-    """End the request if its processor cannot be read. To be called before the request is queued."""
+    """Abort the request if its processor cannot be deserialized. Call this before the request is queued."""
     if req.custom_logit_processor is None:
         return
     from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor
@@ -32,16 +32,16 @@ def refuse_unreadable(req: Req) -> None:
         CustomLogitProcessor.from_str(req.custom_logit_processor)
     except Exception as error:
         req.custom_logit_processor = None
-        req.set_finish_with_abort(f"The custom_logit_processor cannot be read: {_told(error)}")
+        req.set_finish_with_abort(f"The custom_logit_processor cannot be read: {_describe(error)}")
 
 
 def error_of(req: Req) -> str | None:
-    """Why the processor of a request has failed, if it has. That is told once."""
+    """Pop the error of the request's processor, if it has failed. Each error is returned only once."""
     return _errors.pop(hash(req.custom_logit_processor), None)
 
 
 class GuardedProcessor:
-    """Where upstream's processor raises an error, no token is possible (`upstream.sampling_guard`)."""
+    """Wraps a processor. If it raises for a request, all its tokens are masked, and `sampling_guard` aborts it."""
 
     def __init__(self, key: int, processor: Callable[..., torch.Tensor]) -> None:
         """``key``: the hash of the serialized processor."""
@@ -55,7 +55,9 @@ class GuardedProcessor:
             try:
                 return self._process(logits.clone(), params)
             except Exception as error:
-                logger.info("A custom logit processor runs for each request alone: %s", _told(error))
+                logger.info(
+                    "A custom logit processor failed on a batch; retrying each request separately: %s", _describe(error)
+                )
         rows = [self._process_alone(logits[row : row + 1], params[row : row + 1]) for row in range(len(params))]
         return torch.cat(rows)
 
@@ -63,17 +65,17 @@ class GuardedProcessor:
         try:
             return self._process(logits, params)
         except Exception as error:
-            if len(_errors) >= _KEPT:
+            if len(_errors) >= _MAX_ERRORS:
                 _errors.clear()
-            _errors[self._key] = _told(error)
+            _errors[self._key] = _describe(error)
             return torch.full_like(logits, float("-inf"))
 
     def _process(self, logits: torch.Tensor, params: list[Any]) -> torch.Tensor:
         processed = self._processor(logits, params)
         if processed.shape != logits.shape:
-            raise ValueError(f"it returned the shape {tuple(processed.shape)} for {tuple(logits.shape)}")
+            raise ValueError(f"the processor returned shape {tuple(processed.shape)} for {tuple(logits.shape)}")
         return processed
 
 
-def _told(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"[:300]

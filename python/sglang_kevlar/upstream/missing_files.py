@@ -1,7 +1,7 @@
-"""Believes a mirror of the Hugging Face hub that says of a file only that it is not there (status 404).
+"""Treats a bare 404 from a mirror of the Hugging Face Hub as "file not found".
 
-The hub itself names the reason in a header, and its client takes an answer without that for a failure. SGLang asks for
-files that most models do not have. Each process would then try three times, with pauses and a traceback for each.
+The Hub itself gives the reason in a header, and its client treats a 404 without that header as a failure. SGLang probes
+for files that most models lack, so each process would try three times, with a delay and a traceback each time.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from typing import Any
 
 
 def believe_mirrors() -> None:
-    """To be called before SGLang reads a model's configuration."""
+    """Patch the Hub client. Call this before SGLang reads a model's configuration."""
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HfHubHTTPError
 
-    ask = HfApi.file_exists
+    original = HfApi.file_exists
 
     def file_exists(self: HfApi, *args: Any, **kwargs: Any) -> bool:
         try:
-            return bool(ask(self, *args, **kwargs))
+            return bool(original(self, *args, **kwargs))
         except HfHubHTTPError as error:
             if error.response is None or error.response.status_code != 404:
                 raise

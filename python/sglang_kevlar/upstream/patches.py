@@ -7,10 +7,10 @@ without context (``diff -U0``) under a header::
     Upstream: 0.5.21
     SHA256: sglang/srt/some_file.py 0123...
 
-A running process applies them in memory, when it imports a file (``install``). When an image is built, ``python -m
-sglang_kevlar.upstream.patches apply DIR`` changes the files under ``DIR``, which contains ``sglang/``. Both refuse a
-file that is neither upstream's original nor the patched one. With a release of SGLang that is later than the tested
-ones, a patch of such a file is left out (`left_out`).
+A running process applies them in memory when it imports a file (``install``). An image build runs ``python -m
+sglang_kevlar.upstream.patches apply DIR``, which changes the files under ``DIR``, the parent of ``sglang/``. Both
+reject a file that is neither SGLang's original nor already patched. With an untested, newer SGLang release, the patch
+of such a file is skipped instead (`left_out`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _HUNK = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
 
 
 class Hunk(msgspec.Struct, frozen=True):
-    """A change of a patch: the lines ``old`` become the lines ``new``. Line numbers count from 1."""
+    """One hunk of a patch: the lines ``old`` become the lines ``new``. Line numbers start at 1."""
 
     old_start: int
     old: list[bytes]
@@ -49,7 +49,7 @@ class FilePatch(msgspec.Struct, frozen=True):
     path: str
     sha256: str
     hunks: list[Hunk]
-    #: what the patch mends
+    #: what the patch fixes
     why: str = ""
 
     @property
@@ -59,7 +59,7 @@ class FilePatch(msgspec.Struct, frozen=True):
     def apply(self, content: bytes) -> bytes:
         """The patched content.
 
-        Raises ``UpstreamMismatchError`` unless ``content`` is upstream's original or patched already.
+        Raises ``UpstreamMismatchError`` unless ``content`` is SGLang's original or already patched.
         """
         if hashlib.sha256(content).hexdigest() == self.sha256:
             return self._replace(content, [(h.old_start, h.old, h.new) for h in self.hunks])
@@ -76,7 +76,7 @@ class FilePatch(msgspec.Struct, frozen=True):
     def _replace(self, content: bytes, hunks: Sequence[tuple[int, list[bytes], list[bytes]]]) -> bytes:
         lines = content.splitlines(keepends=True)
         for start, old, new in reversed(hunks):
-            # In a diff, lines are inserted behind the given line, but replaced from that line on.
+            # A diff inserts after the given line, but replaces starting at that line.
             first = start - 1 if old else start
             if lines[first : first + len(old)] != old:
                 raise UpstreamMismatchError(f"patch {self.patch}: line {start} of {self.path} is not what it replaces")
@@ -127,8 +127,8 @@ def load(directory: Path, version: str, expected: Sequence[str]) -> list[FilePat
         raise UpstreamMismatchError(f"patches in {directory / version} are {found}, expected {sorted(expected)}")
     files = [file for name in found for file in parse(name, (directory / version / name).read_bytes(), version)]
     paths = [file.path for file in files]
-    if twice := {path for path in paths if paths.count(path) > 1}:
-        raise ValueError(f"two patches for one file: {', '.join(sorted(twice))}")
+    if duplicates := {path for path in paths if paths.count(path) > 1}:
+        raise ValueError(f"two patches for one file: {', '.join(sorted(duplicates))}")
     return files
 
 
@@ -144,7 +144,7 @@ class _Loader(importlib.machinery.SourceFileLoader):
         self.patch = patch
 
     def get_code(self, fullname: str) -> CodeType:
-        # `super().get_code` would load the byte code on disk, which was made of the original file.
+        # `super().get_code` would load the cached bytecode, which was compiled from the original file.
         return self.source_to_code(self.patch.apply(self.get_data(self.path)), self.path)
 
 
@@ -172,7 +172,7 @@ class PatchFinder(importlib.abc.MetaPathFinder):
 
 
 def install() -> None:
-    """Let all patches apply in this process. To be called before SGLang is imported. A second call does nothing.
+    """Enable all patches in this process. Call this before SGLang is imported; a second call does nothing.
 
     Raises ``UpstreamMismatchError`` if a module that has a patch was imported before. If a file is not the one that its
     patch was made for, the later import of that file raises ``UpstreamMismatchError``.
@@ -189,12 +189,12 @@ def verify() -> None:
 
 
 def left_out() -> list[FilePatch]:
-    """The patches whose files a later release of SGLang has changed."""
-    return [patch for patch in _known() if not _counts(patch)]
+    """Return the patches that are skipped because a newer SGLang release has changed their files."""
+    return [patch for patch in _known() if not _is_required(patch)]
 
 
 def _declared() -> list[FilePatch]:
-    return [patch for patch in _known() if _counts(patch)]
+    return [patch for patch in _known() if _is_required(patch)]
 
 
 def _known() -> list[FilePatch]:
@@ -202,8 +202,8 @@ def _known() -> list[FilePatch]:
     return load(default_directory(), version, PATCHES[version])
 
 
-def _counts(patch: FilePatch) -> bool:
-    """Whether the patch has to be in effect. With a tested version of SGLang each one has."""
+def _is_required(patch: FilePatch) -> bool:
+    """Whether the patch must be in effect. With a tested SGLang release, every patch must."""
     if not is_untested():
         return True
     package = importlib.util.find_spec(patch.module.partition(".")[0])
@@ -226,7 +226,7 @@ def in_effect(patch: FilePatch) -> bool:
 
 def install_patches(patches: Sequence[FilePatch]) -> None:
     late = [patch.path for patch in patches if patch.module in sys.modules]
-    # One that comes too late keeps no other away: SGLang logs the error of a plug-in and goes on.
+    # Install the other patches even if one is too late: SGLang only logs a plugin's error, and continues.
     if in_time := [patch for patch in patches if patch.module not in sys.modules]:
         sys.meta_path.insert(0, PatchFinder(in_time))
     if late:

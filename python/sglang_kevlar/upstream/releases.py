@@ -1,4 +1,4 @@
-"""The supported SGLang releases, and which of them stands for the installed one. Nothing here imports SGLang."""
+"""The supported SGLang releases, and which of them applies to the installed one. Nothing here imports SGLang."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
-#: The releases that are tested, oldest first. The tables of each are differences to those of the next newer one.
+#: The tested releases, oldest first. The tables of each are diffs against those of the next newer release.
 SUPPORTED = ("0.5.21", "0.5.23", "1.0.1")
 
 #: the files in ``patches`` that each release needs; an installation that lacks one is broken
@@ -63,7 +63,7 @@ def line_of(supported: str) -> str:
 
 
 def base_of(supported: str) -> str | None:
-    """The release to whose tables those of ``supported`` are differences; None for the newest."""
+    """The release that the tables of ``supported`` are diffs against; None for the newest."""
     return next(iter(SUPPORTED[SUPPORTED.index(supported) + 1 :]), None)
 
 
@@ -74,5 +74,5 @@ def table_text(kind: str, supported: str) -> str:
 
 
 def _numbers(name: str) -> list[int]:
-    """Without a suffix, as in 1.0.2.dev1."""
+    """Parse the numeric components of a version, ignoring a suffix as in 1.0.2.dev1."""
     return [int(number) for number in re.findall(r"\d+", name)[:3]]

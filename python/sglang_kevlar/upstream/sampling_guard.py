@@ -1,14 +1,14 @@
-"""Ends a request that has no possible token, and lets the other requests of its batch go on.
+"""Aborts a request that has no valid next token, without affecting the rest of its batch.
 
-Grammars, biases, penalties, logit processors and overflows can leave a request without a single token that could come
-next. Upstream samples all requests of a batch in one call. For such a row that call raises an error, or on a GPU makes
-the device unusable, and the scheduler ends with all its requests.
+Grammars, biases, penalties, logit processors and overflows can mask every token of a request. SGLang samples all
+requests of a batch in one call. For such a row that call raises an exception, or on a GPU leaves the device unusable,
+and the scheduler crashes with all its requests.
 
-Here such a row gets a token that does not matter, and the sampled one is replaced by a marker in the result. This
-travels with the tokens, so all ranks and stages find it in the same place, where each of them ends the request.
+Here such a row samples an arbitrary token, which is replaced by a marker in the result. The marker travels with the
+tokens, so all ranks and pipeline stages see it at the same position, and abort the request there.
 
-Nothing here waits for a GPU. Each step has a few more operations there, the largest of which read the logits once and
-write them once. The hooks that differ between release lines are in each line's ``hooks_api``.
+Nothing here synchronizes with a GPU. Each step launches a few more operations, the largest of which read the logits
+once and write them once. The hooks that differ between release lines are in each line's ``hooks_api``.
 """
 
 from __future__ import annotations
@@ -29,50 +29,50 @@ if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.sampling.sampling_params import SamplingParams
 
-#: stands for the token that a request could not get
+#: the marker that replaces the token of a request whose tokens were all masked
 IMPOSSIBLE = -1
-#: The same if a logit was NaN or infinite. Masks and biases keep that in every token that they allow, so the cause lies
-#: in the model's raw logits: in the request's embeddings or adapter, or in corrupt KV.
+#: The marker for a NaN or infinite logit. Masks and biases preserve such a value in every token that they allow, so the
+#: cause lies in the model's raw logits: in the request's embeddings or adapter, or in corrupt KV.
 NON_FINITE = -2
-#: These logits decide against or for a token, whatever the model says. They are finite, so that a token that is
-#: forbidden by one of them is still possible if everything else has minus infinity.
+#: Logits that suppress or force a token, whatever the model predicts. They are finite, so that a suppressed token can
+#: still be sampled if all others are at minus infinity.
 UNLIKELY, CERTAIN = -1e29, 1e29
-#: A row without a smaller logit than this, in absolute terms, is impossible. SGLANG_SANITIZE_NAN_LOGITS=1 puts 1e30
-#: where there was no finite number.
-_LIMIT = 5e29
-#: With this temperature all tokens that are not forbidden are equally likely, as with any higher one.
-_HOTTEST = 1e20
-#: With this repetition penalty, a likely token that was there before is certain, as with any smaller one.
-_LEAST_PENALTY = 1e-20
-#: what a model may not be able to compute with
-_OWN = ("input_embeds", "lora_id")
+#: A row is invalid unless its largest logit is below this in absolute value. SGLANG_SANITIZE_NAN_LOGITS=1 replaces
+#: non-finite logits with 1e30.
+_MAX_ABS_LOGIT = 5e29
+#: At this temperature all unmasked tokens are equally likely, as at any higher one.
+_MAX_TEMPERATURE = 1e20
+#: With this repetition penalty, a likely token that has already appeared is certain, as with any smaller one.
+_MIN_REPETITION_PENALTY = 1e-20
+#: request inputs that can make the model compute NaN
+_CLIENT_SUPPLIED_INPUTS = ("input_embeds", "lora_id")
 
 
 # --- in the logits
 
 
 def tame(params: SamplingParams) -> None:
-    """Replace values with which ordinary logits would overflow."""
-    params.temperature = min(params.temperature, _HOTTEST)
-    params.repetition_penalty = max(params.repetition_penalty, _LEAST_PENALTY)
+    """Clamp sampling parameters that would make ordinary logits overflow."""
+    params.temperature = min(params.temperature, _MAX_TEMPERATURE)
+    params.repetition_penalty = max(params.repetition_penalty, _MIN_REPETITION_PENALTY)
     if params.logit_bias:
         params.logit_bias = {token: min(bias, CERTAIN) for token, bias in params.logit_bias.items()}
 
 
 def check_parameters(req: Req) -> None:
-    """To be called before the request is queued."""
+    """Clamp and validate the request's sampling parameters. Call this before the request is queued."""
     tame(req.sampling_params)
     if contract.holds("logit-processor-guard"):
         refuse_unreadable(req)
 
 
 def guard(logits: torch.Tensor) -> torch.Tensor | None:
-    """Make a token possible in each row. Returns a marker for each row that had none, and 0 for the others.
+    """Make every row safe to sample. Returns a marker for each row that had no valid token, and 0 for the others.
 
-    The result has the shape (rows, 1). It is None if all rows are good, but never on a GPU, where nobody waits to know.
+    The result has the shape (rows, 1). On a CPU it is None if all rows are valid; on a GPU that test would need a sync.
     """
     peak = logits.amax(dim=-1, keepdim=True)
-    possible = peak.abs() < _LIMIT  # also false for what is not a number
+    possible = peak.abs() < _MAX_ABS_LOGIT  # also false for NaN
     if logits.device.type == "cpu" and possible.all():
         return None
     logits.masked_fill_(~possible, 0.0)
@@ -83,7 +83,7 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
 
 
 def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any], None]], None]) -> None:
-    """Let the results of ``model_worker`` have a marker where no token was possible.
+    """Wrap ``model_worker`` so that its results carry a marker for each row without a valid token.
 
     ``when_sampled`` is the function of `scheduler_api`.
     """
@@ -101,8 +101,8 @@ def _mark(result: Any) -> None:
     markers: torch.Tensor | None = getattr(result.logits_output, "kevlar_impossible", None)
     if markers is None or result.next_token_ids is None:
         return
-    result.logits_output.kevlar_impossible = None  # upstream may use the object for another step
-    # A new tensor, because the next pass may have been given this one.
+    result.logits_output.kevlar_impossible = None  # SGLang may reuse the object for another step
+    # Clone, because the next forward pass may already hold this tensor.
     tokens = result.next_token_ids.clone().view(len(markers), -1)
     sampled = tokens[:, : markers.shape[1]]
     sampled.copy_(torch.where(markers < 0, markers, sampled))
@@ -110,9 +110,9 @@ def _mark(result: Any) -> None:
 
 
 def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indices: Any, result: Any) -> None:
-    """The hook that runs in place of ``Scheduler._relay_forward_payload``, which gives the tokens to the next pass.
+    """The hook around ``Scheduler._relay_forward_payload``, which hands the tokens to the next forward pass.
 
-    That can look up tokens of the vocabulary only.
+    That pass can embed only tokens of the vocabulary, so the markers are hidden from it.
     """
     marked = result.next_token_ids
     if isinstance(marked, torch.Tensor):
@@ -125,41 +125,45 @@ def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indi
 
 
 def end_impossible(original: Callable[..., bool], req: Req, new_tokens: Sequence[int]) -> bool:
-    """The hook that runs in place of ``Req._check_vocab_boundary_finish``. Returns whether the request has ended."""
+    """The hook around ``Req._check_vocab_boundary_finish``. Returns whether the request has finished."""
     if IMPOSSIBLE not in new_tokens and NON_FINITE not in new_tokens:
         return original(req, new_tokens)
     at, marker = next((at, token) for at, token in enumerate(new_tokens) if token < 0)
     end = len(req.output_ids) - len(new_tokens) + at
-    for place in range(end, len(req.output_ids)):
-        req.output_ids[place] = 0
+    for position in range(end, len(req.output_ids)):
+        req.output_ids[position] = 0
     req.finished_len = end
     req.finished_reason = FINISH_ABORT(*_reason(req, end, marker))
     return True
 
 
 def _reason(req: Req, length: int, marker: int) -> tuple[str, HTTPStatus, str]:
-    """After NaN the status says who is to blame if a retry without cached KV fails too (`core.retry`)."""
+    """Build the abort reason. After NaN, its status applies if a retry without cached KV fails too (`core.retry`)."""
     restrictions = [grammar_of(req)] if req.grammar is not None and marker == IMPOSSIBLE else []
     if req.sampling_params.logit_bias:
         restrictions.append("logit_bias")
     if req.custom_logit_processor:
         error = error_of(req)
         restrictions.append("custom_logit_processor" + (f" ({error})" if error else ""))
-    where = f"after {length} token{'s' * (length > 1)} of the answer" if length else "at the beginning of the answer"
+    where = f"after {length} output token{'s' * (length > 1)}" if length else "at the start of the output"
     if restrictions and marker == IMPOSSIBLE:
         exclude = "excludes" if len(restrictions) == 1 else "exclude"
         message = f"No token is possible {where}: the {' and '.join(restrictions)} of this request {exclude} all."
         return message, HTTPStatus.BAD_REQUEST, "BadRequestError"
-    message = f"The model has computed something that is not a number {where}"
-    if own := [*(name for name in _OWN if getattr(req, name) is not None), *restrictions]:
-        return f"{message}, from the {' and '.join(own)} of this request.", HTTPStatus.BAD_REQUEST, NON_FINITE_LOGITS
+    message = f"The model computed a logit that is infinite or not a number {where}"
+    if suspects := [*(name for name in _CLIENT_SUPPLIED_INPUTS if getattr(req, name) is not None), *restrictions]:
+        return (
+            f"{message}, from the {' and '.join(suspects)} of this request.",
+            HTTPStatus.BAD_REQUEST,
+            NON_FINITE_LOGITS,
+        )
     return f"{message}.", HTTPStatus.INTERNAL_SERVER_ERROR, NON_FINITE_LOGITS
 
 
 def split_at_marker(tokens: int | list[int]) -> tuple[list[int], int] | None:
     """The tokens before the first marker, and that marker; None if there is none.
 
-    A grammar would refuse a marker, and SGLang would then end the request with another reason.
+    A grammar would reject a marker, and SGLang would then abort the request with a different reason.
     """
     listed = [tokens] if isinstance(tokens, int) else tokens
     return next(((listed[:at], token) for at, token in enumerate(listed) if token < 0), None)

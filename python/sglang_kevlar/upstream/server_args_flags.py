@@ -25,31 +25,33 @@ class NoSuchFlagsError(ValueError):
 
 
 class _Parser(argparse.ArgumentParser):
-    """Raises an error where argparse would print 300 lines of usage and end the process."""
+    """Raises an exception where argparse would print 300 lines of usage and exit."""
 
     def error(self, message: str) -> NoReturn:
         raise NoSuchFlagsError(message)
 
 
 def flags_of(server_args: ServerArgs) -> list[str]:
-    """The flags from which SGLang makes equal arguments. Raises NoSuchFlagsError."""
+    """Return flags that SGLang parses into equal arguments. Raises NoSuchFlagsError."""
     from sglang.srt.plugins import load_plugins
 
-    load_plugins()  # some flags accept values that plug-ins define
+    load_plugins()  # some flags accept values that plugins define
     kind = type(server_args)
     parser = _Parser(add_help=False)
     kind.add_cli_args(parser)
     flags = [flag for action in parser._actions for flag in _flags(action, server_args)]
     flags = flags_api.translate(given := flags, {}).argv
-    made = kind.from_cli_args(parser.parse_args(flags))
-    translated = {action.dest for action in parser._actions for flag in {*given} ^ {*flags} if _is_of(flag, action)}
+    parsed = kind.from_cli_args(parser.parse_args(flags))
+    translated = {
+        action.dest for action in parser._actions for flag in {*given} ^ {*flags} if _belongs_to(flag, action)
+    }
     different = [
         field.name
         for field in msgspec.structs.fields(kind)
-        # Fields that begin with an underscore only say how the arguments were made.
+        # Fields that begin with an underscore only record how the arguments were built.
         if not field.name.startswith("_")
         and field.name not in translated
-        and _comparable(field.name, getattr(made, field.name))
+        and _comparable(field.name, getattr(parsed, field.name))
         != _comparable(field.name, getattr(server_args, field.name))
     ]
     if different:
@@ -59,7 +61,7 @@ def flags_of(server_args: ServerArgs) -> list[str]:
 
 
 def flags_for(kind: type[ServerArgs], values: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:
-    """The flags that give some fields of ``kind`` these values, and those values that this SGLang does not know."""
+    """Return the flags that set fields of ``kind`` to these values, and the values that this SGLang rejects."""
     parser = _Parser(add_help=False)
     kind.add_cli_args(parser)
     given = [action for action in parser._actions if action.dest in values]
@@ -90,7 +92,7 @@ def _are_among(value: Any, choices: Any) -> bool:
     return value is None or all(each in choices for each in several)
 
 
-def _is_of(flag: str, action: argparse.Action) -> bool:
+def _belongs_to(flag: str, action: argparse.Action) -> bool:
     return flag.partition("=")[0] in action.option_strings
 
 
@@ -98,7 +100,7 @@ def _flags(action: argparse.Action, server_args: ServerArgs | SimpleNamespace) -
     if not hasattr(server_args, action.dest):  # a flag without a field, such as --config
         return
     value = getattr(server_args, action.dest)
-    is_old_name = action.default is argparse.SUPPRESS  # of a field that has another flag now
+    is_old_name = action.default is argparse.SUPPRESS  # a deprecated alias of another flag
     if value is None or value == action.default or is_old_name:
         return
     option = next(option for option in action.option_strings if option.startswith("--"))
@@ -120,7 +122,7 @@ def _text(value: Any) -> str:
 
 
 def _comparable(field: str, value: Any) -> Any:
-    """The value in the form that flags lead to. A program may give adapters as a dictionary, but flags make a list."""
+    """Normalize a value to the form that parsing flags yields. Adapters may be a dict, but flags yield a list."""
     if field == "lora_paths" and isinstance(value, dict):
         return [{"lora_name": name, "lora_path": path} for name, path in value.items()]
     return list(value) if isinstance(value, tuple) else value

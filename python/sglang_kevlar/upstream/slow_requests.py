@@ -1,11 +1,11 @@
-"""Ends a request that keeps the scheduler from the others for too long, by its grammar or its ``stop_regex``.
+"""Aborts a request whose grammar or ``stop_regex`` blocks the scheduler for too long.
 
-After each token, the scheduler moves the grammar on and asks which tokens may come next. If a text can be read in many
-ways, as with ``(a*)*(a*)*b``, the time for that grows with the length of the text, from nothing to seconds. The
-scheduler also looks for stop expressions in the whole answer. For some of them the time doubles with each character:
-``(\\w+\\s*)+:`` takes minutes for a sentence without a colon.
+After each token, the scheduler advances the grammar and computes the mask of allowed tokens. With an ambiguous grammar
+such as ``(a*)*(a*)*b``, that time grows with the length of the text, up to seconds. The scheduler also searches the
+whole output for stop expressions, and some backtrack exponentially: ``(\\w+\\s*)+:`` takes minutes for a sentence
+without a colon.
 
-The time differs from rank to rank, but all ranks of a group have to end a request after the same token.
+The measured time differs between ranks, but all ranks of a group must abort a request after the same token.
 """
 
 from __future__ import annotations
@@ -23,62 +23,62 @@ import torch.distributed as dist
 from sglang.srt.constrained.reasoner_grammar_backend import ReasonerGrammarObject
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req
 
-#: how many comparisons are kept for ranks that come later
-_KEPT = 1000
-_comparisons: deque[str] = deque()
+#: Number of decisions that stay in the store for ranks that lag behind.
+_MAX_DECISIONS = 1000
+_decision_keys: deque[str] = deque()
 
 
 class Limit(NamedTuple):
-    """Seconds of CPU time that a request may take for one purpose."""
+    """The CPU time, in seconds, that a request may use for one purpose."""
 
-    #: after one token; more than a tenth of that is compared with other ranks, of which none is ten times as fast
-    at_once: float
-    #: after all tokens that took more than a third of `at_once`
-    in_all: float
+    #: For one token. Above a tenth of this, the ranks agree on a decision; no rank is assumed ten times as fast.
+    per_token_s: float
+    #: In total, over all tokens that took more than a third of `per_token_s`.
+    total_s: float
 
 
 def is_too_slow(req: Req, purpose: str, took: float, limit: Limit, cut_off: bool = False) -> bool:
-    """Whether to end the request, which ``took`` so long for its last token, on all ranks.
+    """Whether to abort the request, whose last token ``took`` this many seconds. All ranks get the same result.
 
-    ``cut_off``: it would have taken longer.
+    ``cut_off``: the work was interrupted, and would have taken longer.
     """
-    if took <= limit.at_once / 10:
+    if took <= limit.per_token_s / 10:
         return False
     too_slow = cut_off
-    if took > limit.at_once / 3:
+    if took > limit.per_token_s / 3:
         seconds: dict[str, float] = req.__dict__.setdefault("kevlar_slow_seconds", {})
         seconds[purpose] = seconds.get(purpose, 0.0) + took
-        too_slow |= seconds[purpose] > limit.in_all
+        too_slow |= seconds[purpose] > limit.total_s
     if dist.is_initialized() and dist.get_world_size() > 1:
-        too_slow = _first_to_say(f"kevlar/{purpose}/{req.rid}/{len(req.output_ids)}", too_slow)
+        too_slow = _agree_across_ranks(f"kevlar/{purpose}/{req.rid}/{len(req.output_ids)}", too_slow)
     return too_slow
 
 
 def reason(message: str) -> FINISH_ABORT:
-    """Why a request has ended that was too slow: the client has asked for it."""
+    """The finish reason of a request that was too slow. It is a client error."""
     return FINISH_ABORT(message, HTTPStatus.BAD_REQUEST, "BadRequestError")
 
 
-def _first_to_say(key: str, too_slow: bool) -> bool:
-    """What the first rank that asked for this ``key`` has said."""
+def _agree_across_ranks(key: str, too_slow: bool) -> bool:
+    """Agree on a decision: the first rank to write this ``key`` to the distributed store wins."""
     store = dist.distributed_c10d._get_default_store()
-    said: bytes = store.compare_set(key, "", "too slow" if too_slow else "in time")
-    _comparisons.append(key)
-    if len(_comparisons) > _KEPT:
-        store.delete_key(_comparisons.popleft())
-    return said == b"too slow"
+    decision: bytes = store.compare_set(key, "", "too slow" if too_slow else "in time")
+    _decision_keys.append(key)
+    if len(_decision_keys) > _MAX_DECISIONS:
+        store.delete_key(_decision_keys.popleft())
+    return decision == b"too slow"
 
 
 # --- grammars
 
-#: A large grammar may take a tenth of a second for a token. So a request is ended for what it takes in all.
-OF_GRAMMAR = Limit(at_once=0.15, in_all=10.0)
+#: A large grammar may take a tenth of a second for one token, so only the total time aborts a request.
+GRAMMAR_LIMIT = Limit(per_token_s=0.15, total_s=10.0)
 
 _PARAMETERS = ("json_schema", "regex", "ebnf", "structural_tag")
 
 
 def measure_grammar(original: Callable[..., Any], grammar: Any, *args: Any, **options: Any) -> Any:
-    """The hook that runs in place of ``XGrammarGrammar.accept_token`` and ``fill_vocab_mask``."""
+    """The hook around ``XGrammarGrammar.accept_token`` and ``fill_vocab_mask``."""
     began = time.thread_time()
     try:
         return original(grammar, *args, **options)
@@ -92,75 +92,75 @@ def end_slow_grammar(_: Any, _processor: Any, req: Req, _tokens: Any) -> None:
     if isinstance(grammar, ReasonerGrammarObject):  # waits for the end of reasoning, and may wrap another grammar
         grammar = grammar.grammar or grammar
     took = grammar.__dict__.pop("kevlar_took", 0.0)
-    if is_too_slow(req, "grammar", took, OF_GRAMMAR) and req.to_finish is None:
+    if is_too_slow(req, "grammar", took, GRAMMAR_LIMIT) and req.to_finish is None:
         req.to_finish = reason(
-            f"The {grammar_of(req)} of this request takes too much time: its text can be read in too many ways."
+            f"The {grammar_of(req)} of this request takes too much time: it can parse its text in too many ways."
         )
 
 
 def grammar_of(req: Req) -> str:
-    """The grammar of a request, with the name of the parameter that it came in. Reasoning has one without."""
+    """Describe a request's grammar, with the parameter that supplied it. A reasoning grammar has no parameter."""
     names = [name for name in _PARAMETERS if getattr(req.sampling_params, name)]
     return f"grammar ({names[0]})" if names else "grammar"
 
 
 # --- stop expressions
 
-#: An ordinary expression takes less than a thousandth of that for a long answer.
-OF_STOP_REGEX = Limit(at_once=0.05, in_all=0.5)
+#: An ordinary expression takes less than a thousandth of this for a long output.
+STOP_REGEX_LIMIT = Limit(per_token_s=0.05, total_s=0.5)
 
-_until = math.inf
+_cpu_deadline = math.inf
 
 
 class _TooSlowError(Exception):
-    """The timer has interrupted what ran."""
+    """The timer interrupted the call."""
 
 
 def check_stop_regex(original: Callable[[Req, int], bool], req: Req, new_accepted_len: int = 1) -> bool:
-    """The hook that runs in place of ``Req._check_str_based_finish``. Returns whether the request has ended."""
+    """The hook around ``Req._check_str_based_finish``. Returns whether the request has finished."""
     if not req.sampling_params.stop_regex_strs:
         return original(req, new_accepted_len)
     found = None
-    for _ in range(2):  # something else may have taken the time, such as Python's collection of garbage
+    for _ in range(2):  # retry once: something else, such as garbage collection, may have used the time
         began = time.thread_time()
-        found = _within(OF_STOP_REGEX.at_once, lambda: original(req, new_accepted_len))
+        found = _call_with_timeout(STOP_REGEX_LIMIT.per_token_s, lambda: original(req, new_accepted_len))
         took = time.thread_time() - began
         if found is not None:
             break
         req.finished_reason = req.finished_len = None
-    if is_too_slow(req, "stop_regex", took, OF_STOP_REGEX, cut_off=found is None):
+    if is_too_slow(req, "stop_regex", took, STOP_REGEX_LIMIT, cut_off=found is None):
         expressions = ", ".join(map(repr, req.sampling_params.stop_regex_strs))[:300]
-        req.finished_reason = reason(f"It takes too long to look for the stop_regex of this request: {expressions}.")
+        req.finished_reason = reason(f"Matching the stop_regex of this request takes too long: {expressions}.")
         req.finished_len = len(req.output_ids)
         return True
     return original(req, new_accepted_len) if found is None else found
 
 
-def _within(seconds: float, call: Callable[[], bool]) -> bool | None:
-    """What ``call`` returns, or None if it takes more CPU time than that.
+def _call_with_timeout(seconds: float, call: Callable[[], bool]) -> bool | None:
+    """Return the result of ``call``, or None if it exceeds ``seconds`` of CPU time.
 
-    Python's ``re`` cannot be asked to stop, but it lets handlers of signals run, and ends if one of them raises an
-    error. So there is a timer, whose signal does that. It costs some microseconds.
+    Python's ``re`` has no timeout, but it runs signal handlers, and stops if one raises an exception. So a timer
+    signal interrupts it. That costs a few microseconds.
     """
-    global _until
+    global _cpu_deadline
     if threading.current_thread() is not threading.main_thread():
         return call()  # no signal arrives here
     if signal.getsignal(signal.SIGALRM) is not _interrupt:
         signal.signal(signal.SIGALRM, _interrupt)
     try:
-        _until = time.thread_time() + seconds
+        _cpu_deadline = time.thread_time() + seconds
         signal.setitimer(signal.ITIMER_REAL, seconds, seconds / 10)
         found = call()
-        _until = math.inf
+        _cpu_deadline = math.inf
         return found
     except _TooSlowError:
         return None
     finally:
-        _until = math.inf
+        _cpu_deadline = math.inf
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def _interrupt(*_: object) -> None:
-    # The signal may come late, and this process may have had no CPU since the timer began.
-    if time.thread_time() > _until:
+    # The signal may arrive late, and this process may not have been scheduled since the timer started.
+    if time.thread_time() > _cpu_deadline:
         raise _TooSlowError

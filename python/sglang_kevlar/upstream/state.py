@@ -1,4 +1,4 @@
-"""Says what becomes of each piece of SGLang's per-request state, each message type and each route at a failover.
+"""Lists how each piece of SGLang's per-request state, each message type and each route is handled at a failover.
 
 ``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. Whatever is not listed
 fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 from sglang_kevlar.upstream.releases import base_of, table_text, tested_version
 
-#: the kinds of names that a table lists, each with the fates that its names can have
+#: the kinds of names that a table lists, each with the ways in which its names can be handled
 FATES = {
     "fields": ("carried", "internal", "not resumed"),
     "attributes": ("from the request", "restored", "rebuilt", "local", "not resumed"),
     "messages": ("request", "output", "control", "internal", "refused"),
     "routes": ("served", "refused"),
 }
-_UNLISTED = "it is new in this SGLang release, and nobody has checked that it keeps all worker groups alike"
+_UNLISTED = "it is new in this SGLang release, and has not been checked to keep all worker groups consistent"
 _SECTION = re.compile(r"^\[(?P<kind>\w+): (?P<fate>[\w ]+?)(?:: (?P<reason>[^]]*))?\]$(?P<names>[^[]*)", re.MULTILINE)
 
 
@@ -43,7 +43,7 @@ def table(supported: str) -> dict[str, dict[str, Listed]]:
 
 
 def unlisted(kind: str, names: Iterable[str], supported: str | None = None) -> list[str]:
-    """Those of ``names`` that the table lacks. ``supported``: whose table; None for that of the installed release."""
+    """Return the ``names`` that the table of release ``supported`` lacks. None means the installed release."""
     return sorted(set(names) - table(supported or tested_version())[kind].keys())
 
 
@@ -79,7 +79,7 @@ def _unlisted_defaults(kind: type) -> list[tuple[str, Any]]:
 
 @cache
 def unlisted_attributes() -> list[str]:
-    """The attributes that the installed SGLang gives each request, and that nobody has checked for a resume."""
+    """The attributes that the installed SGLang sets on each request, and that were not checked for a resume."""
     from sglang.srt.managers.schedule_batch import Req
 
     from sglang_kevlar.upstream.contract import assigned_attributes

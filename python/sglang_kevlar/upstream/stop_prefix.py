@@ -1,6 +1,6 @@
-"""Decides which text a group holds back because it may be the beginning of a stop string.
+"""Decides when a group holds back text because it may be the prefix of a stop string.
 
-A stop string is cut off the answer. So a client must not get any part of it.
+A stop string is trimmed from the response, so a client must not receive any part of it.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
 
-#: Decoders put this for bytes that are no character.
-_NO_CHARACTER = "\N{REPLACEMENT CHARACTER}"
-#: A character has at most this many bytes after the first.
-_LATER_BYTES = 3
+#: What decoders emit for bytes that are not a valid character.
+_REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
+#: A UTF-8 character has at most this many continuation bytes.
+_MAX_CONTINUATION_BYTES = 3
 
 
 def may_be_cut_off(_original: Callable[[Req], bool], req: Req) -> bool:
-    """Whether the answer so far ends with the beginning of a stop string.
+    """Whether the output so far ends with a prefix of a stop string.
 
-    This hook runs in place of ``Req.check_match_stop_str_prefix``. Upstream overlooks two cases, in which the
-    detokenizer later cuts off text that the client has already:
+    This hook replaces ``Req.check_match_stop_str_prefix``. SGLang misses two cases, in which the detokenizer later
+    trims text that the client has already received:
 
-    * If the answer contains the text of a ``stop_regex`` literally, the detokenizer cuts it off like a stop string.
-    * The last tokens may begin in the middle of a character. Some decoders then turn all of its bytes, and those behind
-      it, into replacement characters.
+    * If the output contains the text of a ``stop_regex`` literally, the detokenizer trims it like a stop string.
+    * The last tokens may begin in the middle of a character. Some decoders then turn all of its bytes, and the bytes
+      after it, into replacement characters.
     """
     params = req.sampling_params
     stops = [stop for stop in (*params.stop_strs, *params.stop_regex_strs) if stop]
@@ -33,18 +33,18 @@ def may_be_cut_off(_original: Callable[[Req], bool], req: Req) -> bool:
         return False
     tokens = req.output_ids[-req._stop_match_tail_len(1) :]
     text = req.tokenizer.decode(tokens)
-    for _ in range(_LATER_BYTES):
-        if not text.startswith(_NO_CHARACTER) or _ends_in_beginning(text, stops):
+    for _ in range(_MAX_CONTINUATION_BYTES):
+        if not text.startswith(_REPLACEMENT_CHARACTER) or _ends_with_stop_prefix(text, stops):
             break
         tokens = tokens[1:]
         text = req.tokenizer.decode(tokens)
-    return _ends_in_beginning(text, stops)
+    return _ends_with_stop_prefix(text, stops)
 
 
-def _ends_in_beginning(text: str, stops: list[str]) -> bool:
-    """Whether ``text`` contains a stop string, or ends with the beginning of one.
+def _ends_with_stop_prefix(text: str, stops: list[str]) -> bool:
+    """Whether ``text`` contains a stop string, or ends with a prefix of one.
 
-    If it contains one, the answer either ends with the next token, or goes on because the stop string did not count.
+    If it contains one, the output either ends with the next token, or continues because the match did not count.
     """
     return any(
         stop in text or any(text.endswith(stop[:length]) for length in range(1, len(stop) + 1)) for stop in stops

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 
 class CannotTranslateError(ValueError):
-    """The installed SGLang has nothing in the place of an option. The message names the way out."""
+    """The installed SGLang has no replacement for an option. The message names a workaround."""
 
 
 @dataclass
@@ -16,10 +16,10 @@ class Translation:
     argv: list[str] = field(default_factory=list)
     #: environment variables to set; None removes one
     variables: dict[str, str | None] = field(default_factory=dict)
-    #: each change in words, for the warning; empty if the command is unchanged
+    #: a description of each change, for the warning; empty if the command is unchanged
     changes: list[str] = field(default_factory=list)
 
     def replace(self, old: str, arguments: Sequence[str]) -> None:
-        """Append ``arguments`` in the place of the option that ``old`` describes."""
+        """Append ``arguments`` as the replacement of the option that ``old`` describes."""
         self.argv += arguments
         self.changes.append(f"{old} -> {shlex.join(arguments) or 'dropped'}")

@@ -74,7 +74,6 @@ def print_applied_hooks() -> None:
 
 def print_metrics_file_replaced() -> None:
     from prometheus_client import values
-
     from sglang_kevlar.runtime.processes.metrics_files import RoomyMetricsFile
 
     print(values.MmapedDict is RoomyMetricsFile)

@@ -1,4 +1,4 @@
-"""Upstream's commands in an image of ours: which processes they are, and what becomes of them."""
+"""SGLang's commands in our images: which processes are detected as servers, and which server they start."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ FAKES = {
         ([], [], None),
     ],
 )
-def test_which_process_is_a_server_of_upstreams(argv: list[str], original: list[str], given: list[str] | None) -> None:
+def test_sglang_server_commands_are_detected(argv: list[str], original: list[str], given: list[str] | None) -> None:
     assert flags(argv, original) == given
 
 
@@ -75,16 +75,16 @@ def run(tmp_path: Path):
 
 
 @pytest.mark.parametrize("replace", [None, "", "0"])
-def test_upstreams_command_starts_upstreams_server(run, replace: str | None) -> None:
+def test_sglangs_command_starts_sglangs_server_by_default(run, replace: str | None) -> None:
     assert run("-m", "sglang.launch_server", "--tp", "2", replace=replace).stdout == "upstream ['--tp', '2']\n"
 
 
-def test_and_ours_where_the_variable_says_so(run) -> None:
+def test_sglangs_command_starts_kevlar_if_the_variable_is_set(run) -> None:
     assert run("-u", "-m", "sglang.launch_server", "--tp", "2", replace="1").stdout == "ours ['--tp', '2']\n"
     assert run("-c", IMPORT_ONLY, replace="1").stdout == "upstream []\n", "a process of --stock"
 
 
-def test_a_variable_that_says_neither_starts_nothing(run) -> None:
+def test_an_invalid_value_of_the_variable_starts_nothing(run) -> None:
     done = run("-m", "sglang.launch_server", replace="yes")
-    assert done.returncode == 78 and done.stdout == "" and "SGLANG_KEVLAR_REPLACE is 1" in done.stderr
+    assert done.returncode == 78 and done.stdout == "" and "SGLANG_KEVLAR_REPLACE must be 1" in done.stderr
     assert run("-c", "print('other')", replace="yes").stdout == "other\n"

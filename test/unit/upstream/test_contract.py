@@ -1,4 +1,4 @@
-"""The contract with SGLang: it holds for the installed version, and names what moved when it does not."""
+"""The contract with SGLang holds for the installed release, and a mismatch names the seams that changed."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def problems(source, target, **expected):
         ("moved:", {}),
     ],
 )
-def test_what_holds(source, target, expected):
+def test_unchanged_seams_are_accepted(source, target, expected):
     assert problems(source, target, **expected) == []
 
 
@@ -102,7 +102,7 @@ def test_what_holds(source, target, expected):
         ("moved.inner:LIMIT", {"passes": ("a",)}, "moved.inner:LIMIT: is no longer a function"),
     ],
 )
-def test_what_moved_is_named(source, target, expected, said):
+def test_a_changed_seam_is_named(source, target, expected, said):
     [problem] = problems(source, target, **expected)
     assert problem.startswith(said)
 
@@ -130,7 +130,7 @@ def test_both_readers_agree_on_the_installed_version(tree):
     assert [problem for seam in SEAMS for problem in judge(seam, tree)] == []
 
 
-def test_a_mismatch_stops_with_every_finding(monkeypatch):
+def test_a_mismatch_aborts_startup_and_lists_every_change(monkeypatch):
     gone = tuple(Seam(target=f"sglang.srt.server_args:Gone{i}", roles=("rank",)) for i in range(2))
     monkeypatch.setattr(contract, "declarations", lambda version: gone)
     with pytest.raises(UpstreamMismatchError, match=r"(?s)Gone0: does not exist.*Gone1: does not exist"):
@@ -142,7 +142,7 @@ def test_the_installed_version_has_every_optional_feature():
     assert {feature: contract.moved(feature) for feature in contract.OPTIONAL if not contract.holds(feature)} == {}
 
 
-def test_a_moved_optional_seam_switches_off_its_feature_alone(monkeypatch, request, caplog):
+def test_a_changed_optional_seam_disables_only_its_feature(monkeypatch, request, caplog):
     gone = Seam(target="sglang.srt.server_args:Gone", feature="schema-cache")
     monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
     caplog.set_level("WARNING", contract.logger.name)
@@ -165,7 +165,7 @@ def test_a_moved_optional_seam_switches_off_its_feature_alone(monkeypatch, reque
         ("2.0.0", "1.0.1"),
     ],
 )
-def test_an_untested_release_has_to_keep_what_the_nearest_supported_one_has(monkeypatch, found, tested):
+def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkeypatch, found, tested):
     monkeypatch.setattr(releases, "version", lambda name: found)
     assert releases.is_untested() and releases.tested_version() == tested
     gone = Seam(target="sglang.srt.server_args:Gone", roles=("rank",))
@@ -184,7 +184,7 @@ def test_another_version_is_refused_by_name(monkeypatch, found):
         contract.check("rank")
 
 
-def test_a_table_says_what_is_expected():
+def test_a_table_is_parsed_into_seams():
     table = contract.parse_table("""# a comment
 [rank cpu]
 a.b LIMIT = 7 something
@@ -223,13 +223,13 @@ SEAM = Seam(target="sglang.a:B", roles=("rank",), fields=("old", "kept"))
 CALLED = Seam(target="sglang.a:B.call", roles=("rank",), signature=("self",))
 
 
-def test_a_version_is_declared_by_what_differs():
+def test_an_older_release_is_declared_as_a_diff():
     kept = contract.without((SEAM, CALLED), {"sglang.a:B.old", "sglang.a:B.call"})
     assert [(seam.target, seam.fields) for seam in kept] == [("sglang.a:B", ("kept",))]
 
 
 @pytest.mark.parametrize("absent", ["sglang.a:Gone", "sglang.a:B.gone"])
-def test_a_difference_to_nothing_is_an_error(absent):
+def test_removing_an_undeclared_seam_is_an_error(absent):
     with pytest.raises(ValueError, match=r"not declared: sglang\.a:"):
         contract.without((SEAM, CALLED), {absent})
 

@@ -1,4 +1,4 @@
-"""What is hidden of SGLang's log is still what SGLang says."""
+"""The suppressed log lines still match SGLang's source."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LINES = [
 
 @pytest.mark.skipif(tested_version() == "0.5.21", reason=NOT_APPLICABLE + "this release logs from other modules")
 @pytest.mark.parametrize(("name", "line"), LINES)
-def test_sglang_says_so_there(name: str, line: str) -> None:
+def test_each_suppressed_line_exists_in_sglang(name: str, line: str) -> None:
     name = known_warnings._OLD_NAMES.get(name, name) if IS_0_5 else name
     sglang = find_spec("sglang")
     assert sglang is not None and sglang.submodule_search_locations is not None
@@ -43,6 +43,6 @@ def test_only_these_lines_are_hidden() -> None:
     assert done.stderr == "Fail to set RLIMIT_STACK: why\n", done.stderr
 
 
-def test_a_line_with_values_is_known_by_its_beginning() -> None:
+def test_a_line_with_arguments_is_matched_by_its_prefix() -> None:
     record = logging.LogRecord("x", logging.WARNING, "", 0, "Disable prefill CUDA graph because %s", ("why",), None)
-    assert not known_warnings._Without(("Disable prefill",)).filter(record)
+    assert not known_warnings._PrefixFilter(("Disable prefill",)).filter(record)

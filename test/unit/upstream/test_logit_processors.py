@@ -25,12 +25,12 @@ def run(processor: Callable[..., Any], params: list[Any]) -> list[list[bool]]:
     return guarded(torch.zeros(len(params), 4), params).isfinite().tolist()
 
 
-def test_two_requests_with_different_tokens_get_what_each_has_asked_for() -> None:
+def test_requests_with_different_disallowed_tokens_are_processed_separately() -> None:
     possible = run(DisallowedTokensLogitsProcessor(), [{"token_ids": [0]}, {"token_ids": [1, 2]}])
     assert possible == [[False, True, True, True], [True, False, False, True]]
 
 
-def test_a_request_whose_processor_fails_has_no_token_and_is_told_why_once() -> None:
+def test_a_failing_processor_masks_its_request_and_reports_the_error_once() -> None:
     possible = run(DisallowedTokensLogitsProcessor(), [{"token_ids": [0]}, {}])
     assert possible == [[False, True, True, True], [False] * 4]
     req: Any = SimpleNamespace(custom_logit_processor=NAME)
@@ -42,7 +42,7 @@ def test_a_result_of_another_shape_is_an_error() -> None:
     assert run(lambda logits, _: logits.sum(), [None]) == [[False] * 4]
 
 
-def test_what_cannot_be_read_ends_the_request_before_it_is_in_a_batch() -> None:
+def test_an_unreadable_processor_aborts_the_request_before_it_is_batched() -> None:
     ended: list[str] = []
     for text in ("garbage", "{}"):
         req: Any = SimpleNamespace(custom_logit_processor=text, set_finish_with_abort=ended.append)

@@ -1,4 +1,4 @@
-"""A mirror of the Hugging Face hub that says 404, and no more."""
+"""A mirror of the Hugging Face Hub that returns a bare 404."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The patch loader, on a package of its own."""
+"""The patch loader, tested on a temporary package."""
 
 from __future__ import annotations
 
@@ -47,25 +47,25 @@ def parsed(diff):
     return patches.parse("0001-answer.patch", diff, "1.0")
 
 
-def test_apply_gives_what_diff_was_made_from(diff):
+def test_applying_a_patch_reproduces_the_diffed_file(diff):
     [patch] = parsed(diff)
     assert patch.apply(BEFORE.encode()) == AFTER.encode()
     assert patch.module == "patched_pkg.mod"
 
 
-def test_applying_twice_changes_nothing_more(diff):
+def test_applying_a_patch_is_idempotent(diff):
     [patch] = parsed(diff)
     assert patch.apply(AFTER.encode()) == AFTER.encode()
 
 
 @pytest.mark.parametrize("content", [BEFORE + "\n", BEFORE.replace("41", "40"), AFTER + "\n", ""])
-def test_another_file_is_refused_by_name(diff, content):
+def test_a_changed_file_is_rejected_by_name(diff, content):
     [patch] = parsed(diff)
     with pytest.raises(UpstreamMismatchError, match=r"0001-answer.patch: patched_pkg/mod.py"):
         patch.apply(content.encode())
 
 
-def test_in_memory_at_import_whatever_byte_code_is_cached(package, diff):
+def test_a_patch_applies_at_import_despite_cached_bytecode(package, diff):
     py_compile.compile(str(package / "patched_pkg/mod.py"))
     patches.install_patches(parsed(diff))
     module = importlib.import_module("patched_pkg.mod")
@@ -73,20 +73,20 @@ def test_in_memory_at_import_whatever_byte_code_is_cached(package, diff):
     assert (package / "patched_pkg/mod.py").read_text() == BEFORE
 
 
-def test_import_of_a_file_that_moved_fails(package, diff):
+def test_importing_a_changed_file_fails(package, diff):
     (package / "patched_pkg/mod.py").write_text(BEFORE + "# moved\n")
     patches.install_patches(parsed(diff))
     with pytest.raises(UpstreamMismatchError, match="SHA-256 differs"):
         importlib.import_module("patched_pkg.mod")
 
 
-def test_too_late_to_patch_is_an_error(package, diff):
+def test_patching_an_already_imported_module_is_an_error(package, diff):
     importlib.import_module("patched_pkg.mod")
     with pytest.raises(UpstreamMismatchError, match="imported before"):
         patches.install_patches(parsed(diff))
 
 
-def test_in_effect_before_and_after_the_import(package, diff):
+def test_a_patch_is_in_effect_before_and_after_the_import(package, diff):
     [patch] = parsed(diff)
     assert not patches.in_effect(patch)
     patches.install_patches([patch])
@@ -102,7 +102,7 @@ def test_a_module_imported_without_its_patch_is_not_patched(package, diff):
     assert not patches.in_effect(patch)
 
 
-def test_on_disk_then_in_memory(package, diff):
+def test_a_file_patched_on_disk_is_accepted_at_import(package, diff):
     assert patches.apply_to(package, parsed(diff)) == ["patched_pkg/mod.py"]
     assert (package / "patched_pkg/mod.py").read_text() == AFTER
     assert patches.apply_to(package, parsed(diff)) == []
@@ -110,7 +110,7 @@ def test_on_disk_then_in_memory(package, diff):
     assert importlib.import_module("patched_pkg.mod").answer() == 42
 
 
-def test_on_disk_is_all_or_nothing(package, diff):
+def test_patching_on_disk_is_all_or_nothing(package, diff):
     (package / "patched_pkg/second.py").write_text("a = 1\n")
     stale = patches.FilePatch("0002.patch", "patched_pkg/second.py", "0" * 64, [])
     with pytest.raises(UpstreamMismatchError, match=r"0002.patch"):
@@ -143,7 +143,7 @@ def test_a_patch_is_left_out_if_a_later_release_has_changed_its_file(package, di
     patches.verify()
 
 
-def test_exactly_the_declared_patches(tmp_path, diff):
+def test_load_requires_exactly_the_declared_patches(tmp_path, diff):
     (tmp_path / "1.0").mkdir()
     (tmp_path / "1.0/0001-answer.patch").write_bytes(diff)
     assert len(patches.load(tmp_path, "1.0", ["0001-answer.patch"])) == 1

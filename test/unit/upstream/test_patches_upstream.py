@@ -43,7 +43,7 @@ def test_a_tool_call_that_comes_in_one_step_keeps_its_arguments() -> None:
 
 
 @only_on("v0_5", "later releases need no patch for tool calls")
-def test_a_parser_that_always_has_more_to_say_is_an_error() -> None:
+def test_a_parser_that_never_stops_producing_output_is_an_error() -> None:
     assert (
         run("install_patches", "install_shim", "print_endless_parser_error")
         == "the parser of tool calls comes to no end"
@@ -56,5 +56,5 @@ def test_a_patch_that_came_too_late_is_named() -> None:
 
 
 def test_a_start_without_the_patches_is_refused() -> None:
-    """As `server.main.load_upstream` would be with `install` left out, and the plug-in restricted to others."""
+    """As `server.main.load_upstream` would be with `install` left out, and the plugin restricted to others."""
     assert "0001-ollama-last-text.patch" in run("install_shim", "disable_patches", "load_plugins", "print_mismatch")

@@ -1,4 +1,4 @@
-"""A request without a possible token ends alone: on upstream's sampler, penalizers and grammars."""
+"""A request without a valid token is aborted alone. Uses SGLang's sampler, penalizers and grammars."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def sampling(rows: int, **changes: Any) -> Any:
 
 @pytest.fixture
 def hooked(monkeypatch: pytest.MonkeyPatch) -> upstream.Sampler:
-    """Upstream's sampler with our hooks, without a process group."""
+    """SGLang's sampler with our hooks, without a process group."""
     sampler = upstream.Sampler.__new__(upstream.Sampler)
     torch.nn.Module.__init__(sampler)
     sampler.rl_on_policy_target = None
@@ -98,7 +98,7 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
 
 @pytest.mark.parametrize("how", ["plain", "top_p", "greedy"])
 @pytest.mark.parametrize("bad", [[NOTHING] * VOCABULARY, [NAN] * VOCABULARY, [0.0] * 7 + [NAN], [INFINITE] + [0.0] * 7])
-def test_a_row_without_a_token_is_marked_and_no_other(hooked: upstream.Sampler, how: str, bad: list[float]) -> None:
+def test_only_rows_without_a_valid_token_are_marked(hooked: upstream.Sampler, how: str, bad: list[float]) -> None:
     sure = [NOTHING] * 5 + [1.0] + [NOTHING] * 2
     info = sampling(3, is_all_greedy=how == "greedy", need_top_p_sampling=how == "top_p")
     marker = sampling_guard.IMPOSSIBLE if bad == [NOTHING] * VOCABULARY else sampling_guard.NON_FINITE
@@ -106,7 +106,7 @@ def test_a_row_without_a_token_is_marked_and_no_other(hooked: upstream.Sampler, 
     assert run(hooked, [sure, sure], sampling(2)) == [5, 5]  # nothing is left of the step before
 
 
-def test_the_next_pass_gets_tokens_that_can_be_looked_up() -> None:
+def test_the_next_pass_gets_no_markers() -> None:
     result = SimpleNamespace(next_token_ids=torch.tensor([3, sampling_guard.IMPOSSIBLE]))
     given: list[int] = []
     sampling_guard.relay(lambda _, __, ___, each: given.extend(each.next_token_ids.tolist()), None, None, None, result)
@@ -114,7 +114,7 @@ def test_the_next_pass_gets_tokens_that_can_be_looked_up() -> None:
 
 
 @only_on("v0_5", "later releases sample within the forward pass")
-def test_a_delayed_result_is_marked_when_it_is_there() -> None:
+def test_a_delayed_result_is_marked_once_it_is_sampled() -> None:
     output = SimpleNamespace(kevlar_impossible=None)
     result = SimpleNamespace(logits_output=output, next_token_ids=None)
 
@@ -132,7 +132,7 @@ def test_a_delayed_result_is_marked_when_it_is_there() -> None:
     assert result.next_token_ids.tolist() == [sampling_guard.IMPOSSIBLE, 6]
 
 
-def test_of_a_path_of_drafts_only_the_impossible_token_is_marked() -> None:
+def test_only_the_invalid_token_of_a_draft_path_is_marked() -> None:
     tokens = torch.tensor([1, 2, 3, 4, 5, 6])
     flags = torch.tensor([[0, sampling_guard.IMPOSSIBLE], [0, 0]])
     result = SimpleNamespace(logits_output=SimpleNamespace(kevlar_impossible=flags), next_token_ids=tokens)
@@ -200,7 +200,7 @@ def request(tokens: list[int], **params: Any) -> Req:
         ({}, 500, ["not a number"]),
     ],
 )
-def test_the_request_ends_behind_its_last_token_with_the_cause(
+def test_the_request_is_aborted_after_its_last_valid_token_with_the_cause(
     params: dict[str, Any], status: int, words: list[str]
 ) -> None:
     req = request([3, 4, sampling_guard.IMPOSSIBLE], **params)
@@ -208,7 +208,7 @@ def test_the_request_ends_behind_its_last_token_with_the_cause(
     assert sampling_guard.end_impossible(original, req, req.output_ids[-2:])
     assert req.output_ids_through_stop.tolist() == [3, 4]
     assert isinstance(req.finished_reason, FINISH_ABORT) and req.finished_reason.status_code == status
-    assert all(word in req.finished_reason.message for word in ["after 2 tokens", *words])
+    assert all(word in req.finished_reason.message for word in ["after 2 output tokens", *words])
     assert not sampling_guard.end_impossible(original, request([3, 4]), [4])
 
 
@@ -221,7 +221,7 @@ def test_nan_is_reported_as_such_whatever_restricts_the_request(params: dict[str
 
 
 @pytest.mark.parametrize(("allowed", "kept"), [((3, 4), [3, 4, sampling_guard.IMPOSSIBLE]), ((3,), [3])])
-def test_a_grammar_is_not_asked_for_the_impossible(allowed: tuple[int, ...], kept: list[int]) -> None:
+def test_a_marker_is_not_passed_to_the_grammar(allowed: tuple[int, ...], kept: list[int]) -> None:
     """But if it has refused a token before that, this is why the request ends."""
     req = SimpleNamespace(grammar=SimpleNamespace(is_terminated=lambda: False))
 

@@ -1,4 +1,4 @@
-"""A grammar that takes more and more time ends its own request: with upstream's grammars."""
+"""A grammar that keeps getting slower aborts only its own request. Uses SGLang's grammars."""
 
 from __future__ import annotations
 
@@ -37,12 +37,14 @@ def steps_until_end(regex: str, most: int) -> tuple[int, Any]:
     return len(req.output_ids), req.to_finish
 
 
-def test_a_text_that_can_be_read_in_many_ways_ends_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slow_requests, "OF_GRAMMAR", slow_requests.OF_GRAMMAR._replace(at_once=0.015, in_all=0.3))
+def test_an_ambiguous_grammar_aborts_its_request_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        slow_requests, "GRAMMAR_LIMIT", slow_requests.GRAMMAR_LIMIT._replace(per_token_s=0.015, total_s=0.3)
+    )
     steps, reason = steps_until_end("(a*)*(a*)*(a*)*(a*)*b", 2000)
     assert 20 < steps < 2000
     assert reason.status_code == 400 and "grammar (regex)" in reason.message
 
 
-def test_an_ordinary_grammar_goes_on() -> None:
+def test_an_ordinary_grammar_is_not_aborted() -> None:
     assert steps_until_end("(a|aa|b)*b", 2000) == (2000, None)

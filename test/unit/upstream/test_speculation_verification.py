@@ -1,4 +1,4 @@
-"""The verification of a draft tree, against decoding token by token, on upstream's own penalizers."""
+"""The verification of a draft tree, against decoding token by token, with SGLang's own penalizers."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_each_node_has_the_penalties_of_its_own_step(seed: int) -> None:
         outputs = [[*outputs[i], *(tokens[i][node] for node in way)] for i, way in enumerate(accepted)]
 
 
-def test_a_module_that_was_imported_early_samples_as_we_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_that_was_imported_early_gets_the_replaced_sampling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without that, a rank on a CPU would take the likeliest token whatever a request asks for."""
     from sglang.srt.speculative import eagle_utils
 

@@ -1,4 +1,4 @@
-"""A stop expression that takes too long ends its own request, on every rank, and others give what they did."""
+"""A stop expression that takes too long aborts its own request on every rank. Other expressions are unaffected."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def request(text: str, *expressions: str) -> Req:
 
 
 @pytest.mark.parametrize("expression", [r"(\w+\s*)+:", r"(\w|\w\w)+\d", r"(\w*\w*)*\d"])
-def test_an_expression_that_explodes_ends_the_request_with_the_reason(expression: str) -> None:
+def test_catastrophic_backtracking_aborts_the_request_with_the_reason(expression: str) -> None:
     req = request("a" * 39, "b+", expression)
     began = time.thread_time()
     assert slow_requests.check_stop_regex(ORIGINAL, req)
@@ -52,7 +52,7 @@ def test_an_expression_that_explodes_ends_the_request_with_the_reason(expression
 @pytest.mark.parametrize(
     ("text", "expression"), [("one two: x", r"\w+:"), ("one", r"\w+:"), ("ab12", r"(?<=b)1\d$"), ("xyx", r"(.)y\1")]
 )
-def test_ordinary_expressions_mean_what_they_do_upstream(text: str, expression: str) -> None:
+def test_ordinary_expressions_match_as_in_sglang(text: str, expression: str) -> None:
     ours, theirs = request(text, expression), request(text, expression)
     assert slow_requests.check_stop_regex(ORIGINAL, ours) == ORIGINAL(theirs)
     reasons = [None if req.finished_reason is None else req.finished_reason.to_json() for req in (ours, theirs)]
@@ -65,8 +65,8 @@ def burn(seconds: float) -> None:
         pass
 
 
-def test_a_pause_of_something_else_is_not_held_against_the_request() -> None:
-    pauses = [2 * slow_requests.OF_STOP_REGEX.at_once, 0.0]
+def test_an_unrelated_pause_does_not_abort_the_request() -> None:
+    pauses = [2 * slow_requests.STOP_REGEX_LIMIT.per_token_s, 0.0]
 
     def original(req: Req, _: int) -> bool:
         burn(pauses.pop(0))
@@ -76,11 +76,11 @@ def test_a_pause_of_something_else_is_not_held_against_the_request() -> None:
     assert not pauses
 
 
-def test_many_slow_steps_are_too_many() -> None:
+def test_many_slow_steps_exceed_the_total_limit() -> None:
     req, steps = request("a", "b"), 0
 
     def original(_: Req, __: int) -> bool:
-        burn(0.6 * slow_requests.OF_STOP_REGEX.at_once)
+        burn(0.6 * slow_requests.STOP_REGEX_LIMIT.per_token_s)
         return False
 
     while not slow_requests.check_stop_regex(original, req):
@@ -89,13 +89,13 @@ def test_many_slow_steps_are_too_many() -> None:
 
 
 @pytest.mark.parametrize("first", ["too slow", "in time"])
-def test_all_ranks_conclude_what_the_first_one_has_said(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
+def test_all_ranks_adopt_the_decision_of_the_first(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
     """Both for a rank that was fast enough and for one that was not."""
     store = dist.HashStore()
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_store", lambda: store)
-    limit = slow_requests.OF_STOP_REGEX.at_once
+    limit = slow_requests.STOP_REGEX_LIMIT.per_token_s
     for number, seconds in enumerate((0.4 * limit, 1.5 * limit)):
         req: Any = request("a" * (number + 1), "b")
         key = f"kevlar/stop_regex/r/{number + 1}"
@@ -110,10 +110,10 @@ def test_all_ranks_conclude_what_the_first_one_has_said(monkeypatch: pytest.Monk
         assert (req.finished_reason == "found") == (first == "in time")
 
 
-def test_the_ranks_store_does_not_grow_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_distributed_store_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     store = dist.HashStore()
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_store", lambda: store)
-    monkeypatch.setattr(slow_requests, "_comparisons", deque())
-    for number in range(slow_requests._KEPT + 20):
-        slow_requests._first_to_say(f"{number}", False)
-    assert store.num_keys() == slow_requests._KEPT and store.check(["20"]) and not store.check(["19"])
+    monkeypatch.setattr(slow_requests, "_decision_keys", deque())
+    for number in range(slow_requests._MAX_DECISIONS + 20):
+        slow_requests._agree_across_ranks(f"{number}", False)
+    assert store.num_keys() == slow_requests._MAX_DECISIONS and store.check(["20"]) and not store.check(["19"])

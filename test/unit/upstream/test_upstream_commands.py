@@ -1,4 +1,4 @@
-"""Commands that people have for `sglang.launch_server`: what becomes of them here, on hosts with 0, 1, 2 and 8 GPUs."""
+"""How existing `sglang.launch_server` commands are planned on hosts with 0, 1, 2 and 8 GPUs."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Done]:
         ("replicas by another name", [[0], [1], [2]]),
     ],
 )
-def test_groups_and_their_devices(done: dict[str, Done], name: str, gpu_ids: list[list[int]]) -> None:
+def test_a_command_yields_the_expected_groups_and_devices(
+    done: dict[str, Done], name: str, gpu_ids: list[list[int]]
+) -> None:
     plan = done[name].plan
     assert plan.gpu_ids == gpu_ids
     assert plan.kevlar.worker_groups == len(gpu_ids)
@@ -87,7 +89,7 @@ def test_groups_and_their_devices(done: dict[str, Done], name: str, gpu_ids: lis
         ("replicas on standby", "--standby-groups 2: must be less than --dp-size 2"),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(done: dict[str, Done], name: str, said: str) -> None:
+def test_an_impossible_command_is_rejected_by_name(done: dict[str, Done], name: str, said: str) -> None:
     assert done[name].status == EXIT_CONFIG
     assert said in done[name].stderr and "Traceback" not in done[name].stderr
 
@@ -102,16 +104,16 @@ def test_the_log_says_what_was_chosen(done: dict[str, Done]) -> None:
     assert "1 worker group on 8 of 8 GPUs, because another would take 8 GPU(s) more; if" in done["all in one"].stderr
 
 
-def test_groups_that_join_are_one_each(done: dict[str, Done]) -> None:
+def test_a_joining_group_gets_dp_size_one(done: dict[str, Done]) -> None:
     argv = done["replicas by another name"].plan.argv
     assert argv.index("--data-parallel-size") < argv.index("--dp-size") and argv[argv.index("--dp-size") + 1] == "1"
 
 
 @pytest.mark.parametrize("name", ["dropped", "dropped in a file"])
-def test_flags_that_a_later_version_dropped(done: dict[str, Done], name: str) -> None:
+def test_flags_that_a_later_release_dropped_only_cause_a_warning(done: dict[str, Done], name: str) -> None:
     known = "cuda_graph_tc_compiler" in support_matrix.known_fields()
     if known:
-        # Upstream itself refuses one of them without speculative decoding.
+        # SGLang itself refuses one of them without speculative decoding.
         assert "--speculative-skip-dp-mlp-sync is only supported with" in done[name].stderr
         return
     assert len(done[name].plan.gpu_ids) == 1

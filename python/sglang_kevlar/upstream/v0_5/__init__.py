@@ -1,1 +1,1 @@
-"""The adapter for SGLang 0.5. It offers the interface of `v1_0`, and guards against the faults that 1.0 has fixed."""
+"""The adapter for SGLang 0.5. It offers the interface of `v1_0`, and works around the bugs that 1.0 has fixed."""

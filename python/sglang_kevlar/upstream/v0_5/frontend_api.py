@@ -31,15 +31,15 @@ def tensor_readers(tp_size: int, pp_size: int) -> int:
 
 def guard_endpoints() -> None:
     # SGLang subtracts two from ``max_output_tokens`` of the Responses API, and then refuses a negative result.
-    plain = ResponsesRequest.to_sampling_params
-    if hasattr(plain, "__wrapped__"):
+    original = ResponsesRequest.to_sampling_params
+    if hasattr(original, "__wrapped__"):
         return
 
-    @functools.wraps(plain)
+    @functools.wraps(original)
     def to_sampling_params(self: ResponsesRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
         if self.max_output_tokens is not None and self.max_output_tokens < 1:
             raise ValueError(f"max_output_tokens must be at least 1, got {self.max_output_tokens}")
-        params: dict[str, Any] = plain(self, *args, **kwargs)
+        params: dict[str, Any] = original(self, *args, **kwargs)
         if params["max_new_tokens"] is not None:
             params["max_new_tokens"] = max(0, params["max_new_tokens"])
         return params

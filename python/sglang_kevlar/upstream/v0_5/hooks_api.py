@@ -21,7 +21,7 @@ def hooks() -> list[Hook]:
         Hook(built, penalties.after_build, AFTER),
         Hook(f"{_BATCHES}.ScheduleBatch.cumulate_penalty_output_tokens", penalties.skip_host_count, AROUND),
         Hook(built, _guard_processors, AFTER, "logit-processor-guard"),
-        Hook(f"{_MIN_NEW_TOKENS}._prepare", _allow_the_end, AFTER, "sampling-guard"),
+        Hook(f"{_MIN_NEW_TOKENS}._prepare", _allow_stop_tokens, AFTER, "sampling-guard"),
         Hook(f"{SAMPLER}._preprocess_logits", _guard_logits, AFTER, "sampling-guard"),
         Hook(f"{SAMPLER}.forward", _sample, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
@@ -35,12 +35,12 @@ def _guard_processors(_: None, info: Any, _batch: Any, _vocab_size: int) -> None
         info.custom_logit_processor[key] = dataclasses.replace(entry, processor=GuardedProcessor(key, entry.processor))
 
 
-def _allow_the_end(_: None, penalizer: Any) -> None:
+def _allow_stop_tokens(_: None, penalizer: Any) -> None:
     penalizer.stop_token_penalties.clamp_(min=sampling_guard.UNLIKELY)
 
 
 def _guard_logits(result: Any, sampler: Any, logits: Any, sampling_info: Any) -> None:
-    """Nothing changes the logits behind ``Sampler._preprocess_logits``."""
+    """Nothing changes the logits after ``Sampler._preprocess_logits``."""
     if sampling_info.has_custom_logit_processor:
         result.clamp_(max=sampling_guard.CERTAIN)
     rows = sampling_guard.guard(result)

@@ -1,17 +1,16 @@
-"""Makes sampling penalties depend on nothing but the tokens of a request.
+"""Makes sampling penalties depend only on the tokens of a request.
 
-For penalties such as ``frequency_penalty``, upstream counts the output tokens of each request. Its counts also depend
-on timing, and on the process. So a request that moves to another group would go on with other tokens. There are three
-causes:
+For penalties such as ``frequency_penalty``, SGLang counts the output tokens of each request. Its counts also depend on
+timing and on the process, so a request that migrates would resume with different tokens. There are three causes:
 
-* Upstream begins to count at zero in every prefill, even if the request has output already. `replay_outputs` counts
+* SGLang restarts the count at zero in every prefill, even if the request already has output. `replay_outputs` counts
   that output.
-* With the overlap schedule, upstream reads the next token to count before the last step was processed. So its counts
-  are one step late whenever batches overlap, and it counts the last token of the prompt as output. `count_inputs`
-  counts the tokens that the forward pass reads, on the device, and `skip_host_count` turns upstream's counting off.
-  With speculative decoding, `verification` counts.
-* Upstream keeps the kinds of penalties in a set, whose order differs from process to process. Without the overlap
-  schedule, it applies them in that order, and results differ. `fix_order` sorts them.
+* With the overlap scheduler, SGLang reads the next token to count before the last step was processed. So its counts
+  lag by one step whenever batches overlap, and it counts the last prompt token as output. `count_inputs` counts the
+  tokens that the forward pass reads, on the device, and `skip_host_count` disables SGLang's counting. With speculative
+  decoding, `verification` counts.
+* SGLang stores the penalizer types in a set, whose order differs between processes. Without the overlap scheduler, it
+  applies them in that order, so results differ. `fix_order` sorts them.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ ORDER = (
     BatchedMinNewTokensPenalizer,
     BatchedRepetitionPenalizer,
 )
-#: for each kind of penalty its size for each request, and what has been added up by token
+#: for each penalizer type: its attributes with each request's penalty, and with the accumulated penalty of each token
 BY_TOKEN = {
     BatchedFrequencyPenalizer: ("frequency_penalties", "cumulated_frequency_penalties"),
     BatchedPresencePenalizer: ("presence_penalties", "cumulated_presence_penalties"),
@@ -58,7 +57,7 @@ def after_build(_: None, info: SamplingBatchInfo, batch: ScheduleBatch, vocab_si
 
 
 def skip_host_count(original: Callable[[ScheduleBatch], None], batch: ScheduleBatch) -> None:
-    """The hook that runs in place of ``ScheduleBatch.cumulate_penalty_output_tokens``."""
+    """The hook that runs around ``ScheduleBatch.cumulate_penalty_output_tokens``."""
     if not counts_on_device(batch):
         original(batch)
 
@@ -87,9 +86,9 @@ def replay_outputs(orchestrator: BatchedPenalizerOrchestrator, batch: ScheduleBa
 def count_inputs(batch: ScheduleBatch) -> None:
     """Count the input tokens of this forward pass, which are the last output tokens of its requests.
 
-    To be called on the stream of the forward pass, when the input tokens are known, and before upstream copies the
-    penalties. Nothing waits for the device here. Upstream's other stream changes the same tensors later. It waits for
-    an event that comes later in the same forward pass (by default only with CUDA, elsewhere with
+    Call this on the stream of the forward pass, once the input tokens are known and before SGLang copies the
+    penalties. Nothing here synchronizes with the device. SGLang's other stream changes the same tensors later, after
+    waiting for an event that is recorded later in the same forward pass (by default only with CUDA, elsewhere with
     SGLANG_ENABLE_WAR_BARRIER=1).
     """
     info = batch.sampling_info
@@ -115,7 +114,7 @@ def count_mixed_in(orchestrator: BatchedPenalizerOrchestrator, batch: ScheduleBa
 
 
 def count_tokens(penalizers: dict[Any, Any], tokens: torch.Tensor) -> None:
-    """Count for each row its tokens, of shape (rows, any). There are none where a number is negative.
+    """Count each row's tokens, of shape (rows, any). Negative entries are padding.
 
     The result is the same, bit for bit, as if each token had been counted in its own step: penalties are added one by
     one, and not multiplied by a number.
@@ -138,9 +137,9 @@ def count_tokens(penalizers: dict[Any, Any], tokens: torch.Tensor) -> None:
 
 
 def counts_on_device(batch: ScheduleBatch) -> bool:
-    """Whether we count for this batch, and upstream does not."""
+    """Whether this module counts the tokens of this batch, instead of SGLang."""
     algorithm = batch.spec_algorithm
     if algorithm.is_none():
         return bool(batch.enable_overlap)
-    # The others have a verification of their own, and upstream counts for them.
+    # Other algorithms have their own verification, and SGLang counts for them.
     return bool(algorithm.is_eagle() or algorithm.is_standalone() or algorithm.is_ngram())

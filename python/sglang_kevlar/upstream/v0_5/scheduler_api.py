@@ -40,7 +40,7 @@ class OutputStreamer(SchedulerOutputStreamer):  # type: ignore[misc]
     def stream_output(self, reqs: list[Any], return_logprob: bool, skip_req: Any = None) -> None:
         for req in reqs:
             if req.finished_len is not None:
-                # SGLang also counts accepted drafts behind the end of the response.
+                # SGLang also counts accepted drafts past the end of the response.
                 req.reasoning_tokens = min(req.reasoning_tokens, req.finished_len)
         super().stream_output(reqs, return_logprob, skip_req)
 

@@ -1,8 +1,8 @@
-"""Guards against faults of SGLang 0.5 in client sessions, each of which would crash the scheduler.
+"""Works around bugs in SGLang 0.5's client sessions, each of which would crash the scheduler.
 
-SGLang lets a refused request belong to its session. When that request ends, the session counts as free although another
-request still runs there, and the next request crashes the scheduler. And SGLang removes the requests of a session from
-their list while it iterates over that list.
+SGLang leaves a rejected request attached to its session. When that request finishes, the session counts as free
+although another request is still running in it, and the next request crashes the scheduler. SGLang also removes a
+session's requests from their list while it iterates over that list.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class TurnSession(Session):  # type: ignore[misc]
 
 
 def _check_media(earlier: Req, offset: int) -> None:
-    """Raise ValueError if a turn goes on from a place before the end of an image, video or sound of ``earlier``.
+    """Raise ValueError if a turn continues from an offset before the end of the media in ``earlier``.
 
-    Upstream would keep the whole of it, and fail when it finds less room for it.
+    SGLang would keep the whole image, video or audio item, and fail when the prompt has too few tokens for it.
     """
     media = earlier.multimodal_inputs
     if media is None:
@@ -44,4 +44,4 @@ def _check_media(earlier: Req, offset: int) -> None:
     place = offset if offset >= 0 else length + offset
     ends = [end for item in media.mm_items for _, end in item.offsets or ()]
     if ends and place <= max(ends):
-        raise ValueError(f"offset: it must be behind the media of the session, which end at token {max(ends)}")
+        raise ValueError(f"offset: it must be after the media of the session, which end at token {max(ends)}")

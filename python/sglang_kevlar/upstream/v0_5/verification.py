@@ -1,14 +1,14 @@
-"""Makes the verification of drafts say what decoding token by token would have said.
+"""Makes speculative decoding produce the same tokens as decoding token by token.
 
-With speculative decoding, a model computes logits for a whole tree of drafts, and upstream accepts a path of it. Two
-things then depend on where each step began. So a request that moves to another group would go on with other tokens.
+The model computes logits for a whole tree of drafts, and SGLang accepts one path through it. Two things then depend on
+where each step began, so a request that migrates would resume with different tokens:
 
-* Upstream applies the same penalties to all nodes, and counts only one token of each step. Here each node has the
+* SGLang applies the same penalties to all nodes, and counts only one token of each step. Here each node gets the
   penalties of the tokens before it, and all accepted tokens are counted.
-* With a seed, upstream draws one random number for each draft. Here a token is sampled behind each node, by the seed
-  and the node's position, as in a step of its own. The path is accepted that these tokens follow.
+* With a seed, SGLang generates one random number for each draft. Here the token after each node is sampled from the
+  seed and the node's position, as in a separate decode step. The path that these tokens follow is accepted.
 
-Nothing here waits for the device.
+Nothing here synchronizes with the device.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LENGTHS = ("min_new_tokens", "stop_token_penalties", "len_output_tokens")
 
 
 def install() -> None:
-    """Put our sampling in the place of upstream's, also in modules that have imported it already."""
+    """Replace SGLang's sampling function, also in modules that have already imported it."""
     from sglang.srt.speculative import eagle_utils
 
     original = eagle_utils.eagle_sample
@@ -48,7 +48,7 @@ def install() -> None:
 
 
 def drafts_of_a_step() -> int:
-    """The most drafts of a request that one step verifies."""
+    """The maximum number of draft tokens that one step verifies for a request."""
     return max_speculative_num_draft_tokens() or 1
 
 
@@ -92,7 +92,7 @@ def make_sample(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _Guarded:
-    """Takes the place of the grammar's mask, which upstream applies last, and makes a token possible behind each node.
+    """Replaces the grammar mask, which SGLang applies last, and makes the logits of every node safe to sample.
 
     See `upstream.sampling_guard`.
     """
@@ -107,27 +107,26 @@ class _Guarded:
         self._impossible = guard(logits)
 
     def on_paths(self, accepted: torch.Tensor, counts: torch.Tensor) -> torch.Tensor | None:
-        """Which tokens of each accepted path were not possible: (requests, the longest path)."""
+        """Return the markers along each accepted path: (requests, the longest path)."""
         return on_accepted_paths(self._impossible, accepted, counts)
 
 
 def _is_sampled_here(info: SamplingBatchInfo) -> bool:
-    # Without a seed, upstream's own sampling is as good. But it has no kernels for a CPU.
+    # Without a seed, SGLang's own sampling is equivalent, but it has no CPU kernels.
     seeded = info.sampling_seed is not None or info.temperatures.device.type == "cpu"
-    # Upstream chooses watermarked tokens itself, behind the grammar's mask. It could not if one were left of all.
+    # SGLang picks watermarked tokens itself, after the grammar mask. It could not if only one token were left.
     return seeded and not info.has_watermark_candidates and not get_spec().speculative_use_rejection_sampling
 
 
 class _Sampled:
     """Applies the guarded mask, and samples.
 
-    It leaves a single token behind each node, the sampled one. So the likeliest token, which upstream takes then, is
-    this one.
+    Only the sampled token stays unmasked at each node, so SGLang's greedy verification picks that token.
     """
 
     def __init__(self, guarded: _Guarded, info: SamplingBatchInfo, drafts: Any) -> None:
         self._guarded, self._info, self._drafts = guarded, info, drafts
-        #: those that the tokens were sampled from
+        #: the logits that the tokens were sampled from
         self.logits: torch.Tensor | None = None
 
     def apply(self, logits: torch.Tensor) -> None:
@@ -150,7 +149,7 @@ class _Paths:
     def __init__(self, rows: int, device: Any) -> None:
         self.tokens = torch.zeros(rows, 1, dtype=torch.int64, device=device)
         self.counts = torch.zeros(rows, dtype=torch.int64, device=device)
-        #: those of the batch that is running, if it has any
+        #: the penalties of the running batch, if it has any
         self.penalties: Any = None
 
     def keep(self, rows: torch.Tensor, tokens: torch.Tensor, counts: torch.Tensor) -> None:
@@ -170,16 +169,16 @@ def _paths(batch: ScheduleBatch) -> _Paths:
 
 
 def count_accepted(batch: ScheduleBatch) -> None:
-    """Count what the last step accepted. To be called when a step begins, on the stream of its forward pass.
+    """Count the tokens that the last step accepted. Call this at the start of a step, on its forward stream.
 
-    The last accepted token, which nothing was drafted behind yet, is the root of the next tree, and counted with that.
+    The last accepted token has no drafts yet. It is the root of the next tree, and is counted with that tree.
     """
     if not counts_on_device(batch):
         return
     paths, info, rows = _paths(batch), batch.sampling_info, batch.req_pool_indices
     paths.penalties = None
     if batch.forward_mode.is_extend():
-        # The last request that had one of these rows may have left something there.
+        # These rows may hold stale paths of the requests that used them before.
         new = len(batch.reqs) - len(batch.decoding_reqs or ())
         paths.counts[rows[:new]] = 0
     if info is not None and info.penalizer_orchestrator.is_required:
@@ -212,16 +211,16 @@ def _penalize(logits: torch.Tensor, orchestrator: Any, drafts: Any) -> None:
 
 
 def _ancestors(next_token: torch.Tensor, next_sibling: torch.Tensor) -> torch.Tensor:
-    """For each node of each tree which nodes are on the way to it, itself included: (requests, nodes, nodes).
+    """For each node of each tree, a mask of its ancestors and itself: (requests, nodes, nodes).
 
-    Nodes come after their parents, and siblings after each other. The links are -1 where there is nobody.
+    Nodes come after their parents, and siblings come in order. A link is -1 if there is no such node.
     """
     requests, nodes = next_token.shape
     sees = torch.eye(nodes + 1, dtype=torch.bool, device=next_token.device).repeat(requests, 1, 1)
     every = torch.arange(requests, device=next_token.device)
     own = sees.clone()
     for node in range(nodes):
-        # What nobody is behind goes into the last row, which is cut off.
+        # Writes for missing links (-1) go to the last row, which is dropped.
         child, sibling = next_token[:, node], next_sibling[:, node]
         sees[every, child] = sees[:, node] | own[every, child]
         sees[every, sibling] = (sees[:, node] & ~own[:, node]) | own[every, sibling]

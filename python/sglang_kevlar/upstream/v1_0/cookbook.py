@@ -1,6 +1,6 @@
 """Asks SGLang which command its cookbook has for a model on this machine's GPUs.
 
-The answer comes from a child process, because the launcher must not import SGLang or initialise CUDA.
+The lookup runs in a child process, because the launcher must not import SGLang or initialise CUDA.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _TIMEOUT_S = 300.0
 
 
 def command_for(model: str) -> tuple[list[str], dict[str, str]] | None:
-    """The arguments behind ``sglang serve``, and the environment variables. None if the cookbook has no command."""
+    """The arguments after ``sglang serve``, and the environment variables. None if the cookbook has no command."""
     if not _has_recipes(model):
         return None
     try:

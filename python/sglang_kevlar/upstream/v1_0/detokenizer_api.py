@@ -16,7 +16,7 @@ class Detokenizer(DetokenizerManager):  # type: ignore[misc]
 
         A state is None if SGLang has evicted it. Otherwise it has
 
-        * ``decode_ids``: the token ids whose text is unsent, the new ones included, behind a few ids of context,
+        * ``decode_ids``: the token ids whose text is unsent, the new ones included, after a few ids of context,
         * ``read_offset``: how many of these ids are context,
         * ``header``: the request's ``skip_special_tokens``, ``spaces_between_special_tokens`` and ``no_stop_trim``.
 

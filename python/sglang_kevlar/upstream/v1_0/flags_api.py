@@ -28,9 +28,9 @@ __all__ = [
 SERVES_MEDIA = True
 #: whether speculative decoding is served
 SPECULATES = True
-#: whether SGLang's KV transfer works between our groups (`kv_transfer`)
+#: whether SGLang's KV transfer works between our groups (`kv.disaggregation`)
 TRANSFERS_KV = True
-#: whether sliding windows and recurrent states outlive their rank (`pool_memory`)
+#: whether sliding windows and recurrent states outlive their rank (`kv.persistent`)
 KEEPS_HYBRID_KV = True
 
 #: the fields of ``PortArgs`` with a socket at which the scheduler receives, and our name for each socket

@@ -10,8 +10,8 @@ from sglang.srt.managers import tokenizer_control_mixin, tokenizer_manager
 from sglang.srt.managers.utils import get_input_length_error
 from sglang.srt.runtime_context import get_parallel
 
-# SGLang wakes every waiting request every few seconds to ask whether its client has left, and ten thousand requests
-# would wake in one loop iteration. `OutcomeMiddleware` ends the request of a client that leaves. A hundred days:
+# SGLang wakes every waiting request every few seconds to poll for a client disconnect, so ten thousand requests would
+# wake in one loop iteration. `OutcomeMiddleware` aborts the request on a disconnect instead. This is a hundred days:
 tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = 8_640_000
 _check_payloads = tokenizer_control_mixin.check_one_payload_per_engine_rank
 
@@ -27,7 +27,7 @@ tokenizer_control_mixin.check_one_payload_per_engine_rank = _check_payloads_of_a
 
 
 class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc]
-    """SGLang's tokenizer manager, without its polling for clients that have left."""
+    """SGLang's tokenizer manager, without its polling for client disconnects."""
 
     def collect_token_metrics(self, state: Any, output: Any) -> None:
         """Count the only row of ``output``, which does not end the request, in SGLang's metrics."""
@@ -54,7 +54,7 @@ def tensor_readers(tp_size: int, pp_size: int) -> int:
 
 
 def guard_endpoints() -> None:
-    """Fix faults of this release line in its HTTP endpoints. A second call does nothing."""
+    """Work around bugs of this release line in its HTTP endpoints. A second call does nothing."""
 
 
 def why_too_long(manager: Any, tokens: int, at_least: str) -> str | None:

@@ -1,4 +1,4 @@
-"""The hooks that `upstream.plugin` registers in processes that compute."""
+"""The hooks that `upstream.plugin` registers in processes that run the model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def hooks() -> list[Hook]:
     """All hooks, in the order in which they wrap their targets."""
     return [
         Hook(f"{SAMPLING_INFO}.set_launch_state", _guard_processors, AFTER, "logit-processor-guard"),
-        Hook(f"{_PENALTIES}._build_logit_penalties", _allow_the_end, AFTER, "sampling-guard"),
+        Hook(f"{_PENALTIES}._build_logit_penalties", _allow_stop_tokens, AFTER, "sampling-guard"),
         Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
@@ -31,7 +31,7 @@ def _guard_processors(_: None, info: Any, reqs: list[Any], *_args: Any, **_optio
         entry.processor = GuardedProcessor(hash(reqs[entry.rows_host[0]].custom_logit_processor), entry.processor)
 
 
-def _allow_the_end(penalties: tuple[Any, Any], _rows: Any) -> None:
+def _allow_stop_tokens(penalties: tuple[Any, Any], _rows: Any) -> None:
     """``min_new_tokens`` forbids the stop tokens, but a grammar whose text is complete allows nothing else. So the stop
     tokens become unlikely instead of impossible, and the text ends."""
     additive, _ = penalties

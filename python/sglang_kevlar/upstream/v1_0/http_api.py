@@ -41,7 +41,7 @@ def add_admin_route(
 def set_admin_key_rule(required: bool, refusal: str) -> bool:
     """Decide whether weight updates, pause and the like are refused while the server has no admin key.
 
-    To be called when the application has all its routes. ``refusal`` is the text of the 403. Returns whether the rule
+    Call this when the application has all its routes. ``refusal`` is the text of the 403. Returns whether the rule
     is in force; SGLang 0.5 has none.
     """
     _strict_paths.update(path for path, level in auth.AUTH_LEVELS.items() if level is AuthLevel.ADMIN_FORCE)
@@ -55,7 +55,7 @@ def set_admin_key_rule(required: bool, refusal: str) -> bool:
 def keep_key_check_outermost(app: Any) -> None:
     """Let the key check run before all other middleware, also before what is added to ``app`` later.
 
-    SGLang adds the check when its application is imported, so our middleware would otherwise answer without a key.
+    SGLang adds the check when its application is imported, so our middleware would otherwise respond without a key.
     """
     build = app.build_middleware_stack
 

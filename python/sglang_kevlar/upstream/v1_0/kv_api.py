@@ -22,7 +22,7 @@ def matched_slots(tree: Any, match: Any) -> torch.Tensor:
 
 
 def has_radix_core(scheduler: Any) -> bool:
-    """Whether the prefix cache is SGLang's own radix tree. Flags and plug-ins can choose other caches."""
+    """Whether the prefix cache is SGLang's own radix tree. Flags and plugins can choose other caches."""
     return not scheduler.disable_radix_cache and hasattr(scheduler.tree_cache, "tree_core")
 
 

@@ -33,12 +33,12 @@ def has_response_parser(serving: Any, request: Any) -> bool:
 
 
 def has_tools(request: Any) -> bool:
-    """Of a request to an OpenAI endpoint."""
+    """Whether a request to an OpenAI endpoint has tools."""
     return bool(getattr(request, "tools", None))
 
 
 def is_streamed(request: Any) -> bool:
-    """Of a request to an OpenAI endpoint."""
+    """Whether a request to an OpenAI endpoint is streamed."""
     return bool(getattr(request, "stream", False))
 
 

@@ -74,7 +74,7 @@ def usage_fields(usage: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
 
 
 def drop_empty_timings(message: Any) -> None:
-    """Take timings that say nothing out of a message of the scheduler. SGLang 1.0 sends none of these."""
+    """Remove empty timings from a scheduler message. SGLang 1.0 sends none of these."""
 
 
 def split_with_timings(batch: Any, split: Callable[[Any], dict[int, Any]]) -> dict[int, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from sglang_kevlar.upstream.translation import CannotTranslateError, Translation
 
-#: flags without a value, and the arguments in their place
+#: flags without a value, and the arguments that replace them
 SWITCHES: dict[str, tuple[str, ...]] = {
     "--disable-cuda-graph": ("--disable-decode-cuda-graph", "--disable-prefill-cuda-graph"),
     "--disable-fast-image-processor": ("--image-processor-backend", "pil"),
@@ -32,7 +32,7 @@ _MONOKERNELS = {"amd": ("--enable-amd-monokernel",), "msa": ("--enable-nvidia-me
 # None: the successor needs other flags too, or there is none.
 _ATTENTION = {"compressed": "dsv4", "nsa": "dsa", "tokenspeed_mla": None}
 _ALL_TO_ALL = {"flashinfer": "flashinfer_nvlink_one_sided", "ascend_tp": None}
-#: for each flag its removed values, and the value in the place of each
+#: for each flag its removed values, and the replacement of each
 VALUES: dict[str, dict[str, str | None]] = {
     "--attention-backend": _ATTENTION,
     "--decode-attention-backend": _ATTENTION,
@@ -74,7 +74,7 @@ RENAMED_VARIABLES = {
     "SGLANG_USE_TRITON_ROUTER_SUM": "SGLANG_USE_CUSTOM_ROUTER_SUM",
     "SYNC_TOKEN_IDS_ACROSS_TP": "SGLANG_SYNC_TOKEN_IDS_ACROSS_TP",
 }
-#: variables that switch something on, and the arguments in their place
+#: variables that switch something on, and the arguments that replace them
 SWITCH_VARIABLES: dict[str, tuple[str, ...]] = {
     "SGLANG_FLASHINFER_MNNVL_CUTEDSL_AR_FUSION": ("--flashinfer-allreduce-fusion-backend", "cutedsl"),
     "SGLANG_ROCM_OPT_DSPARK_FP8_LM_HEAD": ("--speculative-dspark-lm-head-dtype", "fp8"),
@@ -105,7 +105,9 @@ ENGRAM_VARIABLES = (
 
 _OFF = ("", "0", "false", "no", "n")
 _DP_SIZE = ("--dp-size", "--data-parallel-size", "--dp")
-_WAY_OUT = "To keep it, stay on SGLang 0.5.23: SGLANG_VERSION=0.5.23, or sglang-kevlar install-engine --sglang 0.5.23"
+_WORKAROUND = (
+    "To keep it, stay on SGLang 0.5.23: SGLANG_VERSION=0.5.23, or sglang-kevlar install-engine --sglang 0.5.23"
+)
 
 
 def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translation:
@@ -114,7 +116,7 @@ def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translatio
     Options in ``argv`` have their full names. Raises `CannotTranslateError`.
     """
     result = Translation()
-    _translate_variables(environment, result)  # first, because the user's own flags count more
+    _translate_variables(environment, result)  # first, because the user's own flags take precedence
     names = {token.partition("=")[0] for token in argv}
     splits_attention = "--enable-dp-attention" in names and "--attn-dp-size" not in names
     rest = list(argv)
@@ -122,7 +124,7 @@ def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translatio
         token = rest.pop(0)
         name, equals, value = token.partition("=")
         if name in GONE:
-            raise CannotTranslateError(f"{name} was removed in SGLang 1.0, without a successor. {_WAY_OUT}")
+            raise CannotTranslateError(f"{name} was removed in SGLang 1.0, without a successor. {_WORKAROUND}")
         if name in SWITCHES:
             result.replace(name, SWITCHES[name])
         elif name in _DP_SIZE and splits_attention:
@@ -153,7 +155,7 @@ def current_keywords(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_value(name: str, value: str) -> tuple[str, ...] | None:
-    """The arguments in the place of a flag and its value; None if both stay."""
+    """The arguments that replace a flag and its value; None if both stay."""
     if name == MONOKERNEL:
         return _MONOKERNELS.get(value)
     if name in _DROPPED_WITH_VALUE:
@@ -161,7 +163,7 @@ def _with_value(name: str, value: str) -> tuple[str, ...] | None:
     if value not in VALUES[name]:
         return None
     if (new := VALUES[name][value]) is None:
-        raise CannotTranslateError(f"{name} {value} was removed in SGLang 1.0; choose another value. {_WAY_OUT}")
+        raise CannotTranslateError(f"{name} {value} was removed in SGLang 1.0; choose another value. {_WORKAROUND}")
     return name, new
 
 
@@ -171,7 +173,7 @@ def _translate_variables(environment: Mapping[str, str], result: Translation) ->
         name = given.replace("SGL_", "SGLANG_", 1) if given.startswith("SGL_") else given
         is_on = value.lower() not in _OFF
         if name in ENGRAM_VARIABLES and is_on:
-            raise CannotTranslateError(f"{given} was removed in SGLang 1.0; use --engram-config. {_WAY_OUT}")
+            raise CannotTranslateError(f"{given} was removed in SGLang 1.0; use --engram-config. {_WORKAROUND}")
         if name in (*SWITCH_VARIABLES, *DROPPED_VARIABLES, *ENGRAM_VARIABLES):
             result.replace(given, SWITCH_VARIABLES.get(name, ()) if is_on else ())
         elif name in VALUE_VARIABLES:

@@ -142,4 +142,4 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
 
 
 def guard_sessions() -> None:
-    """Fix faults of this release line in client sessions. To be called before a scheduler is made."""
+    """Work around bugs of this release line in client sessions. Call this before a scheduler is made."""

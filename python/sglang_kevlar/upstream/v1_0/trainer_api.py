@@ -10,7 +10,7 @@ from sglang.srt.weight_sync import utils as weight_sync
 
 
 def prepare_for_verl() -> None:
-    """verl 0.9.1 was written for SGLang 0.5. To be called before verl's SGLang modules are imported."""
+    """verl 0.9.1 was written for SGLang 0.5. Call this before verl's SGLang modules are imported."""
     utils.set_prometheus_multiproc_dir = set_prometheus_multiproc_dir
     # No engine runs in the process that sends the weights, and verl's rollouts have no pipeline stages.
     weight_sync.get_parallel = lambda: SimpleNamespace(pp_size=1)
