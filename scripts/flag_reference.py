@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Write docs/flags.md: every flag of our commands, as their parsers have it.
+"""Generate docs/flags.md from the argument parsers of all commands.
 
-python scripts/flag_reference.py              # test/unit/test_flag_reference.py holds the page to it
+Run `python scripts/flag_reference.py`. test/unit/test_flag_reference.py checks that the page is up to date.
 """
 
 from __future__ import annotations
@@ -25,77 +25,79 @@ from sglang_kevlar.router.translation import note_of
 PAGE = Path(__file__).resolve().parents[1] / "docs/flags.md"
 _INTRODUCTION = """# Flags
 
-`python scripts/flag_reference.py` writes this page from the parsers of the commands, whose `--help` says the same.
-[Operations](operations.md) shows how the flags are used. The YAML file of `--config` can have SGLang's and ours.
+`python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their `--help`.
+[Operations](operations.md) shows how to use the flags. The YAML file of `--config` can hold both SGLang's flags and
+ours. A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
 """
 
 
 class Command(NamedTuple):
     run: Callable[[list[str]], object]
-    does: str
+    #: Completes a sentence whose subject is the command.
+    description: str
 
 
 _ROUTER = """## launch_router
 
-`python -m sglang_kevlar.launch_router` [stands in front of SGLang servers](router.md). It takes the flags of
-`launch_server` that do not concern worker groups, and [those of sglang-router](from-sglang-router.md), also their
-beginnings. `--check` says what becomes of them in your command, and ends.
+`python -m sglang_kevlar.launch_router` [routes to unmodified SGLang servers](router.md). It accepts the flags of
+`launch_server` that do not concern worker groups, and [sglang-router's flags](from-sglang-router.md), which may be
+abbreviated. `--check` reports how each flag in your command is handled, and exits.
 """
 
 _SGLANG = """## SGLang's flags
 
-A version in brackets says that only that one has the flag. The first table has what is refused, the second what becomes
-of requests whose worker group is lost:
+A version in parentheses means that only that SGLang version has the flag. The first table lists refused flags. The
+second shows what happens to in-flight requests when their worker group fails:
 
-* **continued exactly**: the client gets the answer that it would have got. In half precision that needs the KV of the
-  lost group; see `--dtype`.
-* **continued by computing again**: the answer goes on behind the last delivered token. Groups copy no KV from each
-  other, so in half precision a near-tie may fall the other way.
-* **ends with a clear error**: a request that has delivered a part of its answer ends with an error that says why.
-  Others run again.
+* **continued exactly**: the client gets the same response as without the failure. In half precision this requires the
+  failed group's KV cache; see `--dtype`.
+* **continued by computing again**: the response resumes after the last delivered token. KV cache is recomputed rather
+  than copied between groups, so in half precision a near-tie between tokens may be decided differently.
+* **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
+  Other requests are retried from the start.
 
-"Tested by" names a test that started the feature. The server warns once at its start of what never ran.
+"Tested by" names a test that ran with the feature. At startup, the server logs one warning about untested features.
 """
 
-#: by the heading of their section
+#: The documented commands, by section heading.
 COMMANDS = {
     "launch_server": Command(
         cli.split_args,
-        "serves. It takes [SGLang's flags](#sglangs-flags), too. Times are in seconds.",
+        "starts a server. It also accepts [SGLang's flags](#sglangs-flags). Times are in seconds.",
     ),
     "launch_worker_group": Command(
         join_config.split_args,
         "starts one worker group that joins a server on another host. `--run-dir`, `--cluster-key-file`, "
-        "`--host-label` and `--advertise` are this host's own. Any other flag that is not given, SGLang's included, "
-        "has the server's value.",
+        "`--host-label`, `--advertise` and `--drain-timeout` are specific to this host. Every other flag, including "
+        "SGLang's, defaults to the server's value.",
     ),
     "ctl": Command(
         ctl.main,
-        "looks after a running server. It ends with status 0 (done), 1 (refused, or not in time), 2 (wrong command "
-        "line), 3 (nobody answers) or 4 (wrong key). It needs neither torch nor SGLang.",
+        "administers a running server. It exits with status 0 (done), 1 (refused or timed out), 2 (invalid command "
+        "line), 3 (server unreachable) or 4 (wrong key). It needs neither torch nor SGLang.",
     ),
     "chaos": Command(
         chaos.main,
-        "[breaks a staging server on purpose](operations.md#faults-on-purpose). It ends with status 0 (all checks "
-        "held), 1 (one did not, or could not be judged) or 2 (the scenario is wrong, or cannot be run here).",
+        "[injects faults into a staging server](operations.md#faults-on-purpose). It exits with status 0 (all checks "
+        "passed), 1 (a check failed or was inconclusive) or 2 (the scenario is invalid or cannot run here).",
     ),
     "install-engine": Command(install_engine.main, "[installs SGLang](install.md)."),
     "shadow_sizing": Command(
         shadow_sizing.main,
-        "says what memory and bandwidth a shadow takes. It reads the model's `config.json` and nothing else.",
+        "estimates the memory and bandwidth that KV cache replication needs. It reads only the model's `config.json`.",
     ),
     "cluster.serving": Command(
         serving.main,
-        "ends with status 0 when a frontend sends requests to the group, for [readiness probes](placement.md). The "
-        "server's `--api-key` is in `SGLANG_KEVLAR_API_KEY`.",
+        "exits with status 0 if a frontend is routing requests to the group, for [readiness probes](placement.md). "
+        "It reads the server's `--api-key` from `SGLANG_KEVLAR_API_KEY`.",
     ),
 }
-#: a help text's own words for the default, at its end
+#: Matches the description of the default at the end of a help text.
 _DEFAULT = re.compile(r"[.;]? *[Dd]efault:? ([^;]+?)\.?$")
 
 
-class _Parser(Exception):
-    """No error: it carries the parser out of a command that was about to use it."""
+class _ParserCaptured(Exception):
+    """Not an error: carries the parser out of a command that was about to use it."""
 
 
 class Argument(NamedTuple):
@@ -108,19 +110,20 @@ def parser_of(command: Callable[[list[str]], object]) -> argparse.ArgumentParser
     """The parser with which ``command`` reads its command line."""
 
     def stop(self: argparse.ArgumentParser, *_: object) -> None:
-        raise _Parser(self)
+        raise _ParserCaptured(self)
 
     with mock.patch.object(argparse.ArgumentParser, "parse_args", stop):
         try:
             command([])
-        except _Parser as caught:
+        except _ParserCaptured as caught:
             parser: argparse.ArgumentParser = caught.args[0]
             return parser
     raise AssertionError(f"{command} has no parser")
 
 
 def arguments(parser: argparse.ArgumentParser) -> list[Argument]:
-    """Those of subcommands too, each once, with the subcommands that have it where not all do."""
+    """The arguments of a parser and its subcommands. Each appears once, and names its subcommands unless all have
+    it."""
     skipped = argparse._HelpAction | argparse._SubParsersAction
     own = [_argument(parser, action) for action in parser._actions if not isinstance(action, skipped)]
     having: dict[Argument, list[str]] = {}
@@ -136,7 +139,7 @@ def arguments(parser: argparse.ArgumentParser) -> list[Argument]:
 
 
 def subcommands(parser: argparse.ArgumentParser) -> dict[str, tuple[argparse.ArgumentParser, str]]:
-    """With what each does."""
+    """The parser and help text of each subcommand, by name."""
     return {
         name: (action.choices[name], choice.help or "")
         for action in parser._actions
@@ -170,18 +173,20 @@ def _cells(row: Iterable[str]) -> list[str]:
 
 
 def _section(name: str, command: Command, above: list[Argument]) -> list[str]:
-    """``above``: arguments that the page has already, and that are only named here."""
+    """``above``: arguments that an earlier section describes, and that this section only names."""
     parser = parser_of(command.run)
-    lines = [f"## {name}", "", f"`{parser.prog}` {command.does}", ""]
+    lines = [f"## {name}", "", f"`{parser.prog}` {command.description}", ""]
     if commands := subcommands(parser):
-        shown = [(f"`{' '.join([name, *_positionals(of)])}`", does) for name, (of, does) in commands.items()]
+        shown = [
+            (f"`{' '.join([name, *_positionals(of)])}`", description) for name, (of, description) in commands.items()
+        ]
         lines += _table("| command | what it does |", shown)
     known = {(row.name, row.meaning) for row in above}
     own = [row for row in arguments(parser) if (row.name, row.meaning) not in known]
     lines += _table("| flag | default | meaning |", [(f"`{row.name}`", row.default, row.meaning) for row in own])
     if same := [row for row in arguments(parser) if row not in own]:
         names = ", ".join(f"`{row.name.partition(' ')[0]}`" for row in same)
-        lines += [f"As for `launch_server`: {names}.", ""]
+        lines += [f"Same as for `launch_server`: {names}.", ""]
     return lines
 
 
@@ -194,8 +199,8 @@ def page() -> str:
     lines = [_INTRODUCTION]
     for name, command in COMMANDS.items():
         lines += _section(name, command, server if name == "launch_worker_group" else [])
-    rows = [(f"`{f.name}`", f"{f.fate}: {note_of(f).says}".removesuffix(": "), f.otherwise) for f in FLAGS]
-    lines += [_ROUTER, *_table("| flag of sglang-router | here | if not given |", rows)]
+    rows = [(f"`{f.name}`", f"{f.fate}: {note_of(f).remark}".removesuffix(": "), f.default_text) for f in FLAGS]
+    lines += [_ROUTER, *_table("| sglang-router flag | support | default, if different |", rows)]
     return "\n".join([*lines, _SGLANG, support_matrix.markdown()]).rstrip() + "\n"
 
 

@@ -1,7 +1,7 @@
-"""``python -m sglang_kevlar.recommended [MODEL]``: which commands that SGLang recommends for current models start here.
+"""``python -m sglang_kevlar.recommended [MODEL]``: which of SGLang's recommended launch commands are supported.
 
-``recommended.json`` has them, reduced to what may matter.
-SGLang's own checks of the device come later, and are left out.
+``recommended.json`` holds the commands for current models, reduced to the flags that may affect support. SGLang's own
+hardware checks run later and are not considered.
 """
 
 from __future__ import annotations
@@ -16,11 +16,10 @@ from typing import Any, Literal
 import msgspec
 
 from sglang_kevlar.config import support_matrix
-from sglang_kevlar.config.support_served import KINDS, SERVED
+from sglang_kevlar.config.support_table import KINDS, SERVED
 from sglang_kevlar.upstream.releases import SUPPORTED
 
-#: Models of which a tiny one with random weights and the same architecture ran here, with the test that lost a worker
-#: under it.
+#: Models whose architecture was tested with a tiny, randomly initialized model, and the failover test that did so.
 RAN: dict[str, str] = {
     "Granite-4.2-30b": "test/e2e/test_architectures.py",
     "Qwen3.8-27B": "test/e2e/test_qwen3_5.py",
@@ -35,9 +34,9 @@ class Command(msgspec.Struct, frozen=True):
 
     model: str
     multimodal: bool
-    #: what it is recommended for
+    #: The use case for which the command is recommended.
     mode: str
-    #: its flags that may matter here, as fields of SGLang's ``ServerArgs``
+    #: The flags that may affect support, as fields of SGLang's ``ServerArgs``.
     server_args: dict[str, Any]
 
 
@@ -47,23 +46,23 @@ class _File(msgspec.Struct):
 
 
 def commands(model: str = "") -> list[Command]:
-    """Those for models whose name contains this one, in whatever case. A name on the Hugging Face hub will do."""
+    """The commands for models whose name contains ``model``, ignoring case. A Hugging Face model ID also works."""
     data = resources.files("sglang_kevlar").joinpath("recommended.json").read_bytes()
     wanted = model.rpartition("/")[2].lower()
     return [one for one in msgspec.json.decode(data, type=_File).commands if wanted in one.model.lower()]
 
 
 def judge(command: Command) -> tuple[Outcome, str]:
-    """What becomes of it, and by which tests or why."""
+    """The command's outcome, with the tests that cover it, the untested features, or the reasons for refusal."""
     given: Callable[[str], Any] = command.server_args.get
     if refused := support_matrix.refusals(given, {}, support_matrix.fields_of(SUPPORTED[-1])):
         return "refused", "; ".join(refused)
     rows = [row for row in SERVED if (row.applies or bool)(given(row.field))]
-    never = [support_matrix.option(row.field) for row in rows if not row.ran]
+    untested = [support_matrix.option(row.field) for row in rows if not row.ran]
     if command.model not in RAN:
-        never.insert(0, "its architecture")
-    if never:
-        return "may start, never ran", ", ".join(never)
+        untested.insert(0, "its architecture")
+    if untested:
+        return "may start, never ran", ", ".join(untested)
     tests = [RAN[command.model], *(row.ran for row in rows)]
     if command.multimodal:
         tests.append(KINDS[0].ran)
@@ -75,7 +74,7 @@ def counts(model: str = "") -> Counter[Outcome]:
 
 
 def report(model: str = "") -> str:
-    """A line for each command, and how many there are of each outcome."""
+    """One line per command, then the total for each outcome."""
     lines = []
     for command in commands(model):
         outcome, why = judge(command)
@@ -88,13 +87,13 @@ def report(model: str = "") -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m sglang_kevlar.recommended",
-        description="Says which commands that SGLang recommends for current models start here.",
+        description="Report which of SGLang's recommended launch commands for current models SGLang-Kevlar supports.",
     )
-    parser.add_argument("model", nargs="?", default="", metavar="MODEL", help="Name of a model, or a part of it.")
+    parser.add_argument("model", nargs="?", default="", metavar="MODEL", help="Full or partial model name.")
     model = parser.parse_args(argv).model
     if not commands(model):
         known = ", ".join(dict.fromkeys(command.model for command in commands()))
-        print(f"{model}: no recommended command is known for it, but for {known}", file=sys.stderr)
+        print(f"{model}: no recommended command found; known models: {known}", file=sys.stderr)
         return 1
     print(report(model), end="")
     return 0

@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.support_matrix``: prints the support tables of SGLang's flags (`config.support_matrix`)."""
+"""``python -m sglang_kevlar.support_matrix``: prints the support tables of SGLang's flags (`config.support_table`)."""
 
 import sys
 

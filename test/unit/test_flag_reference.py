@@ -1,4 +1,4 @@
-"""docs/flags.md is what the parsers of the commands say."""
+"""docs/flags.md matches the commands' parsers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 import flag_reference
 
 
-def test_the_page_is_what_the_parsers_say() -> None:
+def test_the_page_is_up_to_date() -> None:
     assert flag_reference.PAGE.read_text() == flag_reference.page(), "run python scripts/flag_reference.py"
 
 
 @pytest.mark.parametrize("command", flag_reference.COMMANDS.values(), ids=flag_reference.COMMANDS)
-def test_every_argument_says_what_it_means(command: flag_reference.Command) -> None:
+def test_every_argument_has_help_text(command: flag_reference.Command) -> None:
     parser = flag_reference.parser_of(command.run)
     rows = flag_reference.arguments(parser)
     assert rows and all(row.meaning[0].isalnum() or row.meaning[0] == "`" for row in rows), rows
@@ -22,7 +22,7 @@ def test_every_argument_says_what_it_means(command: flag_reference.Command) -> N
         assert does, name
 
 
-def test_defaults_are_those_that_help_names_or_that_hold() -> None:
+def test_the_default_comes_from_the_help_text_or_else_the_parser() -> None:
     def run(argv: list[str]) -> None:
         parser = argparse.ArgumentParser()
         parser.add_argument("--named", type=int, default=3, metavar="N", help="Some. Default: as many as fit.")
@@ -37,7 +37,7 @@ def test_defaults_are_those_that_help_names_or_that_hold() -> None:
     ]
 
 
-def test_a_flag_that_two_subcommands_share_stands_once() -> None:
+def test_a_flag_that_two_subcommands_share_is_listed_once() -> None:
     def run(argv: list[str]) -> None:
         parser = argparse.ArgumentParser()
         commands = parser.add_subparsers()

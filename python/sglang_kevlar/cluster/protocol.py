@@ -1,9 +1,9 @@
-"""Messages between a frontend (ROUTER) and the gateway of a worker group on another host (DEALER), msgpack over TCP.
+"""Messages between a frontend (ROUTER) and the gateway of a remote worker group (DEALER), as msgpack over TCP.
 
-One connection carries one session. The group sends `JoinMessage`, and the frontend answers with `WelcomeMessage` or
-`RefusedMessage`. From then on each side numbers its messages from 0. A `BeatMessage` has no number of its own: it names
-the number of the next message. `OverMessage` says that a session has ended or never existed. After that neither side
-accepts anything of that session. `cluster.sessions.link` has the rules.
+One connection carries one session. The group sends `JoinMessage`, and the frontend replies with `WelcomeMessage` or
+`RefusedMessage`. From then on each side numbers its messages from 0. A `BeatMessage` (heartbeat) does not consume a
+sequence number: it carries that of the next message. `OverMessage` says that a session has ended or never existed,
+after which neither side accepts any message of that session. `cluster.sessions.link` implements these rules.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from sglang_kevlar.config.configuration import Text as Text
 from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
-#: Groups may run another version of SGLang-Kevlar than their frontends if this number is the same. So it grows when one
+#: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
 #: side would misread the other (`test/unit/test_versions.py`).
 CLUSTER_VERSION = 1
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20
 MAX_PAYLOAD_BYTES = MAX_FRAME_BYTES - (1 << 20)
-#: a payload that comes in several messages
+#: Limit for a payload that is split across several messages.
 MAX_WHOLE_BYTES = 1 << 30
 
 _PLAIN = r"\A[A-Za-z0-9][A-Za-z0-9._-]*\Z"
-#: a name of a group, host or frontend, which also goes into logs, metrics and addresses
+#: The name of a group, host or frontend. It also appears in logs, metrics and addresses.
 Name = Annotated[str, Meta(min_length=1, max_length=64, pattern=_PLAIN)]
-#: the sender's instance and a number
+#: The sender's instance ID and a counter.
 Session = Annotated[str, Meta(min_length=1, max_length=128, pattern=_PLAIN)]
 Number = Annotated[int, Meta(ge=0)]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]
@@ -42,43 +42,44 @@ Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    #: Frontends join each other by this protocol, too; their `OutputsMessage` and `RequestsMessage` carry
-    #: `streams.peers.protocol`. When a group is spread over several hosts, each later node joins the first; its
-    #: `RequestsMessage` carry `cluster.multinode.protocol`.
+    #: Peer frontends also join each other with this protocol; their `OutputsMessage` and `RequestsMessage` carry
+    #: `streams.peers.protocol`. In a multi-node group, every other node joins the first; their `RequestsMessage`
+    #: carries `cluster.multinode.protocol`.
     kind: Literal["group", "frontend", "node"] = "group"
-    #: name of the group or frontend; a cluster has each name once
+    #: Name of the group or frontend, unique in the cluster.
     name: Name
-    #: label of the host. A group's KV is preferably copied to a group on another host.
+    #: The host label. A group's KV is preferably replicated to a group with another label.
     host: Name
-    #: Each gateway process draws a new one, and names its sessions after it.
+    #: Random ID of the gateway process, and the prefix of its session names.
     instance: Name
-    #: the address at which a frontend serves HTTP to the other frontends; empty for groups
+    #: The URL at which a frontend serves HTTP to its peers. Empty for groups.
     url: Text = ""
 
 
 class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All that the gateway knows of its group. Each state is complete, so that a frontend needs no earlier one."""
+    """The gateway's view of its group. Each state is a full snapshot, so a frontend needs no earlier one."""
 
-    #: how often the group has started, as its own host counts
+    #: How many times the group has started, as counted on the group's host.
     epoch: Number
     phase: GroupPhase
-    #: upstream's `Scheduler.get_init_info`, while the group is ready
+    #: SGLang's `Scheduler.get_init_info`, while the group is ready.
     init_info: dict[str, object] | None = None
-    #: why the last epoch ended, or why this one does not start
+    #: Why the last epoch ended, or why the current one cannot start.
     cause: Text = ""
-    #: how the last epoch was lost; None while none is lost
+    #: How the last epoch failed. None if no epoch has failed.
     kind: LossKind | None = None
-    #: Whether the frontend that gets this state may change the group and choose where its KV is copied. Only one may.
+    #: Whether the receiving frontend is the primary. Only the primary may modify the group and choose its KV
+    #: replication target.
     primary: bool = False
-    #: what may be wrong with the group, but is not proven
+    #: Suspected, unconfirmed problems of the group.
     suspicions: Annotated[list[Text], Meta(max_length=MAX_RANKS)] = []
     pids: Annotated[dict[Short, Number], Meta(max_length=MAX_RANKS)] = {}
     role: Literal["active", "standby"] = "active"
     loads: Annotated[list[dict[str, object]], Meta(max_length=MAX_RANKS)] = []
     shadow: Annotated[list[ShadowCounters], Meta(max_length=MAX_RANKS)] = []
-    #: addresses at which the shadow stores of the ranks listen, in the order of the ranks
+    #: Listen addresses of the ranks' shadow stores, in rank order.
     shadow_endpoints: Annotated[list[Text], Meta(max_length=MAX_RANKS)] = []
-    #: ranks of this node, in the order of ``shadow``; empty for a whole group
+    #: The ranks of this node, in the order of ``shadow``. Empty for a whole group.
     shadow_ranks: Annotated[list[Number], Meta(max_length=MAX_RANKS)] = []
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
@@ -88,21 +89,21 @@ class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     session: Session
 
 
-#: What `Setup.kevlar` has beside flags: how many groups have joined the frontend, and its version of SGLang.
+#: Keys of `Setup.kevlar` that are not flags: the number of groups that have joined, and the frontend's SGLang version.
 GROUPS, UPSTREAM = "joined_groups", "sglang"
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The flags with which a group has to be started that wants to join."""
+    """The flags with which a joining group must be started."""
 
-    #: flags of SGLang
+    #: SGLang's flags.
     argv: Annotated[list[Text], Meta(max_length=1024)]
-    #: flags of SGLang-Kevlar, by the names of `config.plan.KevlarArgs`, and `GROUPS`, `UPSTREAM`
+    #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`, plus `GROUPS` and `UPSTREAM`.
     kevlar: dict[Short, object]
 
 
 class AskMessage(_Message, frozen=True, kw_only=True, tag="ask"):
-    """A group asks with which flags it should start. The connection carries nothing else."""
+    """A group asks which flags to start with. The connection carries nothing else."""
 
     version: int = CLUSTER_VERSION
 
@@ -112,13 +113,13 @@ class ToldMessage(_Message, frozen=True, kw_only=True, tag="told"):
 
 
 class AskWeightsMessage(_Message, frozen=True, kw_only=True, tag="ask_weights"):
-    """A rank that starts asks where it can copy its weights from. The connection carries nothing else."""
+    """A starting rank asks where it can copy its weights from. The connection carries nothing else."""
 
     rank: Number
 
 
 class WeightsAtMessage(_Message, frozen=True, kw_only=True, tag="weights_at"):
-    #: where the rank with that number offers its weights, by the numbers of groups
+    #: By group number: the endpoint at which that group's matching rank offers its weights.
     endpoints: Annotated[dict[Number, Text], Meta(max_length=1024)]
 
 
@@ -130,16 +131,16 @@ class JoinMessage(_Message, frozen=True, kw_only=True, tag="join"):
 
 
 class WelcomeMessage(_Message, frozen=True, kw_only=True, tag="welcome"):
-    #: drawn anew at each start of a frontend
+    #: Random ID that changes at every start of a frontend.
     frontend: Name
     identity: Identity | None = None
-    #: seconds of silence after which either side gives the session up
+    #: Seconds of silence after which either side abandons the session.
     lease: Annotated[float, Meta(ge=0.5, le=600)]
 
 
 class RefusedMessage(_Message, frozen=True, kw_only=True, tag="refused"):
     reason: Text
-    #: seconds after which the group may try again; None: it should not try again
+    #: Seconds after which the group may retry. None: do not retry.
     retry_s: Seconds | None = None
 
 
@@ -149,18 +150,18 @@ class StateMessage(_Message, frozen=True, kw_only=True, tag="state"):
 
 
 class RequestsMessage(_Message, frozen=True, kw_only=True, tag="requests", omit_defaults=True):
-    """To the group: a message of SGLang's frontend for the group's scheduler."""
+    """To the group: a message from SGLang's tokenizer manager for the group's scheduler."""
 
     number: Number
-    #: The group's current epoch, as its own host counts. The gateway drops a message for another epoch.
+    #: The group's current epoch, as counted on the group's host. The gateway drops messages for any other epoch.
     epoch: Number
     payload: Payload
-    #: whether the payload goes on in the next `RequestsMessage`
+    #: Whether the payload continues in the next `RequestsMessage`.
     more: bool = False
 
 
 class OutputsMessage(_Message, frozen=True, kw_only=True, tag="outputs"):
-    """From the group: a message of SGLang's scheduler or detokenizer for the frontend."""
+    """From the group: a message from SGLang's scheduler or detokenizer for the frontend."""
 
     number: Number
     epoch: Number
@@ -168,10 +169,10 @@ class OutputsMessage(_Message, frozen=True, kw_only=True, tag="outputs"):
 
 
 class KillMessage(_Message, frozen=True, kw_only=True, tag="kill"):
-    """To the group: end this epoch and begin the next.
+    """To the group: terminate this epoch and start the next.
 
-    ``planned``: an operator wants this restart. So the group does not wait before it starts, and tries again what it
-    had stopped doing after failures.
+    ``planned``: an operator requested the restart. The group then skips its backoff, and retries the restart methods
+    that it had disabled after failures.
     """
 
     number: Number
@@ -181,14 +182,14 @@ class KillMessage(_Message, frozen=True, kw_only=True, tag="kill"):
 
 
 class BeatMessage(_Message, frozen=True, kw_only=True, tag="beat"):
-    #: number of the next message, by which the receiver notices that the last one is missing
+    #: Sequence number of the next message, so that the receiver notices if the last one was lost.
     number: Number
-    #: how many messages have arrived from the other side
+    #: How many messages the sender has received.
     seen: Number
 
 
 class LeaveMessage(_Message, frozen=True, kw_only=True, tag="leave"):
-    """The sender ends the session on purpose, after everything that it had to send."""
+    """The sender closes the session gracefully, after all of its pending messages."""
 
     number: Number
     reason: Text
@@ -236,7 +237,7 @@ _M = TypeVar("_M")
 
 
 class BadFrameError(Exception):
-    """The frame is no message that this side may get. The text says in a few words what is wrong with it."""
+    """The frame is not a valid message for this side. The text gives a short reason."""
 
 
 def encode(message: FromGroup | ToGroup) -> bytes:
@@ -246,7 +247,7 @@ def encode(message: FromGroup | ToGroup) -> bytes:
 def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
     """Raises BadFrameError."""
     if len(frame) > MAX_FRAME_BYTES:
-        raise BadFrameError(f"{len(frame)} bytes, at most {MAX_FRAME_BYTES} are taken")
+        raise BadFrameError(f"{len(frame)} bytes exceed the frame limit of {MAX_FRAME_BYTES}")
     try:
         return decoder.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -254,7 +255,7 @@ def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
 
 
 def version_of(frame: bytes) -> tuple[str, int] | None:
-    """Session and version of a `JoinMessage`, even if the rest of it is written in another version of this protocol."""
+    """Session and version of a `JoinMessage`, even if the rest of it is in another version of this protocol."""
     try:
         join = _any_version.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -263,12 +264,12 @@ def version_of(frame: bytes) -> tuple[str, int] | None:
 
 
 def payload_problem(payload: bytes) -> str | None:
-    """Say why a payload cannot be sent to another host; None if it can."""
+    """Why a payload cannot be sent to another host, or None if it can."""
     if len(payload) <= MAX_PAYLOAD_BYTES:
         return None
     return f"{len(payload)} bytes cannot be sent to another host at once, at most {MAX_PAYLOAD_BYTES}"
 
 
 def clip(text: str, length: int = MAX_TEXT) -> str:
-    """Shorten a text to what the other side accepts. A text that is too long would end the session."""
+    """Truncate a text to the length that the other side accepts. A longer text would end the session."""
     return text if len(text) <= length else text[: length - 3] + "..."

@@ -1,1 +1,1 @@
-"""Flags, the checks of a launch, the support table, and the launch plan that every process loads."""
+"""Flags, launch checks, the support table, and the launch plan that every process loads."""

@@ -1,4 +1,7 @@
-"""Reads the addresses and names that flags give to hosts and frontends."""
+"""Parses and validates the addresses, URLs and names in flags.
+
+Each ``usable_*`` function returns an error message for an invalid value, and None for a valid or absent one.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def address(text: str) -> tuple[str, int]:
 
 
 def _can_be_host(text: str) -> bool:
-    """Whether a name could be looked up at all, unlike a URL, or `front..svc` of a template without a namespace."""
+    """Whether ``text`` could be resolved at all. Rejects URLs, and `front..svc` from a template with no namespace."""
     try:
         text.encode("idna")
     except UnicodeError:
@@ -27,12 +30,12 @@ def _can_be_host(text: str) -> bool:
 
 
 def peer_service(text: str) -> str | None:
-    """The value of --peers if it is one HOST:PORT that stands for all frontends."""
+    """The value of --peers if it is a single HOST:PORT that resolves to all frontends, otherwise None."""
     return None if "=" in text or "," in text else text
 
 
 def peer_addresses(text: str) -> dict[str, str]:
-    """The names in --peers, with the address at which each frontend listens. Raises ValueError."""
+    """The listen address of each frontend in --peers, by name. Raises ValueError."""
     addresses: dict[str, str] = {}
     for each in text.split(","):
         name, equals, at = each.strip().partition("=")
@@ -68,24 +71,24 @@ def usable_address(value: str | None) -> str | None:
 
 
 def worker_url(text: str) -> str:
-    """The address of a plain SGLang server, as `http://HOST:PORT`, whichever way it was typed. Raises ValueError."""
+    """Normalize an external worker's address to `http(s)://HOST:PORT`. Raises ValueError."""
     text = text.strip().rstrip("/")
     parts = urlsplit(text if "://" in text else f"http://{text}")
-    wrong = f"must be http://HOST:PORT or https://HOST:PORT, got {text!r}"
+    message = f"must be http://HOST:PORT or https://HOST:PORT, got {text!r}"
     if "," in text:
-        raise ValueError(f"{wrong}; put spaces between several")
+        raise ValueError(f"{message}; separate multiple URLs with spaces")
     if parts.username is not None or parts.password is not None:
-        raise ValueError(f"must have no password, got one for {parts.hostname}; --worker-api-key has the servers' key")
+        raise ValueError(f"must not contain credentials, got some for {parts.hostname}; use --worker-api-key")
     try:
         port = parts.port
     except ValueError:
-        raise ValueError(wrong) from None
+        raise ValueError(message) from None
     if parts.scheme == "grpc":
-        raise ValueError(f"{wrong}; a server speaks HTTP without --grpc-mode")
+        raise ValueError(f"{message}; gRPC is not supported, so start the worker without --grpc-mode")
     if parts.scheme not in ("http", "https") or not parts.hostname or port == 0:
-        raise ValueError(wrong)
+        raise ValueError(message)
     if parts.query or parts.fragment or re.search(r"\s", text):
-        raise ValueError(wrong)
+        raise ValueError(message)
     return parts.geturl()
 
 
@@ -94,18 +97,20 @@ def usable_urls(values: Sequence[str]) -> str | None:
         known = [worker_url(value) for value in values]
     except ValueError as error:
         return str(error)
-    twice = next((url for url in known if known.count(url) > 1), None)
-    return None if twice is None else f"must name each server once, got {twice} twice"
+    duplicate = next((url for url in known if known.count(url) > 1), None)
+    return None if duplicate is None else f"must name each server once, got {duplicate} twice"
 
 
 def usable_name(value: str | None) -> str | None:
     if value is None or re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", value):
         return None
-    return f"must be 1 to 64 letters, digits, dots, dashes or underscores and begin with no dot or dash, got {value!r}"
+    return (
+        f"must be 1 to 64 letters, digits, dots, dashes or underscores, starting with a letter or digit, got {value!r}"
+    )
 
 
 def usable_key(key: str | None) -> str | None:
-    """What is wrong with an API key that is sent in a header; None if nothing is."""
+    """Validate an API key that will be sent in an HTTP header."""
     if key == "":
         return "must not be empty"
     if key is not None and not key.isprintable():

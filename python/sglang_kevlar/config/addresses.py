@@ -1,4 +1,4 @@
-"""Host addresses."""
+"""Host address helpers and limits."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Parses the flags of SGLang-Kevlar, and checks whether they go together. `flag_table` says what each means.
+"""Parses the flags of SGLang-Kevlar and validates their combination. `config.flag_table` declares them.
 
-SGLang is imported only for --help, so that the launcher stays small. SGLang parses its own flags itself, in
-``runtime.launcher.prepare``.
+SGLang is imported only for --help, so that the launcher stays small. SGLang parses its own flags later, in
+`runtime.launcher.prepare`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ def option(field: str) -> str:
 
 
 def engine_flags(arguments: Mapping[str, Any]) -> list[str]:
-    """The flags for the keyword arguments of an engine: SGLang's and ours. All processes get their arguments so.
+    """Convert an engine's keyword arguments, SGLang's and ours, to the flags that its processes are started with.
 
-    SGLang's may be in one, ``server_args``.
+    SGLang's arguments may instead be passed as one object, ``server_args``.
     """
     from sglang_kevlar.upstream.server_args_flags import flags_of, flags_of_keywords
 
@@ -50,7 +50,7 @@ def to_flags(settings: Mapping[str, Any]) -> list[str]:
         if value is True:
             flags.append(flag)
         elif not isinstance(value, list | tuple):
-            flags.append(f"{flag}={value}")  # which may begin with a dash, as a key does now and then
+            flags.append(f"{flag}={value}")  # one word, because a value such as a key may start with a dash
         elif value:
             flags += [flag, *map(str, value)]
     return flags
@@ -58,7 +58,9 @@ def to_flags(settings: Mapping[str, Any]) -> list[str]:
 
 def add_settings(group: argparse._ArgumentGroup, names: Collection[str], defaults: bool = True) -> None:
     """Add the flags for these fields of ``KevlarArgs``.
-    Without ``defaults`` the result has only flags that were given."""
+
+    With ``defaults=False``, the parsed namespace contains only the flags that were given.
+    """
     for field in msgspec.structs.fields(KevlarArgs):
         if field.name not in names:
             continue
@@ -68,16 +70,17 @@ def add_settings(group: argparse._ArgumentGroup, names: Collection[str], default
             group.add_argument(option(field.name), action="store_true", default=default, help=flag.help)
             continue
         if field.default == ():
-            text = flag.help + (f" Default: {flag.otherwise}." if flag.otherwise and defaults else "")
+            text = flag.help + (f" Default: {flag.default_text}." if flag.default_text and defaults else "")
             group.add_argument(
-                option(field.name), type=flag.each, nargs="+", default=default, metavar=flag.metavar, help=text
+                option(field.name), type=flag.parse_item, nargs="+", default=default, metavar=flag.metavar, help=text
             )
             continue
+        annotation, _ = get_args(field.type)
         kind = type(field.default)
         if field.default is None:
-            kind = float if float in get_args(field.type) else str
-        literal = next((each for each in (field.type, *get_args(field.type)) if get_origin(each) is Literal), None)
-        default_text = flag.otherwise or (f"{field.default:g}" if type(field.default) is float else field.default)
+            kind = float if float in get_args(annotation) else str
+        literal = next((each for each in (annotation, *get_args(annotation)) if get_origin(each) is Literal), None)
+        default_text = flag.default_text or (f"{field.default:g}" if type(field.default) is float else field.default)
         shown = "" if field.default is None else f" Default: {default_text}."
         group.add_argument(
             option(field.name),
@@ -96,25 +99,24 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--stock",
         action="store_true",
-        help="Run SGLang's own server with the remaining flags and nothing of SGLang-Kevlar.",
+        help="Run SGLang's own server with the remaining flags, without SGLang-Kevlar.",
     )
 
 
-#: how many values an option takes that takes several
+#: In the result of `options`: the option takes one or more values.
 _SEVERAL = 2
 
 
 def options(names: Collection[str]) -> dict[str, int]:
-    """The option of each of these fields of ``KevlarArgs``, with how many values it takes: 0, 1 or ``_SEVERAL``."""
+    """The option for each of these fields of ``KevlarArgs``, and how many values it takes: 0, 1 or ``_SEVERAL``."""
     fields = [field for field in msgspec.structs.fields(KevlarArgs) if field.name in names]
     return {option(f.name): 0 if f.default is False else _SEVERAL if f.default == () else 1 for f in fields}
 
 
 def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str], list[str]]:
-    """Split ``argv`` into our options and theirs. Only complete names of options count.
+    """Split ``argv`` into ``options`` and everything else. Abbreviated options do not match.
 
-    argparse's own ``parse_known_args`` would drop a ``--``, and guess which values belong to options that it does not
-    know.
+    argparse's ``parse_known_args`` would drop a ``--``, and would guess which values belong to unknown options.
     """
     ours: list[str] = []
     theirs: list[str] = []
@@ -139,7 +141,7 @@ def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str]
     return ours, theirs
 
 
-#: fields of ``KevlarArgs`` for which `runtime.launcher.prepare` chooses a value if the operator gave none
+#: Fields of ``KevlarArgs`` for which `runtime.launcher.prepare` chooses a value if the operator gave none.
 DECIDED_AT_START = ("worker_groups", "hold_timeout")
 
 
@@ -150,13 +152,13 @@ def left_open(argv: Sequence[str]) -> list[str]:
 
 
 def refuse(problem: str) -> NoReturn:
-    """End this process for a wrong command line. The name before the message is right whatever command was typed."""
+    """Exit with status 2 for an invalid command line. The message prefix is the same for every command."""
     print(f"sglang-kevlar: error: {problem}", file=sys.stderr, flush=True)
     raise SystemExit(2)
 
 
 class FlagParser(argparse.ArgumentParser):
-    """A parser for a part of the flags. It says what is wrong with them in one line, without its usage."""
+    """A parser for a subset of the flags. It reports an error in one line, without the usage text."""
 
     def __init__(self, prog: str, usage: str = "") -> None:
         super().__init__(prog, usage=f"{prog} {usage}", add_help=False, allow_abbrev=False)
@@ -166,12 +168,13 @@ class FlagParser(argparse.ArgumentParser):
 
 
 def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[KevlarArgs, list[str]]:
-    """Parse and check our flags. Returns them with the other arguments, which are SGLang's, in their order.
+    """Parse and validate our flags. Returns them, and the remaining arguments (SGLang's) in their original order.
 
-    ``in_file``: further flags, of which only ours count, and less than those in ``argv``.
-    Fields that are `left_open` get their default, and are decided later. ``-h`` and ``--help`` print the help of both
-    and exit with 0. ``--stock`` turns this process into SGLang's own server. A wrong value exits with 2 and a message
-    that names the flag, as with argparse.
+    ``in_file``: flags from the --config file. Only ours are read from it, and ``argv`` overrides them.
+
+    Fields that are `left_open` get their default for now, and are decided later. ``-h`` and ``--help`` print our help
+    and SGLang's, and exit with 0. ``--stock`` replaces this process with SGLang's own server. An invalid value exits
+    with 2 and a message that names the flag, as argparse does.
     """
     known = options(KevlarArgs.__struct_fields__) | {"--stock": False}
     ours, theirs = separate(argv, known)
@@ -182,7 +185,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
     add_flags(parser)
     values = vars(parser.parse_args([*separate(in_file, known)[0], *ours]))
     if values.pop("stock"):
-        _become_stock(theirs)
+        _exec_stock_server(theirs)
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
     args = KevlarArgs(**values)
     if "worker_groups" in left_open([*in_file, *argv]):
@@ -193,7 +196,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
 
 
 def bad_value(values: Mapping[str, Any]) -> str | None:
-    """What is wrong with the first bad one of these values, by field of ``KevlarArgs``; None if all are good."""
+    """The error message for the first invalid value, or None. The keys are fields of ``KevlarArgs``."""
     for field, value in values.items():
         if message := FLAGS[field].check(value):
             return f"argument {option(field)}: {message}"
@@ -204,27 +207,27 @@ def _problem(args: KevlarArgs) -> str | None:
     if problem := bad_value(msgspec.structs.asdict(args)):
         return problem
     if args.spare_ranks and args.reform == "off":
-        return "argument --spare-ranks: a spare has no place to take where a group restarts as a whole (--reform off)"
+        return "argument --spare-ranks: cannot be used with --reform off, which restarts the whole group"
     if args.standby_groups >= max(1, args.worker_groups):
         return (
             f"argument --standby-groups: must be less than --worker-groups ({args.worker_groups}), "
             f"got {args.standby_groups}: at least one group has to serve"
         )
     if args.service_discovery and not (args.selector or args.prefill_selector or args.decode_selector):
-        return "argument --service-discovery: needs --selector, or it would take all pods for servers"
+        return "argument --service-discovery: needs --selector, or every pod would be treated as a worker"
     if args.service_discovery and not args.only_routes:
         return "argument --service-discovery: needs a router (python -m sglang_kevlar.launch_router)"
     if (args.client_cert_path is None) != (args.client_key_path is None):
-        return "argument --client-cert-path: goes with --client-key-path"
+        return "argument --client-cert-path: must be used together with --client-key-path"
     if args.published_weights is not None and (args.only_routes or args.peers is not None):
-        return "argument --published-weights: needs worker groups that no other frontend has"
+        return "argument --published-weights: cannot be used on a router or with --peers"
     if args.restart_backoff_max < args.restart_backoff:
         return (
             f"argument --restart-backoff-max: must not be less than --restart-backoff "
             f"({args.restart_backoff:g}), got {args.restart_backoff_max:g}"
         )
     if (args.peers is None) != (args.frontend_name is None):
-        return "argument --peers: goes with --frontend-name, which says which of them this one is"
+        return "argument --peers: must be used together with --frontend-name, which identifies this frontend"
     if args.peers is not None and args.frontend_name is not None:
         service = address_flags.peer_service(args.peers)
         addresses = {args.frontend_name: service} if service else address_flags.peer_addresses(args.peers)
@@ -233,9 +236,7 @@ def _problem(args: KevlarArgs) -> str | None:
                 f"argument --frontend-name: must be one of --peers ({', '.join(addresses)}), got {args.frontend_name}"
             )
         if args.listen is None or args.worker_groups > 0:
-            return (
-                "argument --peers: needs --listen and --worker-groups 0: the frontends share groups that join them all"
-            )
+            return "argument --peers: needs --listen and --worker-groups 0: peers share only remote worker groups"
         for at in addresses.values():
             if problem := key_problem(args.cluster_key_file, "--peers", at):
                 return problem
@@ -245,7 +246,7 @@ def _problem(args: KevlarArgs) -> str | None:
 
 
 def key_problem(key_file: str | None, flag: str, at: str) -> str | None:
-    """Why the address ``at`` needs a cluster key, or why the key cannot be used; None if all is well."""
+    """An error message if the cluster key is unusable, or if address ``at`` needs a key and none is set."""
     from sglang_kevlar.config import keys
 
     try:
@@ -261,11 +262,11 @@ def key_problem(key_file: str | None, flag: str, at: str) -> str | None:
 
 
 def print_help() -> None:
-    """Our flags under their own heading, at once, and then SGLang's complete help, which takes its import."""
+    """Print our flags immediately, then SGLang's complete help, which has to wait for SGLang's import."""
     from sglang_kevlar.config import support_matrix
 
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # who pipes this into `head` wants no traceback
-    # These are two parsers, because otherwise our flags would come after 2,000 lines of SGLang's.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # no traceback when piped into `head`
+    # Two parsers, because otherwise our flags would come after 2,000 lines of SGLang's.
     ours = argparse.ArgumentParser(add_help=False, usage=f"{PROG} --model-path MODEL [flags]")
     add_flags(ours)
     print("\n".join([ours.format_help(), support_matrix.help_text(), "SGLang"]), flush=True)
@@ -283,7 +284,7 @@ def print_help() -> None:
     print(theirs.format_help(), end="")
 
 
-def _become_stock(argv: list[str]) -> NoReturn:
+def _exec_stock_server(argv: list[str]) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *argv])

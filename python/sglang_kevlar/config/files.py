@@ -1,4 +1,4 @@
-"""Files that one process writes and others read, and text files of users."""
+"""Atomic writes and typed reads of files shared between processes, and decoding of users' text files."""
 
 from __future__ import annotations
 
@@ -12,26 +12,25 @@ _Content = TypeVar("_Content")
 
 
 def write_whole(path: str, content: bytes) -> None:
-    """Write a file, or replace it. A reader never sees a part of it."""
+    """Create or replace a file atomically, so that a reader never sees a partial write."""
     with open(f"{path}.new", "wb") as file:
         file.write(content)
     os.replace(f"{path}.new", path)
 
 
 def text_of(content: bytes) -> str:
-    """The text of a file that a person wrote.
+    """Decode a hand-written text file. Raises ValueError unless it is UTF-8 or UTF-16.
 
-    Editors on Windows put a byte-order mark before it, and save it as UTF-16 when asked for "Unicode". Raises
-    ValueError for another encoding.
+    Windows editors prepend a byte-order mark, and save as UTF-16 when asked for "Unicode".
     """
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return content.decode("utf-16" if wide else "utf-8-sig")
+        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError as error:
-        raise ValueError(f"it is not text in UTF-8, which editors offer when they save ({error.reason})") from None
+        raise ValueError(f"it is not text in UTF-8 ({error.reason}); save it with that encoding") from None
 
 
 def read_json(path: str, kind: type[_Content]) -> _Content:
-    """Raises OSError, and msgspec.DecodeError if the file holds something else."""
+    """Raises OSError, or msgspec.DecodeError if the content is not a ``kind``."""
     with open(path, "rb") as file:
         return msgspec.json.decode(file.read(), type=kind)

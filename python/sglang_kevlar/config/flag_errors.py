@@ -1,7 +1,7 @@
-"""Finds frequent mistakes in SGLang's flags without SGLang, whose import takes many seconds.
+"""Reports common mistakes in SGLang's flags before SGLang is imported, which takes many seconds.
 
-SGLang's own parser finds the others later, in `runtime.launcher.prepare`. It also decides wherever this module is not
-sure. For that parser there are shorter errors here, and flags of an older SGLang that it does not know any more.
+Anything uncertain is left to SGLang's own parser, which runs later in `runtime.launcher.prepare`. This module also
+shortens that parser's errors, and makes it accept flags that SGLang has removed.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED, Dropped
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
-#: flags whose value is a folder, or a name on a model hub
-_MODELS = ("--model-path", "--model", "--tokenizer-path", "--speculative-draft-model-path")
-_PLUGINS = ("sglang.srt.plugins", "sglang.srt.platforms")
-#: what is wrong with a number, which SGLang would notice late or never
+#: Flags whose value is a local directory or a name on a model hub.
+_MODEL_OPTIONS = ("--model-path", "--model", "--tokenizer-path", "--speculative-draft-model-path")
+_PLUGIN_GROUPS = ("sglang.srt.plugins", "sglang.srt.platforms")
+#: Validators for numbers that SGLang would check late or never.
 _CHECKS = {"tp_size": at_least(1), "pp_size": at_least(1), "dp_size": at_least(1), "port": port}
 
 
 def exit_on_mistake(argv: Sequence[str], needs_model: bool = True) -> None:
-    """End this process with 2 and a message if ``argv``, the flags for SGLang, cannot be right."""
+    """Exit with status 2 and a message if ``argv``, the flags for SGLang, is certainly invalid."""
     if misplaced := sorted(ours().intersection(word.partition("=")[0] for word in argv)):
-        cli.refuse(f"{misplaced[0]}: only a server takes it, and not its worker group")
+        cli.refuse(f"{misplaced[0]}: this flag is for the server, not for a worker group")
     _, argv = cli.separate(with_file(argv), cli.options(KevlarArgs.__struct_fields__))
     if problem := _problem(argv, needs_model):
         cli.refuse(problem)
@@ -47,11 +47,11 @@ def exit_on_mistake(argv: Sequence[str], needs_model: bool = True) -> None:
 
 @contextmanager
 def short_errors() -> Iterator[None]:
-    """SGLang's parser would print 300 lines of usage before what is wrong, and the name of its own command."""
+    """Make parser errors one line. SGLang's parser would first print 300 lines of usage under its own command name."""
 
     def error(_: argparse.ArgumentParser, message: str) -> NoReturn:
         unknown = re.search(r"^unrecognized arguments: (--[\w-]+)", message)
-        cli.refuse(message + (meant(unknown[1]) if unknown else ""))
+        cli.refuse(message + (_suggestion(unknown[1]) if unknown else ""))
 
     original = argparse.ArgumentParser.error
     argparse.ArgumentParser.error = error  # type: ignore[method-assign, assignment]
@@ -66,66 +66,66 @@ def _problem(argv: Sequence[str], needs_model: bool) -> str | None:
     names = [token.partition("=")[0] for token in argv if re.match("--?[A-Za-z]", token)]
     names = [name for name in names if " " not in name]  # argparse takes such a token for a value
     if unknown := _unknown(names):
-        return "\n  ".join(f"unknown flag {name}{meant(name)}" for name in unknown)
+        return "\n  ".join(f"unknown flag {name}{_suggestion(name)}" for name in unknown)
     if needs_model and not any("--model-path".startswith(name) for name in names):
-        return "no model is named: --model-path MODEL, a folder or a name on the Hugging Face hub"
-    for place, token in enumerate(argv):
+        return "no model specified: pass --model-path with a local directory or a Hugging Face model ID"
+    for index, token in enumerate(argv):
         name, equals, value = token.partition("=")
-        value = value if equals else "".join(argv[place + 1 : place + 2])
-        if name in _MODELS and (problem := missing(value)):
+        value = value if equals else "".join(argv[index + 1 : index + 2])
+        if name in _MODEL_OPTIONS and (problem := missing(value)):
             return f"{name} {problem}"
     return None
 
 
 def missing(model: str) -> str | None:
-    """What to say if ``model`` can only be the path of a folder, and there is none; else None."""
+    """An error message if ``model`` can only be a local path and does not exist, otherwise None."""
     if not _is_path(model) or os.path.exists(model):
         return None
-    return f"{model}: there is no such folder" + ("; shells do not replace ~ behind =" if model[0] == "~" else "")
+    return f"{model}: no such directory" + ("; shells do not expand ~ after =" if model[0] == "~" else "")
 
 
 def _is_path(model: str) -> bool:
     if model.startswith(("/", "./", "../", "~")):
         return True
-    # The name of a model on a hub has one slash. Behind that can be the name of a file for llama.cpp.
+    # A model name on a hub has one slash, optionally followed by the name of a GGUF file.
     return (model.count("/") > 1 or model.endswith("/")) and "://" not in model and not model.endswith(".gguf")
 
 
-def meant(name: str) -> str:
-    """The flags that are spelled most like ``name``, as the end of a message."""
+def _suggestion(name: str) -> str:
+    """A suffix for an error message that suggests the flags most similar to ``name``."""
     wanted = "--" + name.lstrip("-").replace("_", "-").lower()
     known = sorted({*ours(), *options()}, key=len)
-    near = [option for option in known if option.startswith(wanted)][:1]
-    near = near or difflib.get_close_matches(wanted, known, n=3, cutoff=0.7)
-    return f"; did you mean {' or '.join(near)}?" if near else "; --help lists all flags"
+    similar = [option for option in known if option.startswith(wanted)][:1]
+    similar = similar or difflib.get_close_matches(wanted, known, n=3, cutoff=0.7)
+    return f"; did you mean {' or '.join(similar)}?" if similar else "; --help lists all flags"
 
 
 def is_whole(name: str) -> bool:
-    """Whether a flag of our server or of SGLang's has exactly this name."""
+    """Whether ``name`` is the full name of one of our flags or SGLang's, rather than an abbreviation."""
     try:
         return name in ours() or name in options()
-    except UpstreamMismatchError:  # the preparation says more of that
+    except UpstreamMismatchError:  # `runtime.launcher.prepare` reports the mismatch
         return False
 
 
 def _unknown(names: Collection[str]) -> list[str]:
-    """Those of ``names`` that SGLang's parser would not take. It also takes the beginnings of its options."""
+    """The ``names`` that SGLang's parser would reject. It also accepts prefixes of its options."""
     try:
         known = {"-h", "--help", *with_negations()}
-    except UpstreamMismatchError:  # the preparation says more of that
+    except UpstreamMismatchError:  # `runtime.launcher.prepare` reports the mismatch
         return []
     unknown = [name for name in names if not any(option.startswith(name) for option in known)]
-    plugins = [entry.value for group in _PLUGINS for entry in entry_points(group=group)] if unknown else []
-    # Those of others may add options.
+    plugins = [entry.value for group in _PLUGIN_GROUPS for entry in entry_points(group=group)] if unknown else []
+    # Third-party plugins may add options.
     return unknown if all(plugin.startswith(("sglang_kevlar", "sglang_cpu")) for plugin in plugins) else []
 
 
 @contextmanager
 def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
-    """While this context lasts, SGLang's parser accepts flags that it had once, and ours, which we have read already
-    from the file of --config.
+    """Within this context, SGLang's parser also accepts the flags that SGLang has removed, and ours.
 
-    The list that it yields gets a message for each of the former that was given.
+    Ours can appear in the --config file, from which they have already been read. The yielded list receives a message
+    for each removed flag that was given.
     """
     from sglang.srt.server_args import ServerArgs
     from sglang.srt.utils.server_args_config_parser import ConfigArgumentMerger
@@ -136,14 +136,14 @@ def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
     def add_all(parser: argparse.ArgumentParser) -> None:
         add_cli_args(parser)
         for name, values in cli.options(KevlarArgs.__struct_fields__).items():
-            how: Any = {"nargs": "+"} if values else {"action": "store_true"}
-            parser.add_argument(name, default=argparse.SUPPRESS, help=argparse.SUPPRESS, **how)
+            arity: Any = {"nargs": "+"} if values else {"action": "store_true"}
+            parser.add_argument(name, default=argparse.SUPPRESS, help=argparse.SUPPRESS, **arity)
         for row in dropped:
             if row.field not in support_matrix.known_fields():
-                _add(parser, row, notes)
+                _add_ignored_flag(parser, row, notes)
 
     ServerArgs.add_cli_args = staticmethod(add_all)
-    # SGLang reads the file in the locale's encoding, and takes an entry without a value for the text "None".
+    # SGLang would read the file in the locale's encoding, and turn an entry without a value into the text "None".
     ConfigArgumentMerger._parse_yaml_config = lambda _, file: read_file(file)
     try:
         yield notes
@@ -152,13 +152,13 @@ def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
         ConfigArgumentMerger._parse_yaml_config = parse_file
 
 
-def _add(parser: argparse.ArgumentParser, row: Dropped, notes: list[str]) -> None:
-    # Upstream's reader of YAML files recognises flags without a value by this base class.
+def _add_ignored_flag(parser: argparse.ArgumentParser, row: Dropped, notes: list[str]) -> None:
+    # SGLang's YAML reader recognizes flags without a value by this base class.
     base: Any = argparse._StoreAction if row.takes_value else argparse._StoreTrueAction
 
     class Note(base):
         def __call__(self, *_: object) -> None:
-            notes.append(f"{support_matrix.option(row.field)} does nothing: {row.reason}")
+            notes.append(f"{support_matrix.option(row.field)} is ignored: {row.reason}")
 
     parser.add_argument(
         support_matrix.option(row.field), action=Note, default=argparse.SUPPRESS, help=argparse.SUPPRESS

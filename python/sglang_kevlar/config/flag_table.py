@@ -1,61 +1,77 @@
-"""What each flag of SGLang-Kevlar means, and which values it takes. `config` makes a parser of that."""
+"""The flags of SGLang-Kevlar. Each is declared once, as a field of `KevlarArgs`.
 
-from __future__ import annotations
+The field gives the flag's name, type and default. Its `Flag` annotation gives the help text, the validator, and whether
+a remote worker group accepts the flag. `config.cli` and `cluster.join_config` build their parsers from these.
+"""
+
+# No `from __future__ import annotations`: msgspec would evaluate every `Flag` again whenever it lists the fields.
 
 import argparse
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from sglang_kevlar.config import address_flags
+from sglang_kevlar.core.settings import Policy
 
-#: the same as `cluster.keys.ENVIRONMENT`, without importing that module, which needs ZMQ
+#: Environment variable that holds the cluster key. Defined here because `config.keys` imports ZMQ.
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
+#: Default of --drain-timeout, in seconds.
+DRAIN_TIMEOUT = 60.0
 
 
 class Flag(msgspec.Struct, frozen=True):
+    """What the parsers need to know about a flag, beyond the type and default of its field."""
+
     help: str
-    #: returns what is wrong with a value, or None; the parser knows what is not of the type of the field
+    #: Returns an error message for an invalid value, otherwise None. The parser has already checked the type.
     check: Callable[[Any], str | None] = lambda _: None
     metavar: str = ""
-    #: the default in words; empty if it is that of the field in ``KevlarArgs``
-    otherwise: str = ""
-    #: of a flag with several values, what makes each of the text
-    each: Callable[[str], str] = str
+    #: The default as --help shows it. Empty: the field's default.
+    default_text: str = ""
+    #: Parses each value of a flag that takes several.
+    parse_item: Callable[[str], str] = str
+    #: How `launch_worker_group` treats the flag. "rejected": the flag is for servers only. "own": it describes the
+    #: group's host, so the frontend's value is never used. "inherited": it defaults to the frontend's value.
+    remote: Literal["rejected", "own", "inherited"] = "rejected"
 
 
 def at_least(minimum: int) -> Callable[[Any], str | None]:
     return lambda value: None if value >= minimum else f"must be at least {minimum}, got {value}"
 
 
-def _positive(value: float) -> str | None:
+def _positive_seconds(value: float) -> str | None:
     return None if 0 < value < float("inf") else f"must be a positive number of seconds, got {value}"
 
 
-def _not_negative(value: float) -> str | None:
-    return None if 0 <= value < float("inf") else f"must be a number of seconds and not negative, got {value}"
+def _non_negative_seconds(value: float) -> str | None:
+    return None if 0 <= value < float("inf") else f"must be a non-negative number of seconds, got {value}"
 
 
-def _not_negative_number(value: float) -> str | None:
-    return None if 0 <= value < float("inf") else f"must be a number and not negative, got {value}"
+def _non_negative_number(value: float) -> str | None:
+    return None if 0 <= value < float("inf") else f"must be a non-negative number, got {value}"
 
 
 def _labels(values: Sequence[str]) -> str | None:
     return next((f"must be KEY=VALUE, got {each!r}" for each in values if "=" not in each), None)
 
 
-def _share(value: float | None) -> str | None:
+def _fraction(value: float | None) -> str | None:
     return None if value is None or 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
 
 
-def _usable_lease(value: float) -> str | None:
+def _lease_seconds(value: float) -> str | None:
     return None if 0.5 <= value <= 600 else f"must be between 0.5 and 600 seconds, got {value}"
 
 
-def _admin_host(value: str) -> str | None:
-    return None if value else "must not be empty; 0.0.0.0 is all addresses"
+def _request_limit(value: int) -> str | None:
+    return None if value == -1 or value > 0 else f"must be at least 1, or -1 for no limit, got {value}"
+
+
+def _bind_address(value: str) -> str | None:
+    return None if value else "must not be empty; use 0.0.0.0 to listen on all interfaces"
 
 
 def _not_empty(value: str | None) -> str | None:
@@ -66,321 +82,609 @@ def port(value: int) -> str | None:
     return None if 0 <= value < 65536 else f"must be 0 to 65535, got {value}"
 
 
+def _directory(value: str | None) -> str | None:
+    return None if value is None or os.path.isdir(value) else f"{value!r} is not a directory"
+
+
 def _readable(value: str | None) -> str | None:
     return None if value is None or os.access(value, os.R_OK) else f"cannot read {value!r}"
 
 
+def _all_readable(values: Sequence[str]) -> str | None:
+    return next(filter(None, map(_readable, values)), None)
+
+
 def url(text: str) -> str:
+    """An argparse type for the URL of a server."""
     try:
         return address_flags.worker_url(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-FLAGS: dict[str, Flag] = {
-    "worker_groups": Flag(
-        "Copies of the model that this host runs, standbys included. Each takes --tp-size x --pp-size devices. "
-        "With 1, the requests of a dead group wait until it is back. With 0, which needs --listen or --worker-urls, "
-        "this host runs none.",
-        at_least(0),
-        otherwise="as many as there is room for, 2 at most",
-    ),
-    "standby_groups": Flag(
-        "How many of the worker groups only stand by. A standby gets requests when another group is lost.", at_least(0)
-    ),
-    "prefill_groups": Flag(
-        "How many of the worker groups compute prompts. The others get the KV from them and go on with the answers. "
-        "If all groups of one kind are lost, the others do their work. 0: each group does both.",
-        at_least(0),
-    ),
-    "run_dir": Flag(
-        "Private directory for sockets and state. The server removes it at the end. Default: a new one under the "
-        "temporary directory.",
-        _not_empty,
-    ),
-    "drain_timeout": Flag(
-        "How long answers may go on after SIGTERM. The server takes no new requests then, and ends with its last "
-        "answer. What takes longer ends with an error that tells clients to ask again. A group that has joined a "
-        "server ends when other groups have taken its requests.",
-        _not_negative,
-    ),
-    "stop_grace": Flag(
-        "A group is lost when one of its processes has been stopped (SIGSTOP) for this long.", _positive
-    ),
-    "hang_timeout": Flag(
-        "A group is lost when a forward pass takes longer than this plus --hang-per-ktoken for each 1,000 tokens "
-        "of its batch, or when the loop of an idle rank or of the detokenizer has not turned for this long. A frontend "
-        "whose event loop has not turned for this long, and for 10 s at least, is replaced. Who uses a CPU or waits "
-        "for one gets up to four times as long.",
-        _positive,
-    ),
-    "hang_per_ktoken": Flag("Seconds that each 1,000 tokens of a batch add to --hang-timeout.", _not_negative),
-    "start_timeout": Flag("A group that is not ready after this long is started again.", _positive),
-    "hold_timeout": Flag(
-        "How long a request waits when no group can take it. It then gets 503 with Retry-After, or an error event "
-        "if its stream has begun.",
-        _not_negative,
-        otherwise="60; 600 where there is only one group",
-    ),
-    "hold_queue": Flag("How many requests may wait for a group. Further ones get 503 at once.", at_least(0)),
-    "max_redirects": Flag(
-        "How often a request may be moved because its group was lost. Moves for maintenance do not count.", at_least(0)
-    ),
-    "poison_deaths": Flag(
-        "A request is refused when this many groups died under it with no token delivered in between, and no other "
-        "request could be the cause of the last death.",
-        at_least(1),
-    ),
-    "error_budget": Flag(
-        "A group is lost after it failed this many requests within --error-window that another group then answered. "
-        "Requests of one call, or with the same prompt, count once.",
-        at_least(1),
-    ),
-    "error_window": Flag("Seconds over which --error-budget counts.", _positive),
-    "warm_start": Flag(
-        "auto: each group keeps a process that has imported SGLang, and forks its ranks and detokenizer from it, "
-        "so that a restart repeats no imports. It takes about 600 MB, most of it shared with the ranks. off: every "
-        "start repeats the imports. So does auto where a fork is not possible; the log says why.",
-    ),
-    "reform": Flag(
-        "On GPUs only. on: when a rank dies, the other ranks of its group keep their process and weights, and the "
-        "group forms again around them. Not all of it was shown to work. auto, off: the group restarts as a whole. "
-        "On a CPU --next-epoch is sooner.",
-    ),
-    "spare_ranks": Flag(
-        "On GPUs with --reform on: how many ranks each group keeps ready, with weights loaded, for the place of one "
-        "that dies: the first for rank 0, the second for rank 1, and so on. Each takes the memory of a shard on the "
-        "same device.",
-        at_least(0),
-    ),
-    "next_epoch": Flag(
-        "Make the processes that replace a dead group's while the group serves, so that its answers go on within a "
-        "moment. They share its weights and its KV cache, and take some hundred MB of their own. auto: on a CPU. "
-        "on: on GPUs, too, with --keep-kv on; it ran on a simulated one only. off: they are made when the group is "
-        "dead, and so is the next frontend.",
-    ),
-    "keep_kv": Flag(
-        "Keep the KV cache of a rank when it dies. The rank that takes its place goes on with it, and groups of the "
-        "same launch copy from it what moved requests need. "
-        "auto: on a CPU, for models with attention over the whole context. on: on GPUs, too, with the weights; it ran "
-        "on a simulated one only. off: a new rank begins without.",
-    ),
-    "restart_backoff": Flag(
-        "Wait before the first restart of a dead group. It doubles with each further failure, and half a second "
-        "follows 0. A group of this host that had delivered tokens does not wait while requests do and no other group "
-        "serves.",
-        _not_negative,
-    ),
-    "restart_backoff_max": Flag("Longest wait between two restarts of a group.", _not_negative),
-    "control_timeout": Flag(
-        "Deadline, in every group, for a flush, a weight update, a LoRA load and the like. A group that misses it "
-        "is restarted, so allow more than the slowest weight update takes.",
-        _positive,
-    ),
-    "journal_interval": Flag(
-        "A request that does not stream reports its output each time it has this many new tokens. Tokens that it "
-        "has not reported when its group is lost are computed again.",
-        at_least(1),
-    ),
-    "shadow_memory": Flag(
-        "Most host memory, in GiB, in which each rank keeps KV of another group, so that moved requests need not "
-        "compute it again. It is taken as it is used. 0: no shadow. Groups of one launch need none where --keep-kv "
-        "works.",
-        _not_negative_number,
-        "GIB",
-    ),
-    "shadow_min_context": Flag("Contexts with fewer tokens than this are not shadowed.", at_least(0)),
-    "shadow_bandwidth": Flag(
-        "Most MB/s of KV that each rank sends to its shadow. 0: no limit.", _not_negative_number, "MB_S"
-    ),
-    "shadow_transport": Flag(
-        "How KV travels to the shadow. shm: through shared memory on one host, by TCP between hosts. tcp: always "
-        "by TCP. mooncake: by Mooncake Transfer Engine (RDMA, NVLink or TCP), which is installed separately.",
-    ),
-    "shadow_audit": Flag(
-        "Share, 0 to 1, of the requests found in the shadow whose KV is computed all the same and compared. The "
-        "log and /kevlar/status have the result. Above 0, no KV is copied into a group's pool before it is needed, and "
-        "groups of one launch have shadows, too.",
-        _share,
-        "SHARE",
-    ),
-    "stream_keep_alive": Flag(
-        "After so much silence, a stream that has begun gets bytes that clients ignore, so that no proxy closes it "
-        "while its request waits for a worker group. 0 sends none.",
-        _not_negative,
-    ),
-    "stream_retention": Flag(
-        "How long a request with an Idempotency-Key is kept after its end. While it runs, it is aborted when no "
-        "client has been attached for this long.",
-        _positive,
-    ),
-    "stream_memory": Flag(
-        "Most memory, in MiB, for the bodies and responses of all requests with an Idempotency-Key.",
-        at_least(1),
-        "MIB",
-    ),
-    "media_memory": Flag(
-        "Most memory, in MiB, for the images, video and audio of all running requests, as the model reads them. A "
-        "megapixel takes 24 MB. Further ones get 503 with Retry-After.",
-        at_least(1),
-        "MIB",
-    ),
-    "media_device": Flag(
-        "Where the frontend decodes and scales images and video. gpu: on the first GPU, as SGLang does; if that GPU "
-        "fails, requests with images fail for all worker groups. auto: cpu with several worker groups, otherwise gpu.",
-    ),
-    "allow_chaos": Flag(
-        "For staging servers: ranks take orders of python -m sglang_kevlar.chaos to raise, to hang, and to harm "
-        "frames of the shadow.",
-    ),
-    "admin_port": Flag(
-        "A port for /kevlar/ (the page, status, maintenance), /workers and /metrics, which --port then does not "
-        "answer. 0: --port answers them.",
-        port,
-        "PORT",
-    ),
-    "admin_host": Flag("Address at which --admin-port listens.", _admin_host, "ADDRESS"),
-    "admin_key_optional": Flag(
-        "With SGLang 1.0, allow weight updates, pause and the other admin routes without --admin-api-key, as SGLang "
-        "0.5 does. A server that listens only on loopback always allows them.",
-    ),
-    "published_weights": Flag(
-        "A folder to which a trainer publishes versions of the weights. Each is loaded into one group after the other "
-        "when the file `latest` names it.",
-        lambda value: None if value is None or os.path.isdir(value) else f"{value!r} is no folder",
-        "FOLDER",
-    ),
-    "trainer_members": Flag(
-        "Let processes of their own be the members of a trainer's process group in place of the ranks, so that it "
-        "outlives them. auto: over Gloo. on: over NCCL, too, through the host's memory; that never ran on a GPU. "
-        "off: the ranks are its members.",
-    ),
-    "listen": Flag(
-        "Where worker groups of other hosts join (python -m sglang_kevlar.launch_worker_group --join). An address "
-        "that is not loopback needs a cluster key.",
-        address_flags.usable_address,
-        "HOST:PORT",
-    ),
-    "worker_urls": Flag(
-        "Plain SGLang servers, of any version from 0.5.10 on, that serve beside the worker groups. When one dies, its "
-        "requests go on in another one.",
-        address_flags.usable_urls,
-        "URL",
-        each=url,
-    ),
-    "worker_api_key": Flag(
-        "The API key that is sent to the servers of --worker-urls. Default: the one of --api-key.",
-        address_flags.usable_key,
-        "KEY",
-    ),
-    "service_discovery": Flag(
-        "Find plain SGLang servers in the Kubernetes cluster of this pod: those of pods with --selector, or with "
-        "--prefill-selector and --decode-selector.",
-    ),
-    "selector": Flag("Labels of these pods. They must have all of them.", _labels, "KEY=VALUE"),
-    "prefill_selector": Flag("Labels of further pods, which compute prompts for others.", _labels, "KEY=VALUE"),
-    "decode_selector": Flag("Labels of the pods that make the answers to these.", _labels, "KEY=VALUE"),
-    "service_discovery_port": Flag("At which port the servers of these pods listen.", port, "PORT"),
-    "service_discovery_namespace": Flag(
-        "Where these pods are. Default: in all namespaces, which takes rights of the whole cluster.",
-        _not_empty,
-        "NAME",
-    ),
-    "policy": Flag(
-        "Where a request goes. cache_aware: where its beginning was computed, unless that group is much busier than "
-        "another one. manual: where others with its X-SMG-Routing-Key went. power_of_two: to the less busy of two that "
-        "are drawn.",
-    ),
-    "prefill_policy": Flag(
-        "The --policy by which pairs choose the server that computes a prompt. Default: --policy.",
-        metavar="POLICY",
-    ),
-    "decode_policy": Flag(
-        "The --policy by which pairs choose the server that makes the answer. Default: --policy.",
-        metavar="POLICY",
-    ),
-    "dp_aware": Flag(
-        "Choose the data-parallel rank, too, if a server of --worker-urls has several (--dp-size). It is the one that "
-        "has computed the beginning of the request, unless that is much busier than another one.",
-    ),
-    "cache_threshold": Flag(
-        "With cache_aware: which share of a prompt must be there, or the least busy group gets the request. "
-        "Default: 0.3 at a router, otherwise 0.",
-        _share,
-        "SHARE",
-    ),
-    "balance_abs_threshold": Flag(
-        "With cache_aware: a group is much busier than the least busy one if it has more requests than that and this "
-        "together, and more than --balance-rel-threshold times as many.",
-        at_least(0),
-    ),
-    "balance_rel_threshold": Flag("See --balance-abs-threshold.", _not_negative, "FACTOR"),
-    "moved_answers": Flag(
-        "What becomes of an answer whose server dies and that no other server of --worker-urls can continue exactly. "
-        "any: it goes on as near as possible, and says so. exact: it ends with an error that gives the reason.",
-    ),
-    "ca_cert_paths": Flag(
-        "Files with certificates that the servers of --worker-urls may have, beside those that this host trusts.",
-        lambda values: next(filter(None, map(_readable, values)), None),
-        "FILE",
-    ),
-    "client_cert_path": Flag("File with the certificate that the servers of --worker-urls want.", _readable, "FILE"),
-    "client_key_path": Flag("File with the key to --client-cert-path.", _readable, "FILE"),
-    "max_concurrent_requests": Flag(
-        "How many requests a frontend has at the same time. Further ones wait. -1: no limit.",
-        lambda value: None if value == -1 or value > 0 else f"must be at least 1, or -1 for no limit, got {value}",
-    ),
-    "queue_size": Flag("How many requests wait for --max-concurrent-requests. Further ones get 429.", at_least(0)),
-    "queue_timeout_secs": Flag("A request that has waited there for this long gets 408.", _positive),
-    "request_timeout_secs": Flag(
-        "A request that takes longer than this ends with status 504, or with an error event. 0: no limit.",
-        _not_negative,
-    ),
-    "max_payload_size": Flag("Most bytes of a request that generates. Larger ones get 413.", at_least(1), "BYTES"),
-    "cors_allowed_origins": Flag(
-        "Whose pages may use this server in a browser, such as https://example.com.",
-        metavar="ORIGIN",
-        otherwise="all",
-    ),
-    "request_id_headers": Flag(
-        "Headers in which clients send the id of a request. The answer has it as x-request-id.",
-        metavar="HEADER",
-        otherwise="x-request-id and other usual ones at a router, none elsewhere",
-    ),
-    "prometheus_port": Flag("A port for /metrics alone, in plain HTTP and without a key. 0: none.", port, "PORT"),
-    "prometheus_host": Flag("Address at which --prometheus-port listens.", _admin_host, "ADDRESS"),
-    "log_dir": Flag("Directory for a copy of the log, which is made if it is missing.", _not_empty),
-    "allow_version_skew": Flag(
-        "Without effect: worker groups of another version of SGLang-Kevlar are always taken, if they speak the same "
-        "protocol.",
-    ),
-    "lease": Flag(
-        "A host of a joined group, or another frontend, is lost after this many seconds of silence.", _usable_lease
-    ),
-    "cluster_key_file": Flag(
-        "File with the key that all members of the cluster share (python -m sglang_kevlar.cluster.keys makes one). "
-        f"Only its owner may read it. Default: the key in {KEY_ENVIRONMENT}.",
-        _not_empty,
-    ),
-    "peers": Flag(
-        "All frontends that share these worker groups, this one too: the name of each, and where it listens. Give "
-        "the same text to each. They go on with each other's requests that have an Idempotency-Key. One HOST:PORT "
-        "stands for the frontends at all its addresses, as a headless Service of Kubernetes does, and is looked up "
-        "again.",
-        address_flags.usable_peers,
-        "NAME=HOST:PORT,...",
-    ),
-    "frontend_name": Flag("Which of --peers this frontend is.", address_flags.usable_name, "NAME"),
-    "host_label": Flag(
-        "Label of this host. Groups with the same label may fail together, so shadows go to another label where "
-        "there is one. Default: the host's name.",
-        address_flags.usable_name,
-        "NAME",
-    ),
-    "advertise": Flag(
-        "Address of this host at which ranks of other hosts reach its ranks. Default: the one from which --join is "
-        "reached, or that of --listen.",
-        _not_empty,
-        "ADDRESS",
-    ),
-}
+class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
+    """The validated flags of SGLang-Kevlar. Times are in seconds.
+
+    This struct is stored in the launch plan and sent by field name to remote worker groups, which may run another
+    version. Do not rename its fields.
+    """
+
+    worker_groups: Annotated[
+        int,
+        Flag(
+            "Number of model replicas (worker groups) on this host, including standbys. Each uses --tp-size x "
+            "--pp-size devices. With 1, requests wait for the group to restart after a crash. 0 runs no local replica "
+            "and requires --listen or --worker-urls.",
+            at_least(0),
+            default_text="as many as fit, at most 2",
+        ),
+    ] = 2
+    standby_groups: Annotated[
+        int,
+        Flag(
+            "How many of the worker groups are standbys. A standby receives requests when another group fails.",
+            at_least(0),
+        ),
+    ] = 0
+    # See `kv.disaggregation.roles`.
+    prefill_groups: Annotated[
+        int,
+        Flag(
+            "How many of the worker groups are prefill workers (PD disaggregation). The others receive the KV cache "
+            "from them and decode. If all groups of one role fail, the remaining groups take over that role. 0: every "
+            "group does both prefill and decode.",
+            at_least(0),
+        ),
+    ] = 0
+    run_dir: Annotated[
+        str | None,
+        Flag(
+            "Private directory for sockets and runtime state, removed on exit. Default: a new directory under the "
+            "system's temporary directory.",
+            _not_empty,
+            remote="own",
+        ),
+    ] = None
+    drain_timeout: Annotated[
+        float,
+        Flag(
+            "How long in-flight requests may run after SIGTERM. The server rejects new requests and exits when the "
+            "last response is complete. Requests that take longer fail with an error that tells clients to retry. A "
+            "remote worker group exits once its requests have migrated to other groups.",
+            _non_negative_seconds,
+            remote="own",
+        ),
+    ] = DRAIN_TIMEOUT
+    stop_grace: Annotated[
+        float,
+        Flag(
+            "Fail a worker group when one of its processes has been stopped (SIGSTOP) for this long.",
+            _positive_seconds,
+            remote="inherited",
+        ),
+    ] = 0.25
+    hang_timeout: Annotated[
+        float,
+        Flag(
+            "Fail a worker group when a forward pass takes longer than this plus --hang-per-ktoken per 1,000 tokens "
+            "in the batch, or when the loop of an idle rank or of the detokenizer stalls for this long. A frontend "
+            "whose event loop stalls for this long (at least 10 s) is replaced. A process that is using or waiting "
+            "for a CPU gets up to four times as long.",
+            _positive_seconds,
+            remote="inherited",
+        ),
+    ] = 30.0
+    hang_per_ktoken: Annotated[
+        float,
+        Flag("Seconds added to --hang-timeout per 1,000 tokens in a batch.", _non_negative_seconds, remote="inherited"),
+    ] = 10.0
+    start_timeout: Annotated[
+        float, Flag("Restart a worker group that is not ready after this long.", _positive_seconds, remote="inherited")
+    ] = 1800.0
+    hold_timeout: Annotated[
+        float,
+        Flag(
+            "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
+            "error event if its stream has started.",
+            _non_negative_seconds,
+            default_text="60, or 600 with a single worker group",
+        ),
+    ] = 60.0
+    hold_queue: Annotated[
+        int,
+        Flag(
+            "Maximum number of requests waiting for a worker group. Further requests get 503 immediately.", at_least(0)
+        ),
+    ] = 4096
+    max_redirects: Annotated[
+        int, Flag("Maximum number of failovers per request. Migrations for maintenance do not count.", at_least(0))
+    ] = 8
+    poison_deaths: Annotated[
+        int,
+        Flag(
+            "Reject a request as a poison request after this many worker groups crashed while running it, if no token "
+            "was delivered in between and no other request could have caused the last crash.",
+            at_least(1),
+        ),
+    ] = 2
+    error_budget: Annotated[
+        int,
+        Flag(
+            "Fail a worker group after this many requests within --error-window failed on it and then succeeded on "
+            "another group. Requests from the same call, or with the same prompt, count once.",
+            at_least(1),
+        ),
+    ] = 8
+    error_window: Annotated[float, Flag("Length of the window for --error-budget, in seconds.", _positive_seconds)] = (
+        30.0
+    )
+    warm_start: Annotated[
+        Literal["auto", "off"],
+        Flag(
+            "auto: each worker group keeps a fork server that has already imported SGLang and forks its ranks and "
+            "detokenizer from it, so that restarts skip the imports. The fork server uses about 600 MB, mostly shared "
+            "with the ranks. If forking is not possible, auto falls back to off and logs why. off: every start "
+            "imports SGLang again.",
+            remote="inherited",
+        ),
+    ] = "auto"
+    # See `reform.policy`.
+    reform: Annotated[
+        Literal["auto", "on", "off"],
+        Flag(
+            "GPUs only. on: when a rank crashes, the other ranks of its group keep their processes and weights, and "
+            "the group re-forms around them. Only partly verified. auto, off: the whole group restarts. On CPUs, "
+            "--next-epoch recovers faster.",
+            remote="inherited",
+        ),
+    ] = "auto"
+    spare_ranks: Annotated[
+        int,
+        Flag(
+            "On GPUs with --reform on: number of spare ranks per worker group, kept ready with weights loaded to "
+            "replace a crashed rank. The first spare is for rank 0, the second for rank 1, and so on. Each uses the "
+            "memory of one weight shard on the same device.",
+            at_least(0),
+            remote="inherited",
+        ),
+    ] = 0
+    # See `runtime.supervisor.warm_standby`.
+    next_epoch: Annotated[
+        Literal["auto", "on", "off"],
+        Flag(
+            "Keep a warm standby for each worker group: replacement processes that start while the group serves, so "
+            "that its requests resume almost immediately after a crash. They share the group's weights and KV cache "
+            "and use a few hundred MB of their own. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested "
+            "on a simulated GPU only). off: replacement processes, including the frontend's, start only after a "
+            "crash.",
+            remote="inherited",
+        ),
+    ] = "auto"
+    # See `kv.persistent`.
+    keep_kv: Annotated[
+        Literal["auto", "on", "off"],
+        Flag(
+            "Persist a rank's KV cache across crashes. The replacement rank reuses the cache, and other worker groups "
+            "of the same launch copy from it the KV of migrated requests. auto: on CPUs, for full-attention models. "
+            "on: also on GPUs, where the weights persist too (tested on a simulated GPU only). off: a new rank starts "
+            "with an empty cache.",
+            remote="inherited",
+        ),
+    ] = "auto"
+    restart_backoff: Annotated[
+        float,
+        Flag(
+            "Delay before the first restart of a failed worker group. It doubles with each further failure (0 is "
+            "followed by 0.5). A local group that had delivered tokens skips the delay if requests are waiting and no "
+            "other group is serving.",
+            _non_negative_seconds,
+            remote="inherited",
+        ),
+    ] = 0.5
+    restart_backoff_max: Annotated[
+        float, Flag("Maximum delay between restarts of a worker group.", _non_negative_seconds, remote="inherited")
+    ] = 30.0
+    control_timeout: Annotated[
+        float,
+        Flag(
+            "Timeout in each worker group for control requests such as a cache flush, a weight update or a LoRA load. "
+            "A group that exceeds it is restarted, so set it above the duration of the slowest weight update.",
+            _positive_seconds,
+            remote="inherited",
+        ),
+    ] = 600.0
+    # See `weights.published`.
+    published_weights: Annotated[
+        str | None,
+        Flag(
+            "Directory to which a trainer publishes weight versions. When the file `latest` names a new version, that "
+            "version is loaded in a rolling update, one worker group at a time.",
+            _directory,
+            metavar="FOLDER",
+        ),
+    ] = None
+    # See `weights.trainer_groups`.
+    trainer_members: Annotated[
+        Literal["auto", "on", "off"],
+        Flag(
+            "Join an RL trainer's process group with dedicated processes instead of the ranks, so that the process "
+            "group survives rank crashes. auto: for Gloo. on: also for NCCL, staged through host memory (never tested "
+            "on a GPU). off: the ranks join the process group themselves."
+        ),
+    ] = "auto"
+    journal_interval: Annotated[
+        int,
+        Flag(
+            "A non-streaming request reports its output to the frontend every this many tokens. Unreported tokens are "
+            "recomputed after a failover.",
+            at_least(1),
+        ),
+    ] = 4
+    shadow_memory: Annotated[
+        float,
+        Flag(
+            "Maximum host memory per rank, in GiB, for KV cache replicated from another worker group (the shadow), so "
+            "that migrated requests need no recomputation. Allocated on demand. 0 disables replication. Groups of the "
+            "same launch do not need it where --keep-kv works.",
+            _non_negative_number,
+            metavar="GIB",
+            remote="inherited",
+        ),
+    ] = 4.0
+    shadow_min_context: Annotated[
+        int,
+        Flag("Do not replicate the KV cache of contexts with fewer tokens than this.", at_least(0), remote="inherited"),
+    ] = 64
+    shadow_bandwidth: Annotated[
+        float,
+        Flag(
+            "Bandwidth limit per rank for KV cache replication, in MB/s. 0: no limit.",
+            _non_negative_number,
+            metavar="MB_S",
+            remote="inherited",
+        ),
+    ] = 0.0
+    # See `kv.transport`.
+    shadow_transport: Annotated[
+        Literal["shm", "tcp", "mooncake"],
+        Flag(
+            "Transport for KV cache replication. shm: shared memory within a host, TCP between hosts. tcp: always "
+            "TCP. mooncake: Mooncake Transfer Engine (RDMA, NVLink or TCP), which must be installed separately.",
+            remote="inherited",
+        ),
+    ] = "shm"
+    shadow_audit: Annotated[
+        float,
+        Flag(
+            "Fraction (0 to 1) of the requests with replicated KV cache for which the KV is also recomputed and "
+            "compared. Results are in the log and in /kevlar/status. Above 0, KV is not copied into a group's pool "
+            "before it is needed, and groups of the same launch also replicate to each other.",
+            _fraction,
+            metavar="SHARE",
+            remote="inherited",
+        ),
+    ] = 0.0
+    stream_keep_alive: Annotated[
+        float,
+        Flag(
+            "Send keep-alive bytes, which clients ignore, on a started stream that has been idle for this long, so "
+            "that proxies do not close it while its request waits for a worker group. 0 disables keep-alives.",
+            _non_negative_seconds,
+        ),
+    ] = 15.0
+    stream_retention: Annotated[
+        float,
+        Flag(
+            "How long a resumable stream (a request with an Idempotency-Key) is retained after it finishes. A running "
+            "one is aborted when no client has been attached for this long.",
+            _positive_seconds,
+        ),
+    ] = 60.0
+    stream_memory: Annotated[
+        int,
+        Flag(
+            "Maximum memory, in MiB, for the request bodies and responses of all requests with an Idempotency-Key.",
+            at_least(1),
+            metavar="MIB",
+        ),
+    ] = 256
+    media_memory: Annotated[
+        int,
+        Flag(
+            "Maximum memory, in MiB, for the preprocessed images, video and audio of all in-flight requests. One "
+            "megapixel takes 24 MB. Requests beyond the limit get 503 with Retry-After.",
+            at_least(1),
+            metavar="MIB",
+        ),
+    ] = 8192
+    media_device: Annotated[
+        Literal["auto", "cpu", "gpu"],
+        Flag(
+            "Where the frontend decodes and resizes images and video. gpu: on the first GPU, as SGLang does; if that "
+            "GPU fails, requests with images fail on all worker groups. auto: cpu with several worker groups, "
+            "otherwise gpu."
+        ),
+    ] = "auto"
+    allow_chaos: Annotated[
+        bool,
+        Flag(
+            "For staging servers: let python -m sglang_kevlar.chaos inject faults into the ranks (exceptions, hangs "
+            "and corrupted KV replication frames).",
+            remote="inherited",
+        ),
+    ] = False
+    admin_port: Annotated[
+        int,
+        Flag(
+            "Serve /kevlar/ (dashboard, status, maintenance), /workers and /metrics on this port instead of --port. "
+            "0: serve them on --port.",
+            port,
+            metavar="PORT",
+        ),
+    ] = 0
+    admin_host: Annotated[str, Flag("Bind address for --admin-port.", _bind_address, metavar="ADDRESS")] = "127.0.0.1"
+    admin_key_optional: Annotated[
+        bool,
+        Flag(
+            "With SGLang 1.0, allow weight updates, pause and the other admin routes without --admin-api-key, as "
+            "SGLang 0.5 does. A server that listens only on loopback always allows them."
+        ),
+    ] = False
+    listen: Annotated[
+        str | None,
+        Flag(
+            "Address at which remote worker groups join (python -m sglang_kevlar.launch_worker_group --join). A "
+            "non-loopback address requires a cluster key.",
+            address_flags.usable_address,
+            metavar="HOST:PORT",
+        ),
+    ] = None
+    worker_urls: Annotated[
+        tuple[str, ...],
+        Flag(
+            "External workers: unmodified SGLang servers (0.5.10 or later) that serve alongside the worker groups. "
+            "When one crashes, its requests resume on another.",
+            address_flags.usable_urls,
+            metavar="URL",
+            parse_item=url,
+        ),
+    ] = ()
+    worker_api_key: Annotated[
+        str | None,
+        Flag(
+            "API key sent to the external workers (--worker-urls). Default: the value of --api-key.",
+            address_flags.usable_key,
+            metavar="KEY",
+        ),
+    ] = None
+    # See `router.discovery.pod_watch`.
+    service_discovery: Annotated[
+        bool,
+        Flag(
+            "Discover external workers in this pod's Kubernetes cluster: the pods that match --selector, or "
+            "--prefill-selector and --decode-selector."
+        ),
+    ] = False
+    selector: Annotated[
+        tuple[str, ...],
+        Flag("Label selector for worker pods. A pod must have all of the labels.", _labels, metavar="KEY=VALUE"),
+    ] = ()
+    prefill_selector: Annotated[
+        tuple[str, ...], Flag("Label selector for prefill pods (PD disaggregation).", _labels, metavar="KEY=VALUE")
+    ] = ()
+    decode_selector: Annotated[
+        tuple[str, ...], Flag("Label selector for decode pods (PD disaggregation).", _labels, metavar="KEY=VALUE")
+    ] = ()
+    service_discovery_port: Annotated[int, Flag("Port on which the discovered pods serve.", port, metavar="PORT")] = 80
+    service_discovery_namespace: Annotated[
+        str | None,
+        Flag(
+            "Kubernetes namespace to watch. Default: all namespaces, which requires cluster-wide permissions.",
+            _not_empty,
+            metavar="NAME",
+        ),
+    ] = None
+    policy: Annotated[
+        Policy,
+        Flag(
+            "Routing policy. cache_aware: the worker group that has the request's prefix cached, unless the load is "
+            "imbalanced. manual: the group that served earlier requests with the same X-SMG-Routing-Key. "
+            "power_of_two: the less loaded of two randomly chosen groups."
+        ),
+    ] = "cache_aware"
+    prefill_policy: Annotated[
+        Policy | None,
+        Flag("Routing policy for prefill workers (PD disaggregation). Default: --policy.", metavar="POLICY"),
+    ] = None
+    decode_policy: Annotated[
+        Policy | None,
+        Flag("Routing policy for decode workers (PD disaggregation). Default: --policy.", metavar="POLICY"),
+    ] = None
+    # See `worker.dp_rank_choice`.
+    dp_aware: Annotated[
+        bool,
+        Flag(
+            "Also choose the DP rank on external workers that have several (--dp-size): the rank that has the "
+            "request's prefix cached, unless the load is imbalanced."
+        ),
+    ] = False
+    # See `core.routing`.
+    cache_threshold: Annotated[
+        float | None,
+        Flag(
+            "With cache_aware: minimum fraction of the prompt that must be cached. Below it, the request goes to the "
+            "least loaded group. Default: 0.3 for a router, otherwise 0.",
+            _fraction,
+            metavar="SHARE",
+        ),
+    ] = None
+    balance_abs_threshold: Annotated[
+        int,
+        Flag(
+            "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
+            "many requests and also has more than --balance-rel-threshold times as many.",
+            at_least(0),
+        ),
+    ] = 16
+    balance_rel_threshold: Annotated[
+        float,
+        Flag(
+            "With cache_aware: relative threshold for load imbalance. See --balance-abs-threshold.",
+            _non_negative_seconds,
+            metavar="FACTOR",
+        ),
+    ] = 1.5
+    moved_answers: Annotated[
+        Literal["any", "exact"],
+        Flag(
+            "What happens when an external worker crashes and no other can resume a response exactly. any: resume as "
+            "closely as possible, and mark the response accordingly. exact: fail the request with an error that gives "
+            "the reason."
+        ),
+    ] = "any"
+    # See `router.external.tls`.
+    ca_cert_paths: Annotated[
+        tuple[str, ...],
+        Flag(
+            "CA certificate files for verifying external workers, in addition to the system's trust store.",
+            _all_readable,
+            metavar="FILE",
+        ),
+    ] = ()
+    client_cert_path: Annotated[
+        str | None, Flag("Client certificate file for mutual TLS with external workers.", _readable, metavar="FILE")
+    ] = None
+    client_key_path: Annotated[
+        str | None, Flag("Private key file for --client-cert-path.", _readable, metavar="FILE")
+    ] = None
+    # See `server.limits`.
+    max_concurrent_requests: Annotated[
+        int,
+        Flag(
+            "Maximum number of concurrent requests per frontend. Further requests are queued. -1: no limit.",
+            _request_limit,
+        ),
+    ] = -1
+    queue_size: Annotated[
+        int,
+        Flag("Maximum number of requests queued by --max-concurrent-requests. Further requests get 429.", at_least(0)),
+    ] = 100
+    queue_timeout_secs: Annotated[
+        float,
+        Flag("A request that has been queued by --max-concurrent-requests for this long gets 408.", _positive_seconds),
+    ] = 60.0
+    request_timeout_secs: Annotated[
+        float,
+        Flag(
+            "A request that takes longer than this fails with status 504, or with an error event. 0: no limit.",
+            _non_negative_seconds,
+        ),
+    ] = 0.0
+    max_payload_size: Annotated[
+        int,
+        Flag(
+            "Maximum body size of a generation request, in bytes. Larger requests get 413.",
+            at_least(1),
+            metavar="BYTES",
+        ),
+    ] = 512 << 20
+    cors_allowed_origins: Annotated[
+        tuple[str, ...],
+        Flag("Origins allowed by CORS, such as https://example.com.", metavar="ORIGIN", default_text="all"),
+    ] = ()
+    request_id_headers: Annotated[
+        tuple[str, ...],
+        Flag(
+            "Headers from which the request ID is read. The response returns it as x-request-id.",
+            metavar="HEADER",
+            default_text="x-request-id and other common headers for a router, otherwise none",
+        ),
+    ] = ()
+    prometheus_port: Annotated[
+        int,
+        Flag(
+            "Dedicated port for /metrics, over plain HTTP and without an API key. 0: no dedicated port.",
+            port,
+            metavar="PORT",
+        ),
+    ] = 0
+    prometheus_host: Annotated[str, Flag("Bind address for --prometheus-port.", _bind_address, metavar="ADDRESS")] = (
+        "0.0.0.0"
+    )
+    log_dir: Annotated[
+        str | None, Flag("Also write the log to this directory, which is created if needed.", _not_empty)
+    ] = None
+    allow_version_skew: Annotated[
+        bool,
+        Flag(
+            "Has no effect: worker groups that run another version of SGLang-Kevlar can always join if they use the "
+            "same protocol version."
+        ),
+    ] = False
+    lease: Annotated[
+        float,
+        Flag(
+            "Consider the host of a remote worker group, or a peer frontend, failed after this many seconds of "
+            "silence.",
+            _lease_seconds,
+            remote="inherited",
+        ),
+    ] = 3.0
+    cluster_key_file: Annotated[
+        str | None,
+        Flag(
+            "File with the secret key shared by all cluster members (generate one with python -m "
+            "sglang_kevlar.cluster.keys). It must be readable only by its owner. Default: the key in "
+            f"{KEY_ENVIRONMENT}.",
+            _not_empty,
+            remote="own",
+        ),
+    ] = None
+    peers: Annotated[
+        str | None,
+        Flag(
+            "Name and listen address of every frontend that shares these worker groups, including this one. Pass the "
+            "same value to each. Peers take over each other's resumable streams (requests with an Idempotency-Key). A "
+            "single HOST:PORT, such as a headless Kubernetes Service, stands for a frontend at each of its addresses "
+            "and is re-resolved periodically.",
+            address_flags.usable_peers,
+            metavar="NAME=HOST:PORT,...",
+        ),
+    ] = None
+    frontend_name: Annotated[
+        str | None, Flag("Name of this frontend in --peers.", address_flags.usable_name, metavar="NAME")
+    ] = None
+    host_label: Annotated[
+        str | None,
+        Flag(
+            "Failure domain of this host. Worker groups with the same label may fail together, so KV cache is "
+            "replicated to a group with a different label if there is one. Default: the hostname.",
+            address_flags.usable_name,
+            metavar="NAME",
+            remote="own",
+        ),
+    ] = None
+    advertise: Annotated[
+        str | None,
+        Flag(
+            "Address at which ranks on other hosts reach this host's ranks. Default: the local address used to reach "
+            "--join, or the address of --listen.",
+            _not_empty,
+            metavar="ADDRESS",
+            remote="own",
+        ),
+    ] = None
+
+    @property
+    def only_routes(self) -> bool:
+        """Whether this launch is a router: only a frontend, with external workers as its groups."""
+        return self.worker_groups == 0 and self.listen is None
+
+    @property
+    def waits_for_servers(self) -> bool:
+        """Whether this is a router that starts without workers, so the model is unknown until the first is added."""
+        return self.only_routes and not self.worker_urls
+
+
+#: The `Flag` of each field of `KevlarArgs`, in field order.
+FLAGS: dict[str, Flag] = {field.name: field.type.__metadata__[0] for field in msgspec.structs.fields(KevlarArgs)}

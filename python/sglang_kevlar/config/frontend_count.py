@@ -9,18 +9,18 @@ from sglang_kevlar.config.plan import KevlarArgs
 
 
 def choose(server_args: Any, kevlar: KevlarArgs) -> tuple[int, str]:
-    """How many frontends answer clients, and why these are fewer than --tokenizer-worker-num says, if they are."""
-    asked = server_args.tokenizer_worker_num
-    if asked < 2:
+    """The number of frontends, and the reason if it is less than --tokenizer-worker-num (otherwise empty)."""
+    requested = server_args.tokenizer_worker_num
+    if requested < 2:
         return 1, ""
     if kevlar.worker_urls or kevlar.only_routes:
-        return 1, "plain servers are reached by one frontend of a launch"
+        return 1, "external workers support only one frontend per launch"
     if kevlar.listen is not None:
-        return 1, "groups that join (--listen) are reached by one frontend of a launch"
+        return 1, "remote worker groups (--listen) support only one frontend per launch"
     if server_args.enable_http2:
-        return 1, "the server for --enable-http2 does not share its port"
+        return 1, "the --enable-http2 server cannot share its port"
     if server_args.batch_notify_size < 2:
-        return 1, "with --batch-notify-size below 2 no frontend could go on with another one's streams"
-    if asked > MAX_FRONTENDS:
-        return MAX_FRONTENDS, "more cannot know each other"
-    return asked, ""
+        return 1, "with --batch-notify-size below 2 frontends cannot take over each other's streams"
+    if requested > MAX_FRONTENDS:
+        return MAX_FRONTENDS, "that is the maximum number of peer frontends"
+    return requested, ""

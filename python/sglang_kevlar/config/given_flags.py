@@ -1,6 +1,7 @@
-"""SGLang's flags, on a command line and in the file of its ``--config``, without SGLang, whose import takes seconds.
+"""Reads SGLang's flags from a command line and its ``--config`` file without importing SGLang, which takes seconds.
 
-SGLang's own parser reads the same later, in `runtime.launcher.prepare`.
+Option names and types come from SGLang's source text. SGLang's own parser reads the same flags later, in
+`runtime.launcher.prepare`.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
-#: an option in SGLang's source, for some are not spelled like a field of ``ServerArgs``
+#: Matches an option in SGLang's source. Some options are not spelled like their ``ServerArgs`` field.
 _LITERAL = re.compile(r"""["'](--[a-z][\w-]*)["']""")
-#: types of values that are known here; others have a parser of their own
+#: The value types that are checked here. Other types have their own parsers in SGLang.
 _TYPES = {"int": int, "float": float, "str": str}
 
 
 def value(argv: Sequence[str], flag: str) -> str | None:
-    """Of the last such flag."""
+    """The value of the last occurrence of ``flag``, or None."""
     words = with_file(argv)
     found = None
     for word, following in zip(words, [*words[1:], None], strict=False):
@@ -43,12 +44,12 @@ def given(argv: Sequence[str]) -> set[str]:
 
 
 def with_file(argv: Sequence[str]) -> list[str]:
-    """``argv`` behind the flags in its file, which count less."""
+    """The flags in the ``--config`` file, followed by ``argv``, which overrides them."""
     return [*in_file(argv), *argv]
 
 
 def in_file(argv: Sequence[str]) -> list[str]:
-    """The flags in the ``--config`` file, ours too. Exits with 2 and a message if SGLang cannot read the file."""
+    """The flags in the ``--config`` file, including ours. Exits with 2 and a message if the file is unusable."""
     if "--config" not in argv:
         return []
     content = read_file("".join(argv[argv.index("--config") + 1 :][:1]))
@@ -62,7 +63,7 @@ def in_file(argv: Sequence[str]) -> list[str]:
         elif not isinstance(entry, bool):
             flags.append(f"{flag}={json.dumps(entry) if isinstance(entry, dict) else entry}")
         elif own.get(flag):
-            flags.append(f"{flag}={'on' if entry else 'off'}")  # YAML takes these words for True and False
+            flags.append(f"{flag}={'on' if entry else 'off'}")  # YAML parses on and off as booleans
         elif flag in with_value:
             flags.append(f"{flag}={json.dumps(entry)}")
         elif entry:
@@ -75,17 +76,17 @@ def read_file(file: str) -> dict[str, Any]:
     import yaml
 
     if Path(file).suffix.lower() not in (".yaml", ".yml"):
-        cli.refuse(f"argument --config: must be a file whose name ends with .yaml, got {file!r}")
+        cli.refuse(f"argument --config: must be a .yaml or .yml file, got {file!r}")
     try:
         content = yaml.safe_load(Path(file).read_text("utf-8")) or {}
     except OSError as error:
         cli.refuse(f"--config {file}: {error.strerror}")
     except UnicodeDecodeError:
-        cli.refuse(f"--config {file}: is not text in UTF-8, which SGLang wants; an editor may have saved it as UTF-16")
+        cli.refuse(f"--config {file}: is not text in UTF-8, which SGLang requires; it may have been saved as UTF-16")
     except yaml.YAMLError as error:
-        cli.refuse(f"--config {file}: is not YAML: {' '.join(str(error).split())}")
+        cli.refuse(f"--config {file}: is not valid YAML: {' '.join(str(error).split())}")
     if not isinstance(content, dict):
-        cli.refuse(f"--config {file}: must have a line for each flag, such as `tp-size: 2`")
+        cli.refuse(f"--config {file}: must be a mapping from flags to values, such as `tp-size: 2`")
     for key, entry in content.items():
         if entry is None and str(key).endswith(("api-key", "api_key")):  # the default would leave the server open
             cli.refuse(f"--config {file}: {key} has no value; give a key, or remove the line")
@@ -93,26 +94,26 @@ def read_file(file: str) -> dict[str, Any]:
 
 
 def named_fully(argv: Sequence[str]) -> list[str]:
-    """``argv`` with the first name of each option of SGLang's, by which our code looks for it.
+    """``argv`` with each SGLang option under its canonical name, which is the name that our code looks for.
 
-    SGLang's parser also takes other names, and beginnings of names: ``--tp 2``. But it overlooks a file that does not
-    follow ``--config`` as a word of its own.
+    SGLang's parser also accepts aliases and prefixes, such as ``--tp 2``. ``--config=FILE`` is split into two words,
+    because SGLang would otherwise ignore the file.
     """
     try:
-        first = {name: name for name in _fields()}
-    except UpstreamMismatchError:  # the preparation says more of that
+        canonical = {name: name for name in _fields()}
+    except UpstreamMismatchError:  # `runtime.launcher.prepare` reports the mismatch
         return [*argv]
-    first |= {name: names[0] for names, _ in declared_values() for name in names}
+    canonical |= {name: names[0] for names, _ in declared_values() for name in names}
     end = argv.index("--") if "--" in argv else len(argv)
 
     def full(token: str) -> list[str]:
         name, equals, value = token.partition("=")
         if not re.match("--[A-Za-z]", name) or " " in name or name in ours():
             return [token]
-        found = [name] if name in first else [option for option in with_negations() if option.startswith(name)]
+        found = [name] if name in canonical else [option for option in with_negations() if option.startswith(name)]
         if len(found) != 1:
             return [token]
-        name = first.get(found[0], found[0])
+        name = canonical.get(found[0], found[0])
         return [name, value] if equals and name == "--config" else [name + equals + value]
 
     return [*(word for token in argv[:end] for word in full(token)), *argv[end:]]
@@ -125,7 +126,7 @@ def ours() -> frozenset[str]:
 
 @cache
 def options() -> frozenset[str]:
-    """All options of SGLang's parser, and a few that it lacks."""
+    """All options of SGLang's parser, plus a few false positives."""
     found = _fields() | {support_matrix.option(row.field) for row in DROPPED}
     for text in _source("server_args.py", "arg_groups/**/*.py"):
         found |= {*_LITERAL.findall(text)}
@@ -149,7 +150,7 @@ def _source(*files: str) -> Iterator[str]:
 
 @cache
 def declared_values() -> list[tuple[list[str], dict[str, Any]]]:
-    """The options that take one value: their names, and what argparse has to know of the value.
+    """The options that take one value: their names, and the value's ``type`` and ``choices`` for argparse.
 
     SGLang's source has ``tp_size: A[int, Arg(help="...", aliases=["--tensor-parallel-size"])] = 1``, for example.
     """
@@ -158,20 +159,20 @@ def declared_values() -> list[tuple[list[str], dict[str, Any]]]:
         fields = [field for each in ast.parse(text).body if isinstance(each, ast.ClassDef) for field in each.body]
         for field in fields:
             match field:
-                case ast.AnnAssign(ast.Name(name), ast.Subscript(ast.Name("A"), ast.Tuple([kind, about, *_]))):
-                    more = {each.arg: each.value for each in getattr(about, "keywords", ())}
+                case ast.AnnAssign(ast.Name(name), ast.Subscript(ast.Name("A"), ast.Tuple([kind, metadata, *_]))):
+                    keywords = {each.arg: each.value for each in getattr(metadata, "keywords", ())}
                     type_ = _TYPES.get(ast.unparse(kind).removeprefix("Optional[").removesuffix("]"))
-                    if type_ is None or more.keys() & {"action", "nargs", "no_cli", "type_parser"}:
+                    if type_ is None or keywords.keys() & {"action", "nargs", "no_cli", "type_parser"}:
                         continue
-                    option = _literal(more.get("cli_name")) or cli.option(name)
-                    choices = _literal(more.get("choices"))
-                    names = [option, *(_literal(more.get("aliases")) or ())]
+                    option = _literal(keywords.get("cli_name")) or cli.option(name)
+                    choices = _literal(keywords.get("choices"))
+                    names = [option, *(_literal(keywords.get("aliases")) or ())]
                     found.append((names, {"type": type_, "choices": choices}))
     return found
 
 
 def _literal(value: ast.expr | None) -> Any:
-    """None if there is none, or if it is the name of something."""
+    """The value of a literal expression. None if the expression is absent or not a literal."""
     try:
         return None if value is None else ast.literal_eval(value)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Decides how many worker groups a launch has, if the operator did not say it."""
+"""Chooses the number of worker groups when --worker-groups is not given, and divides host memory among them."""
 
 from __future__ import annotations
 
@@ -16,33 +16,34 @@ from sglang_kevlar.config.checks import LaunchRefusedError
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
-#: one group that serves, and one that takes over its requests when it is lost
+#: The minimum for failover: if one group fails, the other takes over its requests.
 DEFAULT_GROUPS = 2
-#: If less than this share of a GPU's memory is free, another process uses it. A desktop takes less than the rest.
-_FREE_SHARE = 0.8
-#: bytes of memory that a rank needs beside its weights, with SGLang imported
-_IMPORTS = 600 << 20
-#: upstream's --cpu-offload-gb and --hicache-size count in these
+#: A GPU with less than this fraction of its memory free is in use by another process. A desktop session stays within
+#: the margin.
+_MIN_FREE_FRACTION = 0.8
+#: Memory that a rank needs besides its weights, with SGLang imported.
+_RANK_OVERHEAD_BYTES = 600 << 20
+#: The unit of SGLang's --cpu-offload-gb and --hicache-size.
 GB = 10**9
 
 
 class GroupNeeds(msgspec.Struct, frozen=True, kw_only=True):
-    """What each worker group needs of its host."""
+    """The host resources that each worker group needs."""
 
     ranks: int
-    #: values of upstream's --base-gpu-id and --gpu-id-step
+    #: SGLang's --base-gpu-id and --gpu-id-step.
     first_device: int = 0
     device_step: int = 1
-    #: bytes of host memory
+    #: Bytes of host memory.
     memory: int = 0
-    #: bytes of it that have to be free beside the groups
+    #: Bytes of host memory that must stay free after all groups have started.
     kept_free: int = 0
-    #: why the flags allow only one group; empty if they allow more
+    #: Why the flags allow only one group. Empty if they allow more.
     alone: str = ""
 
 
 def needs_of(args: Any, model_config: Any, ranks: int, host_memory: int) -> GroupNeeds:
-    """By upstream's resolved arguments. ``model_config``: upstream's; None if there is no model to load."""
+    """``args``: SGLang's resolved arguments. ``model_config``: SGLang's, or None if there is no model to load."""
     alone = ""
     if args.device != "cpu":
         second = args.base_gpu_id + (2 * ranks - 1) * args.gpu_id_step
@@ -61,18 +62,18 @@ def needs_of(args: Any, model_config: Any, ranks: int, host_memory: int) -> Grou
 
 
 def _memory(args: Any, model_config: Any, ranks: int, host_memory: int) -> int:
-    taken = ranks * _IMPORTS
+    needed = ranks * _RANK_OVERHEAD_BYTES
     if args.device == "cpu":
-        # Upstream uses this share of the free memory for weights and KV.
-        taken += int(_weights(args, model_config) / args.mem_fraction_static)
+        # SGLang uses this fraction of the free memory for weights and KV.
+        needed += int(_weights(args, model_config) / args.mem_fraction_static)
     else:
-        taken += int(ranks * args.cpu_offload_gb * GB)
+        needed += int(ranks * args.cpu_offload_gb * GB)
     if args.enable_hierarchical_cache:
-        # Without a given size, upstream takes up to this share of the free memory.
-        # Each group would find the same memory free.
+        # Without an explicit size, SGLang takes up to this fraction of the free memory, and every group would see the
+        # same memory as free.
         share = args.hicache_host_memory_fraction or 1.0
-        taken += ranks * args.hicache_size * GB if args.hicache_size else int(share * host_memory)
-    return taken
+        needed += ranks * args.hicache_size * GB if args.hicache_size else int(share * host_memory)
+    return needed
 
 
 def _weights(args: Any, model_config: Any) -> float:
@@ -109,15 +110,15 @@ def size_of_weights(directory: Path) -> int:
 
 
 class HostCapacity:
-    """What this host has for worker groups when a launch begins."""
+    """The resources available for worker groups on this host at launch."""
 
     def __init__(self, device: str) -> None:
-        """``device``: the type of device on which the ranks compute, as torch calls it."""
+        """``device``: torch's name for the type of device on which the ranks run."""
         self._device = device
-        #: how many GPUs torch sees; None if the ranks compute on CPUs
+        #: How many GPUs torch sees. None if the ranks run on CPUs.
         self.devices = _device_count(device)
         self.cores = cgroups.cores()
-        #: bytes of memory that new processes can use
+        #: Bytes of memory available to new processes.
         self.memory = cgroups.available_memory()
 
     def is_free(self, device: int) -> bool:
@@ -126,9 +127,9 @@ class HostCapacity:
 
         try:
             free, total = torch.get_device_module(self._device).mem_get_info(device)
-        except RuntimeError:  # another process has the GPU for itself, or it is broken
+        except RuntimeError:  # the GPU is in exclusive use, or broken
             return False
-        return bool(free >= _FREE_SHARE * total)
+        return bool(free >= _MIN_FREE_FRACTION * total)
 
 
 def _device_count(device: str) -> int | None:
@@ -142,38 +143,39 @@ def _device_count(device: str) -> int | None:
 
 class GroupCount(msgspec.Struct, frozen=True):
     groups: int
-    #: why there are not more groups, as words that follow "because"; empty if there are as many as wanted
+    #: Why there are not more groups, as a clause to follow "because". Empty if all wanted groups fit.
     reason: str = ""
 
 
 def choose(needs: GroupNeeds, host: HostCapacity, *, standbys: int, others_join: bool) -> GroupCount:
-    """As many groups as the host has room for, but at most two, or more if ``standbys`` need that.
+    """As many groups as fit on the host, up to two, or up to ``standbys`` + 1 if that is more.
 
-    If there are too few GPUs for one group, the answer is 0 if groups on other hosts can join. Else this raises
+    If there are too few GPUs for one group, returns 0 when remote groups can join, and otherwise raises
     LaunchRefusedError.
     """
     fewest = standbys + 1
     wanted = max(DEFAULT_GROUPS, fewest)
-    held = wanted if host.devices is None else _held_by_devices(needs, host.devices)
-    if held < fewest:
+    fitting = wanted if host.devices is None else _groups_that_fit(needs, host.devices)
+    if fitting < fewest:
         reason = f"torch sees {host.devices} GPU(s)"
         if others_join and not standbys:
             return GroupCount(0, f"a group takes {needs.ranks} GPU(s), and {reason}")
-        what = f"--standby-groups {standbys} needs {fewest} worker groups" if standbys else "a worker group is to start"
-        begin = "" if needs.first_device == 0 else f" from --base-gpu-id {needs.first_device} on"
-        raise LaunchRefusedError(f"{what} with {needs.ranks} rank(s) (tp-size x pp-size){begin}, but {reason}")
-    if held < wanted:
-        return GroupCount(held, f"another would take {needs.ranks} GPU(s) more")
+        what = (
+            f"--standby-groups {standbys} needs {fewest} worker groups" if standbys else "cannot start a worker group"
+        )
+        begin = "" if needs.first_device == 0 else f" starting at --base-gpu-id {needs.first_device}"
+        raise LaunchRefusedError(f"{what} with {needs.ranks} rank(s) (tp-size x pp-size){begin}: {reason}")
+    if fitting < wanted:
+        return GroupCount(fitting, f"another would need {needs.ranks} more GPU(s)")
     chosen = GroupCount(wanted)
     for limit in _limits(needs, host, wanted):
-        # An operator who asks for standbys has decided that there is room.
-        # And the first group starts in any case, as SGLang would.
+        # An operator who asks for standbys has decided that they fit. The first group always starts, as SGLang would.
         if max(fewest, limit.groups) < chosen.groups:
             chosen = GroupCount(max(fewest, limit.groups), limit.reason)
     return chosen
 
 
-def _held_by_devices(needs: GroupNeeds, devices: int) -> int:
+def _groups_that_fit(needs: GroupNeeds, devices: int) -> int:
     return len(range(needs.first_device, devices, needs.device_step)) // needs.ranks
 
 
@@ -182,57 +184,58 @@ def _limits(needs: GroupNeeds, host: HostCapacity, wanted: int) -> Iterator[Grou
     if needs.alone:
         yield GroupCount(1, needs.alone)
     if needs.memory:
-        room = max(0, host.memory - needs.kept_free)
-        each, free = needs.memory / 2**30, room / 2**30
-        reason = f"each takes some {each:.1f} GiB of host memory, of which {free:.1f} are free"
+        available = max(0, host.memory - needs.kept_free)
+        each, free = needs.memory / 2**30, available / 2**30
+        reason = f"each group needs about {each:.1f} GiB of host memory, and {free:.1f} GiB are free"
         if needs.kept_free:
-            reason += f" beside the {needs.kept_free / 2**30:.0f} that SGLang leaves"
-        yield GroupCount(room // needs.memory, reason)
+            reason += f" beyond the {needs.kept_free / 2**30:.0f} GiB that SGLang reserves"
+        yield GroupCount(available // needs.memory, reason)
     if host.devices is None:
-        # The ranks of a group compute in step, so one that waits for a core delays the others.
+        # The ranks of a group run in lockstep, so a rank that waits for a core delays the others.
         yield GroupCount(host.cores // needs.ranks, f"each rank needs a core, and there are {host.cores}")
         return
-    for place in range(needs.ranks, wanted * needs.ranks):
-        device = needs.first_device + place * needs.device_step
+    for slot in range(needs.ranks, wanted * needs.ranks):
+        device = needs.first_device + slot * needs.device_step
         if not host.is_free(device):
-            yield GroupCount(place // needs.ranks, f"another process uses GPU {device}")
+            yield GroupCount(slot // needs.ranks, f"another process uses GPU {device}")
             return
 
 
-#: bytes that upstream wants free on the host beside the caches
-_KEPT_FREE = 10 << 30
+#: Host memory that SGLang requires to stay free beyond the caches.
+_RESERVED_BYTES = 10 << 30
 
 
 def kept_free(view: Any) -> int:
-    """Bytes of host memory that have to be free beside the hierarchical caches of all groups, or upstream starts none.
+    """Bytes of host memory that must stay free beyond all groups' hierarchical caches, or SGLang refuses to start.
 
-    ``view``: upstream's values in effect.
+    ``view``: SGLang's effective arguments.
     """
     if not view.enable_hierarchical_cache:
         return 0
-    # Each rank asks for the memory of all ranks of its group. The last one does when the others have theirs.
-    return _KEPT_FREE + (view.tp_size * view.pp_size - 1) * view.hicache_size * GB
+    # Each rank checks that there is memory for all ranks of its group. The last rank does so after the others have
+    # allocated theirs.
+    return _RESERVED_BYTES + (view.tp_size * view.pp_size - 1) * view.hicache_size * GB
 
 
 def share(server_args: ServerArgs, view: Any, groups: int, free: int) -> str:
-    """Give each group its part of the memory that upstream takes by itself.
+    """Divide among the groups the host memory that SGLang claims automatically for the hierarchical cache.
 
-    ``free``: bytes of host memory. Returns a warning if the memory that the operator
-    has set is not there for all groups.
+    ``free``: bytes of available host memory. Returns a warning if an explicit --hicache-size does not fit for all
+    groups, otherwise an empty string.
     """
     if not view.enable_hierarchical_cache or groups == 0:
         return ""
-    if (part := view.hicache_host_memory_fraction) is not None:
-        if groups > 1:  # they start together, and each finds the same memory free
+    if (fraction := view.hicache_host_memory_fraction) is not None:
+        if groups > 1:  # groups start together, and each sees the same memory as free
             from sglang.srt.arg_groups.overrides import declare_resolution
 
-            declare_resolution(server_args, "sglang_kevlar", hicache_host_memory_fraction=part / groups)
+            declare_resolution(server_args, "sglang_kevlar", hicache_host_memory_fraction=fraction / groups)
         return ""
-    taken, beside = groups * view.tp_size * view.pp_size * view.hicache_size * GB, kept_free(view)
-    if not view.hicache_size or taken + beside <= free:
+    needed, reserved = groups * view.tp_size * view.pp_size * view.hicache_size * GB, kept_free(view)
+    if not view.hicache_size or needed + reserved <= free:
         return ""
     return (
-        f"--hicache-size {view.hicache_size}: a worker group that is lost may not come back. That is the size for one "
-        f"rank, so all ranks take {taken / GB:.0f} GB of host memory. SGLang starts a group only with "
-        f"{beside / GB:.0f} GB free beside that, and this host has {free / GB:.0f} GB for both"
+        f"--hicache-size {view.hicache_size}: a failed worker group may be unable to restart. The size is per "
+        f"rank, so all ranks need {needed / GB:.0f} GB of host memory. SGLang starts a group only with "
+        f"{reserved / GB:.0f} GB more free, and this host has {free / GB:.0f} GB available in total"
     )

@@ -15,7 +15,7 @@ _NEED_A_GPU = frozenset({"Ernie4_5_VLMoeForConditionalGeneration"})
 
 
 def hides_gpus(kevlar: KevlarArgs, architectures: Collection[str]) -> bool:
-    """Whether frontends of a multimodal model with these ``architectures`` are to see no GPU."""
+    """Whether to hide GPUs from the frontends of a multimodal model with these ``architectures``."""
     if kevlar.media_device != "auto":
         return kevlar.media_device == "cpu"
     several_groups = kevlar.worker_groups > 1 or kevlar.listen is not None

@@ -4,168 +4,74 @@ from __future__ import annotations
 
 import glob
 import hashlib
-from typing import Literal
 
 import msgspec
 
 from sglang_kevlar.config.configuration import Configuration
-from sglang_kevlar.core.settings import Policy
+from sglang_kevlar.config.flag_table import DRAIN_TIMEOUT as DRAIN_TIMEOUT
+from sglang_kevlar.config.flag_table import KevlarArgs as KevlarArgs
 
 PROTOCOL_VERSION = 1
 
-#: A child exits with this status if its configuration can never work (EX_CONFIG of sysexits). The launcher then stops
-#: the server instead of trying again.
+#: Exit status of a child whose configuration can never work (EX_CONFIG in sysexits). The launcher then stops the server
+#: instead of retrying.
 EXIT_CONFIG = 78
-#: A supervisor exits with this status if its first start failed and it had no other way to start.
+#: Exit status of a supervisor whose first start failed with no fallback start method left.
 EXIT_FAILED_START = 79
-#: A rank exits with this status when the weight cache daemon has died whose memory held its weights.
+#: Exit status of a rank whose weights were mapped from a weight cache daemon that crashed.
 EXIT_WEIGHTS_GONE = 80
 
-#: how many seconds the frontend has at shutdown to finish its requests, if --drain-timeout is not given
-DRAIN_TIMEOUT = 60.0
-#: how many seconds the requests of a drained group have to end there before they are moved, if nobody says otherwise
+#: Default number of seconds that requests may keep running on a draining group before they are migrated.
 DRAIN_GRACE = 60.0
-#: the same for requests that cannot move while weights change group by group; then they are refused
+#: Default number of seconds that a rolling weight update waits for requests that cannot migrate. They then fail.
 WEIGHTS_GRACE = 600.0
-#: how many seconds the last answers of a server that ends have to reach their clients
+#: Seconds that the final responses have to reach their clients at shutdown.
 LAST_ANSWERS = 5.0
 
-#: How many seconds requests wait for the only group, if --hold-timeout is not given. They can go nowhere else, and a
-#: large model takes minutes to start again. OpenAI's clients wait for as long.
+#: Default of --hold-timeout with a single worker group, in seconds. Requests have no other group to go to, and a large
+#: model takes minutes to restart. It matches the timeout of OpenAI's clients.
 HOLD_FOR_ONLY_GROUP = 600.0
 
 
-class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
-    """The flags of SGLang-Kevlar, validated. `config` says what each means. Times are in seconds."""
-
-    worker_groups: int = 2
-    standby_groups: int = 0
-    prefill_groups: int = 0  # see `kv.disaggregation.roles`
-    run_dir: str | None = None
-    drain_timeout: float = DRAIN_TIMEOUT
-    stop_grace: float = 0.25
-    hang_timeout: float = 30.0
-    hang_per_ktoken: float = 10.0
-    start_timeout: float = 1800.0
-    hold_timeout: float = 60.0
-    hold_queue: int = 4096
-    max_redirects: int = 8
-    poison_deaths: int = 2
-    error_budget: int = 8
-    error_window: float = 30.0
-    warm_start: Literal["auto", "off"] = "auto"
-    reform: Literal["auto", "on", "off"] = "auto"  # see `reform.policy`
-    spare_ranks: int = 0
-    next_epoch: Literal["auto", "on", "off"] = "auto"  # see `runtime.supervisor.warm_standby`
-    keep_kv: Literal["auto", "on", "off"] = "auto"  # see `pool_memory`
-    restart_backoff: float = 0.5
-    restart_backoff_max: float = 30.0
-    control_timeout: float = 600.0
-    published_weights: str | None = None  # see `weights.published`
-    trainer_members: Literal["auto", "on", "off"] = "auto"  # see `weights.trainer_groups`
-    journal_interval: int = 4
-    shadow_memory: float = 4.0
-    shadow_min_context: int = 64
-    shadow_bandwidth: float = 0.0
-    shadow_transport: Literal["shm", "tcp", "mooncake"] = "shm"  # see `transport.choose`
-    shadow_audit: float = 0.0
-    stream_keep_alive: float = 15.0
-    stream_retention: float = 60.0
-    stream_memory: int = 256
-    media_memory: int = 8192
-    media_device: Literal["auto", "cpu", "gpu"] = "auto"
-    allow_chaos: bool = False
-    admin_port: int = 0
-    admin_host: str = "127.0.0.1"
-    admin_key_optional: bool = False
-    listen: str | None = None
-    worker_urls: tuple[str, ...] = ()
-    worker_api_key: str | None = None
-    service_discovery: bool = False  # see `router.discovery.pod_watch`
-    selector: tuple[str, ...] = ()
-    prefill_selector: tuple[str, ...] = ()
-    decode_selector: tuple[str, ...] = ()
-    service_discovery_port: int = 80
-    service_discovery_namespace: str | None = None
-    policy: Policy = "cache_aware"
-    prefill_policy: Policy | None = None
-    decode_policy: Policy | None = None
-    dp_aware: bool = False  # see `worker.dp_rank_choice`
-    cache_threshold: float | None = None  # see `core.routing`
-    balance_abs_threshold: int = 16
-    balance_rel_threshold: float = 1.5
-    moved_answers: Literal["any", "exact"] = "any"
-    ca_cert_paths: tuple[str, ...] = ()  # see `router.external.tls`
-    client_cert_path: str | None = None
-    client_key_path: str | None = None
-    max_concurrent_requests: int = -1  # see `server.limits`
-    queue_size: int = 100
-    queue_timeout_secs: float = 60.0
-    request_timeout_secs: float = 0.0
-    max_payload_size: int = 512 << 20
-    cors_allowed_origins: tuple[str, ...] = ()
-    request_id_headers: tuple[str, ...] = ()
-    prometheus_port: int = 0
-    prometheus_host: str = "0.0.0.0"
-    log_dir: str | None = None
-    allow_version_skew: bool = False
-    lease: float = 3.0
-    cluster_key_file: str | None = None
-    peers: str | None = None
-    frontend_name: str | None = None
-    host_label: str | None = None
-    advertise: str | None = None
-
-    @property
-    def only_routes(self) -> bool:
-        """Whether this launch is a router: it has a frontend and nothing else, and all its groups are plain servers."""
-        return self.worker_groups == 0 and self.listen is None
-
-    @property
-    def waits_for_servers(self) -> bool:
-        """Whether it starts without any server, so that nobody knows the model before the first one comes."""
-        return self.only_routes and not self.worker_urls
-
-
 class Unparsed(msgspec.Struct, frozen=True, kw_only=True):
-    """Why the frontend cannot read some requests to plain servers. It passes them on, and cannot move them.
+    """Why the frontend cannot parse some requests for external workers, and relays them instead.
 
-    A text is empty if the frontend can read those requests.
+    Each field is a reason, or empty if the frontend can parse those requests.
     """
 
     all: str = ""
-    #: those that need the chat template
+    #: Requests that need the chat template.
     chat: str = ""
-    #: those with tools
+    #: Requests with tools.
     tools: str = ""
 
 
 class NodeArgs(msgspec.Struct, frozen=True, kw_only=True):
-    """Which part of a group a launch is, when the group is spread over several hosts (upstream's ``--nnodes``)."""
+    """This launch's position in a multi-node worker group (SGLang's ``--nnodes``)."""
 
     count: int
     rank: int
-    #: HOST:PORT at which the other nodes reach the first one (``--dist-init-addr``)
+    #: HOST:PORT at which the other nodes reach the first node (``--dist-init-addr``).
     head: str
 
 
 class JoinArgs(msgspec.Struct, frozen=True, kw_only=True):
-    """How a launch joins servers on other hosts as one worker group."""
+    """How a launch joins remote frontends as one worker group."""
 
-    #: HOST:PORT of each frontend. The first to which the group connects may change it.
+    #: HOST:PORT of each frontend. The first connected frontend is the primary, which may modify the group.
     frontends: list[str]
-    #: name of the group; a cluster has each name once
+    #: Name of the group, unique in the cluster.
     name: str
     host: str
     standby: bool = False
-    #: None: the whole group is on this host
+    #: None for a single-node group.
     node: NodeArgs | None = None
     #: CLOUD=URL, see `cluster.gateway.spot_watch`
     cloud_notices: str | None = None
 
 
 class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """``plan.json`` in the run directory. The launcher works it out once for all processes."""
+    """``plan.json`` in the run directory. The launcher computes it once for all processes."""
 
     version: int
     upstream: str
@@ -173,43 +79,44 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     kevlar: KevlarArgs
     tp_size: int
     pp_size: int
-    #: how many parts of a group have requests of their own (``--attn-dp-size``); together they have all of its ranks
+    #: Number of attention DP ranks in a group (``--attn-dp-size``). Each has its own requests, and together they span
+    #: all ranks of the group.
     attention_parts: int = 1
-    #: whether SGLang's transfer takes KV from groups that compute prompts to the others (`kv_transfer`);
-    #: otherwise these read it in memory
+    #: Whether decode groups receive KV from prefill groups through SGLang's KV transfer (`kv.disaggregation`).
+    #: Otherwise they read it from shared memory.
     transfers_kv: bool = False
-    #: device index of rank r of group g is gpu_ids[g][r]; zeros on CPU
+    #: ``gpu_ids[g][r]`` is the device index of rank r in group g. All zeros on CPUs.
     gpu_ids: list[list[int]]
-    #: whether the next epoch of each group is made while the present one serves (`runtime.supervisor.warm_standby`)
+    #: Whether each group has a warm standby (`runtime.supervisor.warm_standby`).
     makes_next: bool = False
-    #: whether the ranks compute on these GPUs and not on CPUs
+    #: Whether the ranks run on GPUs rather than CPUs.
     on_device: bool = False
     host: str
     port: int
-    #: file with upstream's resolved ServerArgs, which `runtime.launcher.prepare` pickles for the same user on the same
-    #: host
+    #: File with SGLang's resolved ServerArgs. `runtime.launcher.prepare` pickles them, only for the same user on the
+    #: same host.
     server_args_file: str
-    #: None: this launch has a frontend of its own
+    #: None if this launch has its own frontend.
     join: JoinArgs | None = None
-    #: what all groups must have in common that serve the same requests; None if no group can join
+    #: Settings on which all groups that serve the same requests must agree. None if no remote group can join.
     configuration: Configuration | None = None
-    #: what all nodes of one group must have in common; None if the group is on one host
+    #: Settings on which all nodes of the group must agree. None for a single-node group.
     node_configuration: Configuration | None = None
-    #: variables that have to be set before a rank's interpreter starts, such as ``LD_PRELOAD``
+    #: Environment variables that must be set before a rank's interpreter starts, such as ``LD_PRELOAD``.
     rank_environment: dict[str, str] = {}
-    #: whether frontends see no GPU, so that they preprocess images on the CPU (``--media-device``)
+    #: Whether GPUs are hidden from frontends, so that they preprocess images on the CPU (``--media-device``).
     hides_gpus_from_frontends: bool = False
-    #: flags of SGLang that configure another launch like this one
+    #: SGLang flags that configure another launch like this one.
     argv: list[str] = []
-    #: how many frontends answer clients at ``port`` (upstream's ``--tokenizer-worker-num``)
+    #: Number of frontends that share ``port`` (SGLang's ``--tokenizer-worker-num``).
     frontends: int = 1
-    #: only with plain servers (``--worker-urls``)
+    #: Used only with external workers (``--worker-urls``).
     unread: Unparsed = Unparsed()
-    #: the settings that a router has taken from its first worker (`router.external.settings`)
+    #: Settings that a router adopted from its first worker (`router.external.settings`).
     worker_settings: dict[str, object] = {}
-    #: whether a router's operator has set limits that its workers may lack
+    #: Whether the operator set limits on the router that its workers may not have.
     has_own_limits: bool = False
-    #: what the first plain server said that a scheduler tells its frontend; None if a group has to do that
+    #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
 
     @property
@@ -217,7 +124,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
         return None if self.join is None else self.join.node
 
     def attention_part(self, tp_rank: int) -> int | None:
-        """The part that a rank belongs to. None if there is only one."""
+        """The attention DP rank that a TP rank belongs to. None without DP attention."""
         return None if self.attention_parts == 1 else tp_rank * self.attention_parts // self.tp_size
 
     @property
@@ -231,34 +138,34 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def pools(self) -> list[str]:
-        """The names of the memory of all ranks' KV pools. Where these do not outlive their ranks, their sizes do."""
+        """Memory names of all ranks' KV pools. If the pools are not persistent, only their sizes outlive the ranks."""
         needed = self.kevlar.keep_kv != "off" or self.makes_next
         ranks = range(self.tp_size * self.pp_size if needed else 0)
         return [pool_name(group, rank) for group in range(self.kevlar.worker_groups) for rank in ranks]
 
     @property
     def reforms(self) -> bool:
-        """Whether ranks of a lost epoch can take part in the next one (`reform.policy`)."""
+        """Whether the surviving ranks of a failed epoch can join the next one (`reform.policy`)."""
         return self.on_device and self.kevlar.reform == "on" and self.node is None
 
     @property
     def spare_ranks(self) -> int:
-        """How many ranks each group keeps for the place of one that dies."""
+        """How many spare ranks each group keeps to replace a crashed rank."""
         return self.kevlar.spare_ranks if self.reforms else 0
 
     @property
     def keeps_on_device(self) -> bool:
-        """Whether the ranks' KV pools and weights outlive them on GPUs."""
+        """Whether KV pools and weights persist in GPU memory across rank crashes."""
         return self.on_device and self.kevlar.keep_kv == "on"
 
     @property
     def shares_weights(self) -> bool:
-        """Whether ranks of this host with one number have their weights in one memory."""
+        """Whether ranks with the same number on this host share one copy of their weights."""
         return not self.on_device and self.kevlar.worker_groups + self.makes_next > 1
 
     @property
     def lasting_memory(self) -> list[str]:
-        """The names of all memory that outlives the ranks: KV pools and weights."""
+        """Names of all persistent memory, which outlives the ranks: KV pools and weights."""
         groups, ranks = range(self.kevlar.worker_groups), range(self.tp_size * self.pp_size)
         weights = [weights_name(group, rank) for group in groups for rank in ranks]
         return [*self.pools, *(weights if self.shares_weights or self.keeps_on_device else [])]
@@ -268,32 +175,32 @@ class Paths:
     """The name of every file in a run directory. No other code spells one out."""
 
     def __init__(self, run_dir: str, frontend: int = 0) -> None:
-        """``frontend``: which of the launch's frontends the names are for that each has for itself."""
+        """``frontend``: index of the frontend to which the per-frontend paths refer."""
         self.run_dir = run_dir
         self.frontend = frontend
-        #: what the names of the first frontend lack
+        #: Suffix of per-frontend names. Empty for the first frontend.
         self._of_frontend = str(frontend or "")
         self.lock = f"{run_dir}/lock"
         self.plan = f"{run_dir}/plan.json"
         self.server_args = f"{run_dir}/server_args.pickle"
         self.control = f"ipc://{run_dir}/control{self._of_frontend}"
         self.prometheus = f"{run_dir}/metrics"
-        #: a directory with one file per process, which the janitor reads: "pid start_ticks"
+        #: Directory with one file per process ("pid start_ticks"), which the janitor reads.
         self.processes = f"{run_dir}/processes"
-        #: weights and adapters that were changed at run time, for the next frontend when this one dies
+        #: Run-time updates of weights and adapters, which a restarted frontend reads back.
         self.changes = f"{run_dir}/changes.pickle"
-        #: the versions of the weights so far, in order
+        #: All weight versions so far, in order.
         self.versions = f"{run_dir}/versions.json"
-        #: the plain servers, once some have come or gone at run time
+        #: The current external workers. Written once a worker is added or removed at run time.
         self.servers = f"{run_dir}/servers.json"
-        #: Where the frontend answers calls of the others, gets records of their kept requests, and gets HTTP requests
-        #: that they pass on.
+        #: Sockets at which this frontend receives, from sibling frontends: RPC calls, records of resumable streams, and
+        #: forwarded HTTP requests.
         self.calls = f"{run_dir}/frontend{frontend}.calls"
         self.peers = f"{run_dir}/frontend{frontend}.peers"
         self.passed_on = f"{run_dir}/frontend{frontend}.http"
         #: This file exists once a client has opened a session (``/open_session``).
         self.sessions = f"{run_dir}/sessions"
-        #: where the launcher keeps descriptors of memory on GPUs (`runtime.processes.persistent_memory`)
+        #: Where the launcher holds file descriptors of persistent GPU memory (`runtime.processes.persistent_memory`).
         self.kept_descriptors = f"{run_dir}/kept"
 
     def epoch_file(self, group: int) -> str:
@@ -308,35 +215,35 @@ class Paths:
         return f"{self.run_dir}/g{group}e{epoch}.{member}.hb"
 
     def loop_heartbeat(self, pid: int) -> str:
-        """The heartbeat of a process that the launcher itself watches."""
+        """The heartbeat of a process that the launcher monitors directly."""
         return f"{self.run_dir}/loop.{pid}.hb"
 
     def shadow_counters(self, group: int, epoch: int, rank: int) -> str:
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.shadow"
 
     def copy_order(self, group: int, epoch: int, rank: int) -> str:
-        """This file exists if a process of its own copies the KV of the rank to other groups, and tells it where to."""
+        """Exists if a separate copier process replicates the rank's KV, and lists the copier's targets."""
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.copy"
 
     def copier_counters(self, group: int, epoch: int, rank: int) -> str:
-        """What that process has counted."""
+        """The counters of the rank's copier process."""
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.copied"
 
     def weights(self, group: int, epoch: int, rank: int) -> str:
-        """A rank writes here how its last transfer of weights went."""
+        """A rank writes the outcome of its last weight transfer here."""
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.weights"
 
     def offers(self, rank: int) -> str:
-        """A pattern for the sockets at which ranks with this number offer their weights to others that start."""
+        """Glob pattern for the sockets at which ranks with this number offer their weights to starting ranks."""
         return f"{glob.escape(self.run_dir)}/g*e*.offer{rank}"
 
     def files_took(self, rank: int) -> str:
-        """How many seconds a rank with this number needed to load the model's files."""
+        """Records how many seconds a rank with this number took to load the model from disk."""
         return f"{self.run_dir}/rank{rank}.files"
 
     @property
     def pools(self) -> str:
-        """A directory with a link for each KV pool, and for each rank's weights, which leads to their memory."""
+        """Directory with a link to the memory of each KV pool and of each rank's weights."""
         return f"{self.run_dir}/pools"
 
     def shared_weights(self, group: int, rank: int) -> str:
@@ -351,11 +258,11 @@ class Paths:
 
     def trainer_members(self, process_group: str) -> str:
         """Where a frontend reaches this server's members of a trainer's process group."""
-        # The trainer chooses the name, which may not do for a file.
+        # The trainer chooses the name, which may not be a valid file name.
         return f"{self.run_dir}/trainer.{hashlib.sha256(process_group.encode()).hexdigest()[:16]}"
 
     def received(self, process_group: str) -> str:
-        """The memory with what the trainer has broadcast, while there is any."""
+        """The memory that holds the trainer's broadcast tensors, while there are any."""
         return f"{self.trainer_members(process_group)}.received"
 
     def channel(self, group: int, epoch: int, name: str) -> str:
@@ -363,15 +270,15 @@ class Paths:
         return f"ipc://{self.run_dir}/g{group}e{epoch}.{name}"
 
     def outputs(self, group: int, epoch: int) -> str:
-        """Where the frontend gets what the group sends."""
+        """The address at which the frontend receives the group's outputs."""
         return self.channel(group, epoch, f"tokenizer{self._of_frontend}")
 
     def requests(self, group: int, epoch: int) -> str:
-        """Where the group fetches what the frontend sends."""
+        """The address at which the group receives the frontend's requests."""
         return self.channel(group, epoch, f"scheduler{self._of_frontend}")
 
     def counted(self, event: str) -> str:
-        """This file exists once a frontend has counted the event in the metrics, so that no other counts it again."""
+        """Exists once a frontend has counted the event in the metrics, so that it is not counted twice."""
         return f"{self.run_dir}/counted.{event}"
 
 
@@ -389,15 +296,15 @@ def window_name(launch_id: str, group: int, epoch: int, rank: int, number: int) 
 
 
 def member_record(name: str, pid: int) -> str:
-    """Name of the file in ``Paths.processes`` that records a member. The dots keep one name from beginning another."""
+    """Name of a member's file in ``Paths.processes``. The dots keep one name from being a prefix of another."""
     return f"{name}.{pid}."
 
 
 def process_name(launch_id: str, group: int, pid: int) -> str:
-    """Name for what a process keeps in shared memory through several epochs. Append something that is no digit."""
+    """Prefix for shared memory that a process keeps across epochs. The suffix must not start with a digit."""
     return f"kevlar-{launch_id}-g{group}p{pid}"
 
 
 def instance_id(launch_id: str, group: int, epoch: int) -> str:
-    """Upstream names its load snapshot in /dev/shm after this. The janitor finds it by ``launch_id``."""
+    """SGLang names its load snapshot in /dev/shm after this ID. The janitor finds it by ``launch_id``."""
     return f"kevlar-{launch_id}-g{group}e{epoch}"

@@ -1,4 +1,4 @@
-"""Lets a command that was written for an earlier SGLang release start on the installed one."""
+"""Translates a command written for an earlier SGLang release, so that it starts on the installed one."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from sglang_kevlar.upstream.translation import CannotTranslateError
 
 
 def translated(argv: Sequence[str]) -> list[str]:
-    """``argv`` for the installed SGLang. This also changes the environment variables that the release has removed.
+    """``argv`` for the installed SGLang. Also translates removed environment variables, in ``os.environ``.
 
-    Prints one warning with all changes. Exits if an option has no successor, or the release is not supported.
+    Prints one warning that lists all changes. Exits if an option has no successor or the release is not supported.
     """
     try:
         from sglang_kevlar.upstream.adapter import flags_api

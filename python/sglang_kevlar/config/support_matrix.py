@@ -1,7 +1,8 @@
-"""Every flag of the supported SGLang versions is refused by name, served with a remark, or passed through.
+"""Queries and renders the support table (`config.support_table`).
 
-docs/flags.md has all that is refused or has a remark. `recommended` judges commands that SGLang recommends.
-``python -m sglang_kevlar.support_matrix --markdown`` prints the tables; ``--update FILE`` writes them into a document.
+Every flag of a supported SGLang version is refused by name, supported with a remark, or passed through. ``python -m
+sglang_kevlar.support_matrix --markdown`` prints the tables in docs/flags.md, and ``--update FILE`` writes them into a
+document.
 """
 
 from __future__ import annotations
@@ -13,18 +14,29 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from sglang_kevlar.config.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED, Kind, Served
-from sglang_kevlar.config.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT, RefusedFlag
+from sglang_kevlar.config.support_table import (
+    AGAIN,
+    DROPPED,
+    ERROR,
+    EXACTLY,
+    KINDS,
+    REFUSED,
+    REFUSED_ENVIRONMENT,
+    SERVED,
+    Kind,
+    RefusedFlag,
+    Served,
+)
 from sglang_kevlar.upstream.releases import SUPPORTED, base_of, table_text, tested_version
 
-#: options that are not spelled like their field
+#: Options that are not spelled like their field.
 _OPTIONS = {"ep_join_mode": "--elastic-ep-join-mode", "ep_join_rank_offset": "--elastic-ep-join-rank-offset"}
 _OFF = ("", "0", "false", "no", "off")
 
 
 @cache
 def fields_of(version: str) -> frozenset[str]:
-    """Names of all ServerArgs fields of an SGLang version. Some lists only have the difference from another version."""
+    """Names of all ServerArgs fields of an SGLang version. Some versions are stored as a diff against another."""
     lines = table_text("flags", version).splitlines()
     names = [line for line in lines if line and not line.startswith("#")]
     if (base := base_of(version)) is None:
@@ -38,7 +50,7 @@ def known_fields() -> frozenset[str]:
     return fields_of(tested_version())
 
 
-#: How a group on several hosts looks to the checks: like one that is on one host.
+#: Field values that make a multi-node group look like a single-node group to `refusals`.
 OF_NODES: dict[str, Any] = {"nnodes": 1, "node_rank": 0, "dist_init_addr": None}
 
 
@@ -48,7 +60,7 @@ def option(field: str) -> str:
 
 
 def unknown(fields: Iterable[str]) -> list[str]:
-    """Those that our lists do not have, which means that this is another version of SGLang."""
+    """The ``fields`` that the installed version's list lacks, which indicates an untested SGLang version."""
     known = known_fields()
     return [name for name in fields if name not in known]
 
@@ -56,9 +68,10 @@ def unknown(fields: Iterable[str]) -> list[str]:
 def refusals(
     value_of: Callable[[str], Any], environment: Mapping[str, str], known: Collection[str] | None = None
 ) -> list[str]:
-    """A message for each flag and environment variable that we do not serve.
+    """A message for each unsupported flag or environment variable that is set.
 
-    ``value_of`` returns the value of a field. ``known``: the fields of the version; None: of the installed one.
+    ``value_of`` returns the value of a field. ``known``: the fields of the SGLang version, by default the installed
+    one.
     """
     found = []
     known = known_fields() if known is None else known
@@ -83,8 +96,8 @@ def in_use(
 ) -> list[Served]:
     """The rows of `SERVED` that apply to a launch.
 
-    The first three functions return the value of a field: the one that the operator gave, the one that SGLang made of
-    it, and its default. ``known``: as for `refusals`.
+    ``given``, ``decided`` and ``default`` return a field's value as the operator set it, as SGLang resolved it, and by
+    default. ``known``: as for `refusals`.
     """
     known = known_fields() if known is None else known
 
@@ -97,14 +110,14 @@ def in_use(
 
 
 def help_text() -> str:
-    """What `--help` says about requests at a failover."""
+    """The section of `--help` on how requests recover from a failover."""
     lines = [
-        "Requests of a lost worker group",
-        "  They are continued exactly: the answer is the one that the client would have got. Three kinds of SGLang's "
-        "flags differ:",
+        "Requests after a failover",
+        "  In-flight requests are continued exactly: the client gets the same response as without the failure. These "
+        "SGLang flags are exceptions:",
         f"  {AGAIN}, with {_uses([row for row in SERVED if row.fate == AGAIN])}",
         f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.fate == ERROR])}",
-        f"  refused at the start: {_uses(REFUSED)}",
+        f"  refused at startup: {_uses(REFUSED)}",
     ]
     return (
         "\n".join(textwrap.fill(line, 100, subsequent_indent="    ", break_on_hyphens=False) for line in lines) + "\n"
@@ -112,7 +125,7 @@ def help_text() -> str:
 
 
 def _uses(rows: Sequence[RefusedFlag | Served]) -> str:
-    """The flags, with the values that each row is about, without those that the installed version lacks."""
+    """The rows' flags and values, omitting flags that the installed version lacks."""
     known = known_fields()
     return ", ".join(use(option(row.field), row).replace("`", "") for row in rows if row.field in known)
 
@@ -122,7 +135,7 @@ def use(name: str, row: RefusedFlag | Served) -> str:
 
 
 def model_refusals(model_config: Any) -> list[str]:
-    """Reasons to refuse a model by its config. Kept for existing callers: multimodal models are no longer refused."""
+    """Reasons to refuse a model, given its config. Always empty, and part of the public API."""
     return []
 
 
@@ -132,7 +145,7 @@ def markdown() -> str:
     refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
     served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
     served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
-    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "never ran", row.remark) for name, row in served]
+    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "untested", row.remark) for name, row in served]
     dropped = []
     for flag in DROPPED:
         without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
@@ -141,9 +154,9 @@ def markdown() -> str:
     others = " and ".join(f"{len(fields_of(version) - listed)} of SGLang {version}" for version in SUPPORTED)
     return (
         _table(("Refused", "When", "Why"), refused)
-        + _table(("Served", "Requests of a lost group", "Tested by", "Remark"), rows)
-        + _table(("Accepted, and does nothing", "Why"), dropped)
-        + f"The other arguments ({others}) pass through with their meaning, and requests are {EXACTLY}.\n"
+        + _table(("Supported", "Requests after a failover", "Tested by", "Remark"), rows)
+        + _table(("Accepted and ignored", "Why"), dropped)
+        + f"The other arguments ({others}) keep their SGLang meaning, and requests are {EXACTLY}.\n"
     )
 
 

@@ -1,7 +1,8 @@
-"""Which flags of SGLang are refused, and why.
+"""The support table: which SGLang flags are refused, and how requests recover after a failover with the others.
 
-A flag is refused only where serving would break the server, or change an answer without a word. What is served with
-something to know is in `support_served`. Some rows are for flags that only one of the supported versions has.
+A flag is refused only if serving it would break the server or silently change the output. A flag of a supported SGLang
+version (``upstream/*/flags_*.txt``) that has no row works as in SGLang, and requests resume exactly. Some rows are for
+flags that only one supported version has. `config.support_matrix` queries and renders the table.
 """
 
 from __future__ import annotations
@@ -11,88 +12,464 @@ from typing import Any
 
 import msgspec
 
+from sglang_kevlar.core.resumability import RecoveryMode
 
-class RefusedFlag(msgspec.Struct, frozen=True):
-    """A flag that is refused for some values, with the reason that the operator gets."""
+EXACTLY, AGAIN, ERROR = RecoveryMode.EXACTLY, RecoveryMode.AGAIN, RecoveryMode.ERROR
+
+
+class Served(msgspec.Struct, frozen=True):
+    """A supported SGLang flag, or some of its values."""
 
     field: str
-    #: these values in words, for the table in the documentation
+    #: What operators should know about the flag.
+    remark: str = ""
+    #: How in-flight requests recover when their worker group fails.
+    fate: RecoveryMode = EXACTLY
+    #: Repository path of a test that ran with the flag. Empty: untested.
+    ran: str = ""
+    #: The values that this row covers, in words. Empty: all except SGLang's default.
+    when: str = ""
+    #: Whether this row covers a value. None: all except SGLang's default.
+    applies: Callable[[Any], bool] | None = None
+    #: Whether the flag disables KV copies between worker groups.
+    alone: bool = False
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """A supported class of models. ``remark``, ``fate`` and ``ran`` are as in `Served`."""
+
+    #: Capitalized, as the rendered table shows it.
+    name: str
+    #: Whether a model belongs to the class, given SGLang's ``ModelConfig``.
+    applies: Callable[[Any], bool]
+    remark: str = ""
+    fate: RecoveryMode = EXACTLY
+    ran: str = ""
+
+
+class RefusedFlag(msgspec.Struct, frozen=True):
+    """An SGLang flag that is refused for some values. The operator sees ``reason``."""
+
+    field: str
+    #: The refused values, in words.
     when: str
     applies: Callable[[Any], bool]
     reason: str
 
 
-def _set(field: str, reason: str) -> RefusedFlag:
-    return RefusedFlag(field, "set", lambda value: bool(value), reason)
-
-
-def _one_of(field: str, values: tuple[str, ...], reason: str) -> RefusedFlag:
-    return RefusedFlag(field, " or ".join(f"`{value}`" for value in values), lambda value: value in values, reason)
-
-
 class Dropped(msgspec.Struct, frozen=True):
-    """A flag that a newer supported version no longer has. With that version we accept the flag and ignore it."""
+    """A flag that a newer supported SGLang version removed. With that version the flag is accepted and ignored."""
 
     field: str
     takes_value: bool
     reason: str
 
 
-_NODES = "a model over several hosts needs it on the command line, not in a file or in a program"
-_GRPC = "requests that do not come through the HTTP server have no journal and could not be continued"
-_PD = "it moves KV outside our journal; one server with --worker-groups M+N --prefill-groups M has such groups"
-_ENCODER = (
-    "an encoder server sends what it computed once, to one group; a request that moves would wait for it for ever"
-)
-_HELPER = "SGLang's own launcher starts a process for that, without which the ranks would not start"
-_OCR = "the scheduler keeps state of each document page that no other group could restore; --stock serves it"
-_ONCE = "all groups would write the same files; do it once with --stock"
+def _in_words(values: tuple[str, ...]) -> str:
+    return " or ".join(f"`{value}`" for value in values)
 
-REFUSED: tuple[RefusedFlag, ...] = (
-    RefusedFlag("nnodes", "above 1, in a file or a program", lambda value: value is not None and value > 1, _NODES),
-    RefusedFlag("node_rank", "above 0, in a file or a program", lambda value: value is not None and value > 0, _NODES),
-    RefusedFlag("dist_init_addr", "set, in a file or a program", bool, _NODES),
-    _set("smg_grpc_mode", _GRPC),
-    _set("grpc_mode", _GRPC),
-    _set("grpc_port", _GRPC),
-    _set("sidecar", "it is a client of the gRPC server, which is not served"),
-    _one_of("disaggregation_mode", ("prefill", "decode"), _PD),
-    _set("enable_pd_role_switch", _PD),
-    _set("encoder_only", "such a server generates nothing that could be continued; --stock serves it"),
-    _set("language_only", _ENCODER),
-    _set("encoder_urls", _ENCODER),
-    _set("enable_adaptive_dispatch_to_encoder", _ENCODER),
-    _set("enable_elastic_expert_backup", _HELPER),
-    _set("ep_join_mode", "ranks join a running group, which its supervisor would not know; start another group"),
-    _one_of("decoupled_spec_role", ("verifier", "drafter"), "the two halves meet at sockets that our groups lack"),
-    _set("delete_ckpt_after_loading", "a restarted group has to load the checkpoint again"),
-    _set("remote_instance_weight_loader_start_seed_via_transfer_engine", _HELPER),
-    _one_of("load_format", ("remote_instance",), "the seed's ports are for one loader, and gone when a group restarts"),
-    _set("checkpoint_prepare_on_startup", "a checkpoint of the process restores no request; --stock serves it"),
-    _set("cuda_graph_persistence", "it needs SGLang's own launcher, and all groups would write the same archive"),
-    _set("uocr_doc_split", _OCR),
-    _set("uocr_max_page_tokens", _OCR),
-    _set("modelopt_checkpoint_save_path", _ONCE),
-    _set("modelopt_export_path", _ONCE),
-    _set("debug_tensor_dump_input_file", "SGLang ends the server after this one request; use --stock"),
+
+def _refused(field: str, reason: str) -> RefusedFlag:
+    return RefusedFlag(field, "set", bool, reason)
+
+
+def _refused_values(field: str, values: tuple[str, ...], reason: str) -> RefusedFlag:
+    return RefusedFlag(field, _in_words(values), lambda value: value in values, reason)
+
+
+def _recomputed(field: str, remark: str = "") -> Served:
+    """A flag with which the KV cache is always recomputed after a failover."""
+    return Served(field, remark, AGAIN, when="set", applies=bool)
+
+
+def _one_of(field: str, values: tuple[str, ...], remark: str = "", **fields: Any) -> Served:
+    lowered = [value.lower() for value in values]
+    return Served(field, remark, when=_in_words(values), applies=lambda value: str(value).lower() in lowered, **fields)
+
+
+def _other_than(field: str, values: tuple[str, ...], remark: str = "", **fields: Any) -> Served:
+    """A row for all values except ``values`` and None, which means that the flag is not set."""
+    when = f"other than {_in_words(values)}"
+    return Served(
+        field, remark, when=when, applies=lambda value: value is not None and str(value) not in values, **fields
+    )
+
+
+def _above_one(value: int | None) -> bool:
+    return value is not None and value > 1
+
+
+def _is_mamba(model_config: Any) -> bool:
+    from sglang.srt.configs.hybrid_arch import mambaish_config
+
+    return mambaish_config(model_config) is not None
+
+
+# Reasons that several refused flags share.
+_NODES = "multi-node flags must be given on the command line, not in a config file or through the Python API"
+_GRPC = "requests that bypass the HTTP server are not journaled and could not be resumed"
+_PD = "its KV transfer bypasses the journal; for PD disaggregation use --worker-groups M+N --prefill-groups M"
+_ENCODER = "an encoder server sends its output once, to one group, so a migrated request would wait for it forever"
+_HELPER = "the ranks would need a helper process that only SGLang's own launcher starts"
+_OCR = "the scheduler keeps per-page state that no other group could restore; use --stock"
+_ONCE = "all groups would write the same files; run it once with --stock"
+
+# Remarks that several supported flags share.
+_PER_GROUP = "Per worker group."
+_GROUP_RESTARTS = "When a rank crashes, its whole group restarts."
+_RANKS = "When a rank crashes, its whole group restarts. On GPUs with `--reform on`, only that rank is replaced."
+_SHARDED = "A request's KV cache is sharded across the ranks of its group, and is not copied between groups."
+_DP_ATTENTION = "Each DP rank has its own requests and KV cache. " + _GROUP_RESTARTS
+_HIDDEN = "A streaming request for the hidden states of all tokens fails. One for the last token only resumes."
+_CAPTURED = "Each group computes all of its KV itself, because the selections are recorded during the forward pass."
+_EXTERNAL_CACHE = (
+    "All groups share the external cache, as separate servers would, and do not copy KV from each other. Weights "
+    "cannot be updated at run time, because the cache would keep KV from the old weights."
+)
+_EXPERIMENTAL = "Experimental in SGLang."
+_WATERMARK = "The watermark continues after the delivered tokens."
+_SESSION = "A session (`/open_session`) lives in one group. If that group fails, so do its current and later requests."
+_MEMORY_SAVER = (
+    "A group that starts while memory is released also releases its own before it serves. It needs enough free memory "
+    "to start first."
 )
 
-DROPPED: tuple[Dropped, ...] = (
-    Dropped(
-        "cuda_graph_tc_compiler",
-        True,
-        "SGLang 0.5.23 has no CUDA graphs of the kind tc_piecewise any more, whose compiler it chose",
+#: NEXTN is SGLang's name for EAGLE with the model's built-in draft layers.
+_TESTED_SPECULATION = ("EAGLE", "EAGLE3", "NEXTN", "STANDALONE", "NGRAM")
+
+TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
+    # ---- Refused flags
+    RefusedFlag("nnodes", "above 1, in a config file or the Python API", _above_one, _NODES),
+    RefusedFlag(
+        "node_rank",
+        "above 0, in a config file or the Python API",
+        lambda value: value is not None and value > 0,
+        _NODES,
     ),
+    RefusedFlag("dist_init_addr", "set, in a config file or the Python API", bool, _NODES),
+    _refused("smg_grpc_mode", _GRPC),
+    _refused("grpc_mode", _GRPC),
+    _refused("grpc_port", _GRPC),
+    _refused("sidecar", "the sidecar is a client of the gRPC server, which is not supported"),
+    _refused_values("disaggregation_mode", ("prefill", "decode"), _PD),
+    _refused("enable_pd_role_switch", _PD),
+    _refused("encoder_only", "an encoder-only server generates nothing that could be resumed; use --stock"),
+    _refused("language_only", _ENCODER),
+    _refused("encoder_urls", _ENCODER),
+    _refused("enable_adaptive_dispatch_to_encoder", _ENCODER),
+    _refused("enable_elastic_expert_backup", _HELPER),
+    _refused("ep_join_mode", "the supervisor would not know ranks that join a running group; start another group"),
+    _refused_values(
+        "decoupled_spec_role",
+        ("verifier", "drafter"),
+        "worker groups lack the sockets that connect verifier and drafter",
+    ),
+    _refused("delete_ckpt_after_loading", "a restarted group has to load the checkpoint again"),
+    _refused("remote_instance_weight_loader_start_seed_via_transfer_engine", _HELPER),
+    _refused_values(
+        "load_format",
+        ("remote_instance",),
+        "the seed instance's ports serve one loader and are gone when a group restarts",
+    ),
+    _refused("checkpoint_prepare_on_startup", "a process checkpoint does not restore requests; use --stock"),
+    _refused("cuda_graph_persistence", "it needs SGLang's own launcher, and all groups would write the same archive"),
+    _refused("uocr_doc_split", _OCR),
+    _refused("uocr_max_page_tokens", _OCR),
+    _refused("modelopt_checkpoint_save_path", _ONCE),
+    _refused("modelopt_export_path", _ONCE),
+    _refused("debug_tensor_dump_input_file", "SGLang shuts the server down after this one request; use --stock"),
+    # ---- Flags that SGLang removed
     Dropped(
-        "speculative_skip_dp_mlp_sync",
-        False,
-        "SGLang 0.5.23 dropped it",
+        "cuda_graph_tc_compiler", True, "SGLang 0.5.23 removed the tc_piecewise CUDA graphs whose compiler it selected"
+    ),
+    Dropped("speculative_skip_dp_mlp_sync", False, "SGLang 0.5.23 removed it"),
+    # ---- Models
+    Kind("Multimodal models", lambda config: bool(config.is_multimodal), ran="test/e2e/test_images.py"),
+    Kind("Models with sliding windows", lambda config: bool(config.is_hybrid_swa), ran="test/e2e/test_windows.py"),
+    Kind("Models with linear attention or recurrent states", _is_mamba, ran="test/e2e/test_hybrid.py"),
+    # ---- Speculative decoding
+    _one_of("speculative_algorithm", _TESTED_SPECULATION, ran="test/e2e/test_speculation.py"),
+    Served(
+        "speculative_algorithm",
+        when="any other",
+        applies=lambda value: value is not None and str(value).upper() not in _TESTED_SPECULATION,
+    ),
+    # ---- Parallelism
+    Served(
+        "dp_size",
+        "Sets the number of worker groups (`--worker-groups`), each a full model replica. 1 is the same as unset.",
+        ran="test/unit/upstream/test_upstream_commands.py",
+    ),
+    Served("tp_size", _RANKS, ran="test/e2e/test_neighbour_kv.py"),
+    Served("pp_size", _RANKS, ran="test/e2e/test_neighbour_kv.py"),
+    Served(
+        "ep_size",
+        "Within a group, across its tensor-parallel ranks. " + _GROUP_RESTARTS,
+        ran="test/e2e/test_expert_parallel.py",
+    ),
+    Served("attn_dp_size", _DP_ATTENTION, ran="test/e2e/test_attention_parts.py"),
+    Served(
+        "enable_dp_attention", "`--dp-size` then means what `--attn-dp-size` means in SGLang 0.5.23. " + _DP_ATTENTION
+    ),
+    Served(
+        "nnodes",
+        "Command line only. The nodes form one worker group, with the frontend on the first node.",
+        ran="test/e2e/test_own_nodes.py",
+    ),
+    _other_than("moe_a2a_backend", ("none",), _GROUP_RESTARTS),
+    Served("enable_megamoe_for_layernorm_sp"),
+    Served("moe_dp_size"),
+    Served("dwdp_size"),
+    Served("dense_dwdp_size"),
+    Served("shared_experts_dwdp_size"),
+    Served("lm_head_vp_size"),
+    Served("attn_cp_size", _SHARDED, AGAIN, when="above 1", applies=_above_one),
+    Served("dcp_size", _SHARDED, AGAIN, when="above 1", applies=_above_one),
+    _recomputed("cp_kv_layout", _SHARDED),
+    _recomputed("enable_prefill_cp", _SHARDED),
+    _recomputed("enable_cp_tp_group_sharing", _SHARDED),
+    _recomputed("enable_kv_cache_sharding", _SHARDED),
+    _other_than("elastic_ep_backend", ("none",), _GROUP_RESTARTS + " SGLang would continue with the other ranks."),
+    Served("max_ep_size", "Ranks cannot join a running group."),
+    Served("base_gpu_id", "First device of group 0. The other groups use the devices that follow."),
+    Served(
+        "gpu_id_step",
+        "Applies between the ranks of a group and between groups.",
+        ran="test/gpu/test_failover_on_devices.py",
+    ),
+    Served("numa_node", "One entry per device of all groups, by device index."),
+    Served("nccl_port", "Ignored: each group picks a free port at every start.", ran="test/e2e/test_flags.py"),
+    Served(
+        "use_ray", "Ignored: SGLang-Kevlar's supervisors start and monitor the processes.", ran="test/e2e/test_flags.py"
+    ),
+    Served(
+        "tokenizer_worker_num",
+        "Sets the number of frontends on the port, at most 16. There is only one with `--worker-urls`, `--listen`, "
+        "`--enable-http2` or `--batch-notify-size 1`.",
+        ran="test/e2e/test_frontends_on_one_port.py",
+    ),
+    Served("enable_http_worker_reuseport", "Ignored: frontends always share their port this way."),
+    Served("detokenizer_worker_num", "Ignored: each worker group has one detokenizer.", ran="test/e2e/test_flags.py"),
+    _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", fate=AGAIN),
+    # ---- Outputs other than tokens
+    Served("enable_return_hidden_states", _HIDDEN, ERROR, ran="test/e2e/test_flags.py"),
+    _one_of("return_hidden_states_mode", ("full",), _HIDDEN, fate=ERROR, ran="test/e2e/test_flags.py"),
+    Served("enable_return_aux_hidden_states", _HIDDEN, ERROR),
+    _recomputed("enable_return_routed_experts", _CAPTURED),
+    _recomputed(
+        "enable_prefill_weight_versions",
+        "Each group computes all of its KV itself, because the weight version is recorded during the forward pass.",
+    ),
+    _recomputed("enable_return_indexer_topk", _CAPTURED),
+    # ---- KV cache
+    Served(
+        "disable_radix_cache",
+        "A migrated request is recomputed from its first token.",
+        AGAIN,
+        ran="test/e2e/test_flags.py",
+    ),
+    Served(
+        "kv_cache_dtype",
+        "Applies to all groups. fp8 needs CUDA (or AMX). fp4, and fp8 on CPUs, are not replicated, so migrated "
+        "requests are recomputed.",
+    ),
+    Served("hicache_size", _PER_GROUP, ran="test/e2e/test_lone_group.py"),
+    Served("hicache_ratio", _PER_GROUP),
+    Served(
+        "hicache_host_memory_fraction",
+        "Each group takes this fraction of the memory available when it starts: divide it by the number of groups.",
+    ),
+    Served(
+        "enable_hierarchical_cache",
+        "Each group has its own cache, which is empty after a restart. Other groups cannot copy KV that is only in "
+        "the host tier. On CPUs it needs SGLang 0.5.23 and a model without recurrent states.",
+        ran="test/e2e/test_lone_group.py",
+    ),
+    Served(
+        "hicache_storage_backend",
+        "Shared by all groups. Keys identify the weights, so only KV from the same weights is found.",
+        ran="test/e2e/test_hicache_storage.py",
+    ),
+    Served("hicache_storage_key_scheme", "Keys identify the weights in every scheme."),
+    Served("hybrid_cache_checkpoints_level", "A resumed request is recomputed from the last checkpoint of its state."),
+    Served("enable_hi_engram", _PER_GROUP),
+    Served("engram_config", "Each group has its own tables in host memory."),
+    _recomputed("enable_unified_cache_external_linker", _EXTERNAL_CACHE),
+    _recomputed("enable_lmcache", _EXTERNAL_CACHE),
+    _recomputed("enable_flexkv", _EXTERNAL_CACHE),
+    _recomputed("enable_hisparse", "KV in host memory is recomputed too."),
+    _recomputed("enable_pdmux"),
+    # ---- Model execution
+    Served(
+        "disable_overlap_schedule",
+        "Needed only if a custom logit processor reads the output. Penalties are exact with overlap too.",
+        ran="test/e2e/test_neighbour_kv.py",
+    ),
+    Served(
+        "enable_deterministic_inference",
+        "Makes seeded sampling exact across a failover. Without it, SGLang 0.5 ignores `sampling_seed`, and SGLang "
+        "1.0 is exact only where results do not depend on the batch.",
+        ran="test/e2e/test_failover.py",
+    ),
+    Served(
+        "chunked_prefill_size",
+        "Use at least 4096 for deterministic inference with Triton or FlashInfer. With less, SGLang never schedules a "
+        "prompt longer than the chunk size, nor the requests queued behind it.",
+        ran="test/e2e/test_neighbour_kv.py",
+    ),
+    Served(
+        "dtype",
+        "float32 is exact. In bf16 and fp16, a migrated request matches the failure-free output only if its KV cache "
+        "is reused. If it is prefilled again, it may differ: prefill and decode round differently.",
+        ran="test/e2e/test_shadow.py",
+    ),
+    Served(
+        "random_seed",
+        "Chosen once at launch, and the same for all groups and restarts.",
+        ran="test/e2e/test_failover.py",
+    ),
+    _recomputed("enable_nvidia_megakernel", _EXPERIMENTAL),
+    _recomputed("enable_amd_monokernel", _EXPERIMENTAL),
+    Served("enable_eplb", "Expert placement may differ between groups."),
+    # A diffusion model writes a token's KV more than once, so another group could copy an outdated state.
+    Served(
+        "dllm_algorithm", "A diffusion model does not append tokens, so it cannot resume from them.", ERROR, alone=True
+    ),
+    Served("enable_watermark", _WATERMARK),
+    Served("watermark_config", "The same for all groups."),
+    Served("watermark_algorithm", _WATERMARK),
+    Served("mamba_backend"),
+    Served("training_free_loop"),
+    _recomputed("inkling2_loop_share_cache", "Each pass overwrites KV, so groups do not copy it."),
+    Served("paged_experts_enable_disk", "All groups on a host share the files. Create them once with `--stock`."),
+    Served("paged_experts_host_memory_gb", _PER_GROUP),
+    Served("enable_paged_experts", "Each group holds the paged experts in its own pinned host memory."),
+    Served("cpu_offload_gb", _PER_GROUP),
+    # ---- Requests
+    Served(
+        "enable_lora",
+        "Adapters loaded at run time are reloaded into a restarted group.",
+        ran="test/e2e/test_failover.py",
+    ),
+    Served("lora_paths", "Adapter IDs are the same in all groups.", ran="test/e2e/test_failover.py"),
+    Served(
+        "enable_custom_logit_processor",
+        "A processor sees all tokens of a migrated request. Any other state that it keeps is lost.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served(
+        "is_embedding",
+        "Requests are retried on another group. BERT and RoBERTa run without prefix cache and chunked prefill, which "
+        "would produce wrong embeddings.",
+        ran="test/e2e/test_embeddings_again.py",
+    ),
+    Served("enable_mis", "Score requests are retried on another group."),
+    Served("max_running_requests", _PER_GROUP, ran="test/e2e/test_failover.py"),
+    Served("max_running_requests_cap", _PER_GROUP),
+    Served(
+        "max_queued_requests",
+        "Per worker group. `--hold-queue` limits the requests that wait for a group.",
+        ran="test/unit/worker/test_scheduler_queue_limit.py",
+    ),
+    Served("max_total_tokens", _PER_GROUP, ran="test/e2e/test_soak.py"),
+    Served(
+        "mem_fraction_static",
+        "Per worker group, as a fraction of its own devices.",
+        ran="test/gpu/test_reform_on_devices.py",
+    ),
+    Served(
+        "stream_interval",
+        "Also sets how often a streaming request is journaled. Unreported tokens are recomputed after a failover.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served("enable_strict_thinking", ran="test/e2e/test_flags.py"),
+    Served("skip_tokenizer_init", "Only token IDs are journaled.", ran="test/e2e/test_flags.py"),
+    Served("enable_streaming_session", _SESSION, ERROR, alone=True, ran="test/e2e/test_flags.py"),
+    Served("enable_session_radix_cache", _SESSION, ERROR, alone=True, ran="test/e2e/test_flags.py"),
+    Served(
+        "enable_response_store",
+        "The store is in the frontend, and is lost if the frontend crashes.",
+        ran="test/e2e/test_flags.py",
+    ),
+    # ---- Weights
+    Served(
+        "load_format",
+        "With `presharded`, create the shards once with `--stock`: groups that start together would all write them.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served(
+        "weight_cache_mode",
+        "`client`: each rank and each spare maps the weights of its device's daemon. If the daemon crashes, those "
+        "ranks exit immediately and their group fails. Weights cannot be updated at run time. `daemon` behaves like "
+        "`off`: SGLang's launcher would start daemons that exit with it.",
+        ran="test/e2e/test_weight_cache.py",
+    ),
+    Served("weight_cache_transport", "With `vmm_fd`, the weights and the group survive a crash of the daemon."),
+    Served(
+        "weight_cache_socket",
+        "For a single rank. If unset, each rank finds the daemon of its device.",
+        ran="test/e2e/test_weight_cache.py",
+    ),
+    Served(
+        "checkpoint_engine_wait_weights_before_ready",
+        "A group that starts later copies the weights from another group.",
+    ),
+    # KV memory could be released while another group is copying from it.
+    Served("enable_memory_saver", _MEMORY_SAVER, alone=True),
+    Served("enable_weights_cpu_backup", _MEMORY_SAVER),
+    Served("enable_draft_weights_cpu_backup", _MEMORY_SAVER),
+    Served("weight_version", "A request is not resumed on a different weight version.", ran="test/e2e/test_flags.py"),
+    # ---- Operations
+    Served(
+        "watchdog_timeout",
+        "Restarts the group instead of stopping the server. `--hang-timeout` detects hangs sooner.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served("soft_watchdog_timeout", _PER_GROUP, ran="test/e2e/test_flags.py"),
+    Served("enable_metrics", "SGLang's metrics are labeled with the group number.", ran="test/e2e/test_operation.py"),
+    Served("extra_metric_labels", "Applies to all groups.", ran="test/e2e/test_flags.py"),
+    Served("crash_dump_folder", "Written when the frontend crashes.", ran="test/e2e/test_flags.py"),
+    Served("enable_http2", "Needs `granian`, as with SGLang.", ran="test/e2e/test_flags.py"),
+    Served("served_model_name", "The same for all groups.", ran="test/clients/test_clients.py"),
+    Served(
+        "log_requests",
+        "Prompts are logged as in SGLang. SGLang-Kevlar's own log lines never contain them.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served(
+        "gated_launch_port",
+        "Port of group 0. The other groups use the ports that follow. The gate stays open across restarts.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served(
+        "kv_events_config",
+        "Each group publishes as a separate replica, on the port after the previous group's.",
+        ran="test/e2e/test_flags.py",
+    ),
+    Served("load_publish_endpoint", "Same as `--kv-events-config`.", ran="test/e2e/test_flags.py"),
+    Served(
+        "enable_forward_pass_metrics",
+        "Each group publishes as a separate replica. Its endpoint ends with the group number.",
+    ),
+    Served(
+        "msprobe_dump_config",
+        "Files are named by rank. Use `--worker-groups 1`, or groups overwrite each other's files.",
+    ),
+    Served(
+        "debug_tensor_dump_output_folder",
+        "Each rank writes to its own subdirectory, named with its process ID.",
+        ran="test/e2e/test_flags.py",
     ),
 )
 
-#: environment variables that would switch on what the flags above refuse
+REFUSED = tuple(row for row in TABLE if isinstance(row, RefusedFlag))
+DROPPED = tuple(row for row in TABLE if isinstance(row, Dropped))
+KINDS = tuple(row for row in TABLE if isinstance(row, Kind))
+SERVED = tuple(row for row in TABLE if isinstance(row, Served))
+
+#: Environment variables that are refused, with the reason. They would enable features like the refused flags.
 REFUSED_ENVIRONMENT: dict[str, str] = {
-    "SGLANG_RUST_SERVER": "the Rust server answers clients from inside a scheduler and dies with it",
-    "DUMPER_SERVER_PORT": "whoever reaches the port can run code in a rank (CVE-2026-111391); debug with --stock",
-    "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": "every start of every group has a rendezvous of its own",
+    "SGLANG_RUST_SERVER": "the Rust server runs inside a scheduler, so its client connections would crash with it",
+    "DUMPER_SERVER_PORT": "anyone who reaches the port can run code in a rank (CVE-2026-111391); debug with --stock",
+    "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": "each group needs its own rendezvous at every start",
 }

@@ -1,7 +1,8 @@
-"""sglang-router's arguments, for those who replace it: ``from sglang_kevlar.router import RouterArgs, launch_router``.
+"""The router: failover in front of external workers (unmodified SGLang servers).
 
-`flags` is the table of them, `arguments` reads them, `translation` makes flags of our server of them, and `launch`
-starts a router.
+It replaces sglang-router, whose Python API is ``from sglang_kevlar.router import RouterArgs, launch_router`` here.
+`flags` lists sglang-router's flags, `arguments` parses them, `translation` converts them to our server's flags, and
+`launch` starts a router.
 """
 
 from sglang_kevlar.router.arguments import RouterArgs

@@ -1,4 +1,4 @@
-"""`RouterArgs`, with which programs configure a router that they start, and the parser of sglang-router's flags."""
+"""`RouterArgs`, with which programs configure a router, and the parser for sglang-router's flags."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from typing import Any, Self
 from sglang_kevlar.config.cli import FlagParser
 from sglang_kevlar.router.flags import FLAGS, RouterFlag
 
-#: They may be named for the server beside which a program starts the router.
-_SHARED = ("--host", "--port", "--worker-urls")
+#: Flags that never get the prefix: the calling program may share them with the server that it also starts.
+_UNPREFIXED = ("--host", "--port", "--worker-urls")
 
 
 class _Methods:
-    """What training frameworks call of sglang-router's `RouterArgs`."""
+    """The methods of sglang-router's `RouterArgs` that training frameworks call."""
 
     @staticmethod
     def add_cli_args(
         parser: argparse.ArgumentParser, use_router_prefix: bool = False, exclude_host_port: bool = False
     ) -> None:
-        """Add the flags to the parser of another program. With the prefix most begin with ``--router-``."""
+        """Add the flags to another program's parser. With ``use_router_prefix``, most start with ``--router-``."""
         skipped = ("--host", "--port") if exclude_host_port else ()
         add_flags(parser, [flag for flag in FLAGS if flag.name not in skipped], use_router_prefix)
 
     @classmethod
     def from_cli_args(cls, args: argparse.Namespace, use_router_prefix: bool = False) -> Self:
-        """Raises ValueError for a value that cannot be read."""
+        """Raises ValueError for a malformed value."""
         return cls(**fields_of(vars(args), use_router_prefix))
 
 
@@ -41,17 +41,17 @@ RouterArgs: Any = dataclasses.make_dataclass(
     [(flag.field, Any, _default(flag)) for flag in FLAGS],
     bases=(_Methods,),
 )
-RouterArgs.__module__ = __name__  # by which another process finds it
-RouterArgs.__doc__ = """The fields of sglang-router's `RouterArgs`. `router.flags` says what becomes of each."""
+RouterArgs.__module__ = __name__  # so that another process can unpickle it
+RouterArgs.__doc__ = """The fields of sglang-router's `RouterArgs`. `router.flags` remark how each is handled."""
 
 
 def add_flags(
     parser: argparse.ArgumentParser, flags: Iterable[RouterFlag], prefixed: bool = False, defaults: bool = True
 ) -> None:
-    """Without ``defaults`` the result has only what was given."""
+    """With ``defaults=False``, the parsed namespace contains only the flags that were given."""
     for flag in flags:
-        name = f"--router-{flag.name[2:]}" if prefixed and flag.name not in _SHARED else flag.name
-        settings: dict[str, Any] = {"help": flag.says or flag.becomes.replace("{}", "...") or None}
+        name = f"--router-{flag.name[2:]}" if prefixed and flag.name not in _UNPREFIXED else flag.name
+        settings: dict[str, Any] = {"help": flag.remark or flag.becomes.replace("{}", "...") or None}
         if flag.default is False:
             settings["action"] = "store_true"
         else:
@@ -62,7 +62,7 @@ def add_flags(
 
 
 def parsed(argv: Sequence[str]) -> dict[str, Any]:
-    """The fields of `RouterArgs` that this command line sets. Exits with 2 and a message for a wrong one."""
+    """The fields of `RouterArgs` that this command line sets. Exits with 2 and a message if it is invalid."""
     parser = FlagParser("launch_router")
     parser.allow_abbrev = True
     add_flags(parser, FLAGS, defaults=False)
@@ -74,22 +74,22 @@ def parsed(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def fields_of(values: Mapping[str, Any], prefixed: bool = False) -> dict[str, Any]:
-    """The fields of `RouterArgs` in what a parser has returned. Raises ValueError."""
+    """Convert a parsed namespace to fields of `RouterArgs`. Raises ValueError."""
     found = {}
     for flag in FLAGS:
         name = flag.name[2:].replace("-", "_")
         names = (f"router_{name}", name) if prefixed else (name,)
         if (given := next((each for each in names if each in values), None)) is not None:
-            found[flag.field] = _READ.get(flag.name, _as_it_is)(values[given])
+            found[flag.field] = _VALUE_PARSERS.get(flag.name, _unchanged)(values[given])
     return found
 
 
-def _as_it_is(value: Any) -> Any:
+def _unchanged(value: Any) -> Any:
     return value
 
 
 def _labels(texts: Sequence[str] | Mapping[str, str] | None) -> dict[str, str]:
-    """``a=1 b=2``, also as one text, as manifests may have it."""
+    """Parse ``a=1 b=2``, given as separate words or, as in some manifests, as one string."""
     if not texts:
         return {}
     if isinstance(texts, Mapping):
@@ -123,8 +123,8 @@ def _keys(texts: Sequence[str] | None) -> list[tuple[str, str, str, str]]:
     return found
 
 
-#: how the values of some flags are read that have a form of their own
-_READ: dict[str, Callable[[Any], Any]] = {
+#: Parsers for the flags whose values have their own syntax.
+_VALUE_PARSERS: dict[str, Callable[[Any], Any]] = {
     "--selector": _labels,
     "--prefill-selector": _labels,
     "--decode-selector": _labels,

@@ -1,6 +1,6 @@
-"""The flags of sglang-router, and what becomes of each here.
+"""The flags of sglang-router, and how this router handles each.
 
-This table is all that the rest of the package knows of them.
+The parser, `RouterArgs`, the translation and docs/flags.md are all derived from this table.
 """
 
 from __future__ import annotations
@@ -10,32 +10,32 @@ from typing import Any, Literal
 
 import msgspec
 
-Fate = Literal["obeyed", "different", "without effect", "refused"]
+Support = Literal["obeyed", "different", "without effect", "refused"]
 
 
 class RouterFlag(msgspec.Struct, frozen=True):
-    #: with its dashes
+    #: Including the leading dashes.
     name: str
-    fate: Fate
-    #: The flags here that do the same, where they have other names. ``{}`` is the value.
+    fate: Support
+    #: Our equivalent flags, if their names differ. ``{}`` stands for the value.
     becomes: str = ""
-    #: what becomes of it, if it is not simply obeyed
-    says: str = ""
+    #: How the flag is handled, if there is more to say than ``fate``.
+    remark: str = ""
     default: Any = None
-    #: what makes a value of its text, and how many it takes, as argparse names them
+    #: argparse's ``type`` and ``nargs``.
     kind: type = str
     nargs: str | int | None = None
-    #: what holds where it is not given, if sglang-router then does something else
-    otherwise: str = ""
+    #: Our default, in words, if it differs from sglang-router's.
+    default_text: str = ""
 
     @property
     def field(self) -> str:
-        """Its name in `RouterArgs`."""
+        """The name of the flag's field in `RouterArgs`."""
         name = self.name.removeprefix("--").replace("-", "_")
         return _FIELDS.get(name, name)
 
 
-#: fields of `RouterArgs` that have other names than their flags
+#: Fields of `RouterArgs` that are named differently from their flags.
 _FIELDS = {
     "prefill": "prefill_urls",
     "decode": "decode_urls",
@@ -44,30 +44,30 @@ _FIELDS = {
 }
 
 
-def _same(why: str, fate: Fate, flags: dict[str, Any], kind: type = str) -> Iterator[RouterFlag]:
-    """Flags with one fate, by name, each with its default."""
+def _alike(remark: str, fate: Support, flags: dict[str, Any], kind: type = str) -> Iterator[RouterFlag]:
+    """Rows for flags that are handled alike. ``flags`` maps each name to its default."""
     for name, default in flags.items():
-        yield RouterFlag(name, fate, says=why, default=default, kind=kind if default is None else type(default))
+        yield RouterFlag(name, fate, remark=remark, default=default, kind=kind if default is None else type(default))
 
 
-_AT_ONCE = "a request goes on in another server at once"
-ONLY_SGLANG = "goes on with answers of SGLang servers, and of no others"
-_NOTHING_KEPT = "keeps no conversations"
-_NO_CACHE = "tokenizes as SGLang does"
-_NO_JWT = "reads no tokens of identity providers; --admin-api-key KEY protects the operator's routes"
+_NO_BACKOFF = "a request fails over to another worker immediately"
+ONLY_SGLANG = "only SGLang servers are supported"
+_NO_HISTORY = "conversations are not stored"
+_NO_CACHE = "SGLang's own tokenization is used"
+_NO_JWT = "JWT authentication is not supported; protect the admin routes with --admin-api-key KEY"
 
 FLAGS: tuple[RouterFlag, ...] = (
-    # where it listens, and whom it asks
+    # Listen address and workers
     RouterFlag(
         "--host",
         "obeyed",
         default="127.0.0.1",
-        otherwise="127.0.0.1 and not 0.0.0.0, so that only this host reaches the router",
+        default_text="127.0.0.1 instead of 0.0.0.0, so the router is reachable only from this host",
     ),
     RouterFlag("--port", "obeyed", default=30000, kind=int),
     RouterFlag("--worker-urls", "obeyed", default=[], nargs="*"),
-    *_same(
-        "waits for the first server as long as it takes, and asks twice a second",
+    *_alike(
+        "the router waits indefinitely for the first worker, polling twice a second",
         "without effect",
         {"--worker-startup-timeout-secs": 1800, "--worker-startup-check-interval": 30},
     ),
@@ -78,11 +78,11 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag("--service-discovery-namespace", "obeyed"),
     RouterFlag("--prefill-selector", "obeyed", default={}, nargs="+"),
     RouterFlag("--decode-selector", "obeyed", default={}, nargs="+"),
-    # where a request goes
+    # Routing
     RouterFlag(
         "--policy",
         "obeyed",
-        says="of later builds, consistent_hashing is manual here, and prefix_hash is cache_aware",
+        remark="consistent_hashing and prefix_hash, from later builds, map to manual and cache_aware",
         default="cache_aware",
     ),
     RouterFlag(
@@ -91,57 +91,65 @@ FLAGS: tuple[RouterFlag, ...] = (
         default=0.3,
         kind=float,
     ),
-    RouterFlag("--balance-abs-threshold", "obeyed", default=64, kind=int, otherwise="16, and not 64"),
+    RouterFlag("--balance-abs-threshold", "obeyed", default=64, kind=int, default_text="16 instead of 64"),
     RouterFlag("--balance-rel-threshold", "obeyed", default=1.5, kind=float),
-    *_same(
-        "remembers the last two million tokens of prompts of each server",
+    *_alike(
+        "the router tracks the last two million prompt tokens per worker",
         "without effect",
         {"--eviction-interval-secs": 60, "--max-tree-size": 1 << 26},
     ),
     RouterFlag(
         "--max-idle-secs",
         "without effect",
-        says="remembers the last 262,144 routing keys",
+        remark="the router tracks the last 262,144 routing keys",
         default=4 * 3600,
         kind=int,
     ),
-    RouterFlag("--assignment-mode", "different", says="a new routing key goes to any server", default="random"),
+    RouterFlag("--assignment-mode", "different", remark="a new routing key goes to any worker", default="random"),
     RouterFlag("--dp-aware", "obeyed", default=False),
-    RouterFlag("--enable-igw", "without effect", says="one router serves one model", default=False),
-    # pairs
-    RouterFlag("--pd-disaggregation", "obeyed", says="each server says which half of a pair it is", default=False),
-    *_same("there is one kind of router", "without effect", {"--mini-lb": False, "--test-external-dp-routing": False}),
-    RouterFlag("--prefill", "obeyed", "--worker-urls {}", "each server says its bootstrap port", default=[], nargs="+"),
+    RouterFlag("--enable-igw", "without effect", remark="one router serves one model", default=False),
+    # PD disaggregation
+    RouterFlag(
+        "--pd-disaggregation", "obeyed", remark="each worker reports its own prefill or decode role", default=False
+    ),
+    *_alike(
+        "there is only one router implementation",
+        "without effect",
+        {"--mini-lb": False, "--test-external-dp-routing": False},
+    ),
+    RouterFlag(
+        "--prefill", "obeyed", "--worker-urls {}", "each worker reports its bootstrap port", default=[], nargs="+"
+    ),
     RouterFlag("--decode", "obeyed", "--worker-urls {}", default=[], nargs=1),
     RouterFlag(
         "--bootstrap-port-annotation",
         "without effect",
-        says="each server says its bootstrap port",
+        remark="each worker reports its bootstrap port",
         default="sglang.ai/bootstrap-port",
     ),
-    RouterFlag("--prefill-policy", "obeyed", says="bucket is cache_aware here"),
+    RouterFlag("--prefill-policy", "obeyed", remark="bucket maps to cache_aware"),
     RouterFlag("--decode-policy", "obeyed"),
-    *_same(
-        "a server that has many tokens to compute gets no more at once",
+    *_alike(
+        "requests to a worker with a large prefill backlog are throttled",
         "without effect",
         {"--bucket-adjust-interval-secs": 5, "--prefill-short-count": 2, "--prefill-length-threshold": 4096},
     ),
-    # limits
+    # Limits
     RouterFlag("--max-concurrent-requests", "obeyed", default=-1, kind=int),
     RouterFlag("--queue-size", "obeyed", default=100, kind=int),
     RouterFlag("--queue-timeout-secs", "obeyed", default=60, kind=int),
     RouterFlag(
         "--rate-limit-tokens-per-second",
         "without effect",
-        says="--max-concurrent-requests limits how many requests run, and not how often they come",
+        remark="--max-concurrent-requests limits concurrency; there is no rate limit",
         kind=int,
     ),
     RouterFlag(
         "--request-timeout-secs",
         "obeyed",
-        says="with status 504, and not 500",
+        remark="returns status 504 instead of 500",
         kind=int,
-        otherwise="no limit, and not 1800 s",
+        default_text="no limit instead of 1800 s",
     ),
     RouterFlag("--max-payload-size", "obeyed", default=512 << 20, kind=int),
     RouterFlag("--cors-allowed-origins", "obeyed", default=[], nargs="*"),
@@ -152,13 +160,15 @@ FLAGS: tuple[RouterFlag, ...] = (
         "--drain-timeout {}",
         default=180,
         kind=int,
-        otherwise="60 s, and not 180",
+        default_text="60 s instead of 180 s",
     ),
-    # servers that fail
+    # Worker failures
     RouterFlag("--retry-max-retries", "obeyed", "--max-redirects {}", default=5, kind=int),
-    RouterFlag("--disable-retries", "obeyed", "--max-redirects 0", "a request ends with its server", default=False),
-    *_same(
-        _AT_ONCE,
+    RouterFlag(
+        "--disable-retries", "obeyed", "--max-redirects 0", "a request fails when its worker fails", default=False
+    ),
+    *_alike(
+        _NO_BACKOFF,
         "without effect",
         {
             "--retry-initial-backoff-ms": 50,
@@ -170,8 +180,8 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag("--cb-failure-threshold", "obeyed", "--error-budget {}", default=10, kind=int),
     RouterFlag("--cb-window-duration-secs", "obeyed", "--error-window {}", default=120, kind=int),
     RouterFlag("--disable-circuit-breaker", "obeyed", "--error-window 0.001", default=False),
-    *_same(
-        "a server that was given up is asked again after 0.5 s, and after each further loss twice as late",
+    *_alike(
+        "a failed worker is retried after 0.5 s, and the delay doubles with each further failure",
         "different",
         {"--cb-timeout-duration-secs": 60, "--cb-success-threshold": 3},
     ),
@@ -179,12 +189,12 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag(
         "--health-failure-threshold",
         "different",
-        says="a server is lost when its process ends, or when it is silent for --health-check-timeout-secs",
+        remark="a worker fails when its process exits, or when it is silent for --health-check-timeout-secs",
         default=3,
         kind=int,
     ),
-    *_same(
-        "each server is asked every second, and serves again when it answers",
+    *_alike(
+        "each worker is probed every second, and serves again as soon as it responds",
         "different",
         {
             "--health-check-interval-secs": 60,
@@ -193,27 +203,27 @@ FLAGS: tuple[RouterFlag, ...] = (
             "--disable-health-check": False,
         },
     ),
-    # keys and certificates
+    # Keys and certificates
     RouterFlag("--api-key", "obeyed"),
     RouterFlag("--control-plane-api-keys", "obeyed", "--admin-api-key {}", default=[], nargs="*"),
-    RouterFlag("--control-plane-audit-enabled", "without effect", says="no list of operators' orders", default=False),
-    *_same(
+    RouterFlag("--control-plane-audit-enabled", "without effect", remark="there is no audit log", default=False),
+    *_alike(
         _NO_JWT,
         "refused",
         {"--jwt-issuer": None, "--jwt-audience": None, "--jwt-jwks-uri": None, "--jwt-role-claim": "roles"},
     ),
-    RouterFlag("--jwt-role-mapping", "refused", says=_NO_JWT, default={}, nargs="*"),
+    RouterFlag("--jwt-role-mapping", "refused", remark=_NO_JWT, default={}, nargs="*"),
     RouterFlag("--tls-cert-path", "obeyed", "--ssl-certfile {}"),
     RouterFlag("--tls-key-path", "obeyed", "--ssl-keyfile {}"),
     RouterFlag("--client-cert-path", "obeyed"),
     RouterFlag("--client-key-path", "obeyed"),
     RouterFlag("--ca-cert-paths", "obeyed", default=[], nargs="*"),
-    # watching
+    # Observability
     RouterFlag(
         "--prometheus-port",
         "obeyed",
         kind=int,
-        otherwise="no port of its own, and not 29000; --enable-metrics shows them at /metrics of --port",
+        default_text="no dedicated port instead of 29000; --enable-metrics serves /metrics on --port",
     ),
     RouterFlag("--prometheus-host", "obeyed"),
     RouterFlag(
@@ -227,13 +237,13 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag("--log-dir", "obeyed"),
     RouterFlag("--enable-trace", "obeyed", default=False),
     RouterFlag("--otlp-traces-endpoint", "obeyed", default="localhost:4317"),
-    # the model
+    # Model
     RouterFlag("--model-path", "obeyed"),
     RouterFlag("--tokenizer-path", "obeyed"),
     RouterFlag("--chat-template", "obeyed"),
     RouterFlag("--reasoning-parser", "obeyed"),
     RouterFlag("--tool-call-parser", "obeyed"),
-    *_same(
+    *_alike(
         _NO_CACHE,
         "without effect",
         {
@@ -243,11 +253,11 @@ FLAGS: tuple[RouterFlag, ...] = (
             "--tokenizer-cache-l1-max-memory": 50 << 20,
         },
     ),
-    # other providers, tools and storage
-    RouterFlag("--backend", "without effect", says=ONLY_SGLANG, default="sglang"),
-    RouterFlag("--mcp-config-path", "without effect", says="calls no tools"),
-    *_same(
-        _NOTHING_KEPT,
+    # Other backends, tools and storage
+    RouterFlag("--backend", "without effect", remark=ONLY_SGLANG, default="sglang"),
+    RouterFlag("--mcp-config-path", "without effect", remark="the router does not call tools"),
+    *_alike(
+        _NO_HISTORY,
         "without effect",
         {
             "--history-backend": "memory",
@@ -266,14 +276,14 @@ FLAGS: tuple[RouterFlag, ...] = (
             "--redis-retention-days": 30,
         },
     ),
-    # those of later builds, which images may have
-    RouterFlag("--connect-timeout-secs", "different", says="a server has 5 s to take a connection", kind=int),
-    *_same(
-        "connections are made as they are needed",
+    # Flags of later sglang-router builds, which container images may include
+    RouterFlag("--connect-timeout-secs", "different", remark="the connect timeout is always 5 s", kind=int),
+    *_alike(
+        "connections are opened on demand",
         "without effect",
         {"--pool-idle-timeout-secs": None, "--pool-max-idle-per-host": None, "--tcp-keepalive-secs": None},
         int,
     ),
-    RouterFlag("--enable-wasm", "without effect", says="runs no modules", default=False),
-    RouterFlag("--json-log", "without effect", says="the log is text", default=False),
+    RouterFlag("--enable-wasm", "without effect", remark="WASM modules are not supported", default=False),
+    RouterFlag("--json-log", "without effect", remark="logs are plain text", default=False),
 )

@@ -1,4 +1,4 @@
-"""Turns sglang-router's flags into those of our server, and says what becomes of each."""
+"""Translates sglang-router's flags to our server's, and reports how each is handled."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from sglang_kevlar.config import flag_errors
-from sglang_kevlar.router.flags import FLAGS, ONLY_SGLANG, Fate, RouterFlag
+from sglang_kevlar.router.flags import FLAGS, ONLY_SGLANG, RouterFlag, Support
 
-#: SGLang's names for the parsers of tool calls
+#: SGLang's names for sglang-router's tool-call parsers.
 _TOOL_PARSERS = {
     "deepseek": "deepseekv3",
     "glm45_moe": "glm45",
@@ -24,37 +24,37 @@ _TOOL_PARSERS = {
 _REASONING_PARSERS = {"deepseek_r1": "deepseek-r1", "qwen3_thinking": "qwen3-thinking"}
 
 
-class _ValueFateError(Exception):
-    """This value of a flag has another fate than the flag."""
+class _ValueSupportError(Exception):
+    """This particular value is handled differently from the flag in general."""
 
-    def __init__(self, fate: Fate, says: str) -> None:
-        super().__init__(says)
+    def __init__(self, fate: Support, remark: str) -> None:
+        super().__init__(remark)
         self.fate = fate
 
 
-def _operators_key(keys: Sequence[tuple[str, str, str, str]]) -> str | None:
+def _admin_key(keys: Sequence[tuple[str, str, str, str]]) -> str | None:
     admins = [key for _, _, key, role in keys if role == "admin"]
     if len(admins) > 1:
-        raise _ValueFateError("refused", "there is one key for operators, and this names several admins")
+        raise _ValueSupportError("refused", "only one admin key is supported, but several were given")
     return admins[0] if admins else None
 
 
 def _backend(name: str) -> str:
     if name != "sglang":
-        raise _ValueFateError("refused", ONLY_SGLANG)
+        raise _ValueSupportError("refused", ONLY_SGLANG)
     return name
 
 
 def _tool_parser(name: str) -> str:
     if name in ("json", "passthrough"):
-        raise _ValueFateError("without effect", "SGLang has no such parser, so that of the servers counts")
+        raise _ValueSupportError("without effect", "SGLang has no such parser, so the workers' parser is used")
     return _TOOL_PARSERS.get(name, name)
 
 
 def _model(path: str) -> str:
-    """Manifests name the servers' folder, which the router there does not need."""
+    """Manifests often give the workers' model directory, which need not exist on the router's host."""
     if flag_errors.missing(path):
-        raise _ValueFateError("without effect", f"{path} is not on this host, so what the servers say counts")
+        raise _ValueSupportError("without effect", f"{path} is not on this host, so the workers' model is used")
     return path
 
 
@@ -66,7 +66,7 @@ def _labels(labels: Mapping[str, str]) -> list[str]:
     return [f"{key}={value}" for key, value in labels.items()]
 
 
-#: How the values of some flags are written here. None: the flag is left out. Each may raise _ValueFateError.
+#: Converters for flag values. A result of None omits the flag. Each may raise _ValueSupportError.
 _VALUES: dict[str, Callable[[Any], Any]] = {
     "--host": lambda host: host.strip("[]"),
     "--policy": _policy,
@@ -77,42 +77,42 @@ _VALUES: dict[str, Callable[[Any], Any]] = {
     "--decode-selector": _labels,
     "--pd-disaggregation": lambda _: None,
     "--prefill": lambda servers: [url for url, _ in servers],
-    "--retry-max-retries": lambda tries: max(0, tries - 1),  # the first try counts there
-    "--max-concurrent-requests": lambda most: most or -1,
+    "--retry-max-retries": lambda tries: max(0, tries - 1),  # sglang-router counts the first attempt
+    "--max-concurrent-requests": lambda limit: limit or -1,
     "--cb-failure-threshold": lambda failures: max(1, failures),
     "--log-level": lambda level: "warning" if level == "warn" else level,
     "--model-path": _model,
     "--tokenizer-path": lambda path: path.removesuffix("/tokenizer.json"),
     "--tool-call-parser": _tool_parser,
     "--reasoning-parser": lambda name: _REASONING_PARSERS.get(name, name),
-    "--control-plane-api-keys": _operators_key,
+    "--control-plane-api-keys": _admin_key,
     "--backend": _backend,
 }
 
 
-_SERVERS = ("--worker-urls", "--prefill", "--decode")
+_WORKER_FLAGS = ("--worker-urls", "--prefill", "--decode")
 
 
 class Note(msgspec.Struct, frozen=True):
-    """What becomes of one flag."""
+    """How one flag is handled."""
 
     flag: str
-    fate: Fate
-    #: empty: it does the same as with sglang-router
-    says: str
+    fate: Support
+    #: Empty if the flag behaves as in sglang-router.
+    remark: str
 
     def __str__(self) -> str:
-        return f"{self.flag}: {self.says}" if self.says else self.flag
+        return f"{self.flag}: {self.remark}" if self.remark else self.flag
 
 
 class Translation(msgspec.Struct, frozen=True):
-    #: for `launch_server`
+    #: Flags for `launch_server`.
     argv: list[str]
     notes: list[Note]
 
     @property
     def problem(self) -> str | None:
-        """Why the router must not start."""
+        """Why the router must not start, or None."""
         return next((str(note) for note in self.notes if note.fate == "refused"), None)
 
 
@@ -127,13 +127,13 @@ def translate(values: Mapping[str, Any]) -> Translation:
             continue
         note = note_of(flag)
         try:
-            value = _VALUES.get(flag.name, lambda as_it_is: as_it_is)(value)
-        except _ValueFateError as other:
+            value = _VALUES.get(flag.name, lambda same: same)(value)
+        except _ValueSupportError as other:
             note = Note(flag.name, other.fate, str(other))
-        if flag.name in _SERVERS:
+        if flag.name in _WORKER_FLAGS:
             servers += value
         elif note.fate == "obeyed" and value is not None:
-            argv += _written(flag, value)
+            argv += _server_flags(flag, value)
         notes.append(note)
     if servers:
         argv += ["--worker-urls", *servers]
@@ -142,10 +142,10 @@ def translate(values: Mapping[str, Any]) -> Translation:
 
 def note_of(flag: RouterFlag) -> Note:
     same = flag.becomes.replace("{}", "...")
-    return Note(flag.name, flag.fate, f"{flag.says} ({same})" if flag.says and same else flag.says or same)
+    return Note(flag.name, flag.fate, f"{flag.remark} ({same})" if flag.remark and same else flag.remark or same)
 
 
-def _written(flag: RouterFlag, value: Any) -> list[str]:
+def _server_flags(flag: RouterFlag, value: Any) -> list[str]:
     words: list[str] = []
     for word in (flag.becomes or (flag.name if value is True else f"{flag.name} {{}}")).split():
         if word != "{}":
@@ -153,17 +153,17 @@ def _written(flag: RouterFlag, value: Any) -> list[str]:
         elif isinstance(value, list):
             words += map(str, value)
         else:
-            words[-1] += f"={value}"  # so that it may begin with a dash
+            words[-1] += f"={value}"  # one word, because the value may start with a dash
     return words
 
 
 def report(notes: Sequence[Note] | None = None) -> str:
-    """The three lists of ``--check``. Without notes they have all flags."""
+    """The output of ``--check``: flags grouped by how they are handled. Without ``notes``, it lists all flags."""
     shown = [note_of(flag) for flag in FLAGS] if notes is None else list(notes)
     given = [] if notes is None else [note.flag for note in notes]
-    unsaid = [Note(f.name, "different", f"if not given, {f.otherwise}") for f in FLAGS if f.otherwise]
-    shown += [note for note in unsaid if note.flag not in given]
-    fates: tuple[Fate, ...] = ("obeyed", "different", "without effect", "refused")
+    different_defaults = [Note(f.name, "different", f"if not given, {f.default_text}") for f in FLAGS if f.default_text]
+    shown += [note for note in different_defaults if note.flag not in given]
+    fates: tuple[Support, ...] = ("obeyed", "different", "without effect", "refused")
     lists = {fate: [f"  {note}" for note in shown if note.fate == fate] for fate in fates}
     return "\n".join(
         "\n".join([f"{fate}:", *(lines or ["  none"])]) for fate, lines in lists.items() if lines or fate != "refused"

@@ -1,4 +1,5 @@
-"""The command line of launch_worker_group: bad input is refused by name, what is not given is the frontend's."""
+"""The command line of launch_worker_group: invalid input is reported by name, and unset flags come from the
+frontend."""
 
 from __future__ import annotations
 
@@ -8,13 +9,13 @@ import msgspec
 import pytest
 
 from sglang_kevlar.cluster import join_config
+from sglang_kevlar.cluster.preparation import for_groups
 from sglang_kevlar.config.plan import KevlarArgs, NodeArgs
-from sglang_kevlar.runtime.launcher.prepare import for_groups
 
 AT = "127.0.0.1:1000"
 
 
-def test_ours_and_theirs() -> None:
+def test_our_flags_are_separated_from_sglangs() -> None:
     flags, theirs = join_config.split_args(
         [
             "--join",
@@ -33,14 +34,14 @@ def test_ours_and_theirs() -> None:
     assert flags.given == {"hang_timeout": 9.0} and theirs == ["--tp-size", "2", "--device", "cpu"]
 
 
-def test_a_node_of_a_group_on_several_hosts() -> None:
+def test_multi_node_flags_are_parsed() -> None:
     argv = ["--join", AT, "--nnodes", "2", "--node-rank", "1", "--dist-init-addr", "127.0.0.1:5", "--tp-size", "4"]
     flags, theirs = join_config.split_args(argv)
     assert flags.node == NodeArgs(count=2, rank=1, head="127.0.0.1:5") and theirs == ["--tp-size", "4"]
     assert join_config.split_args(["--join", AT, "--nnodes", "1"])[0].node is None
 
 
-def test_settings_are_the_frontends_but_for_what_is_given_and_what_is_of_a_host() -> None:
+def test_settings_are_inherited_except_given_and_host_specific_flags() -> None:
     there = KevlarArgs(
         worker_groups=4, standby_groups=2, hang_timeout=5.0, shadow_memory=1.5, stop_grace=0.5, listen=AT,
         run_dir="/there", advertise="10.0.0.1", host_label="there", cluster_key_file="/there/key",
@@ -58,18 +59,18 @@ def test_settings_are_the_frontends_but_for_what_is_given_and_what_is_of_a_host(
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         ([], "--join"),
         (["--join", "nowhere"], "argument --join: must be HOST:PORT, got 'nowhere'"),
         (["--join", "h:0"], "argument --join: must be HOST:PORT"),
         (["--join", "http://h:1"], "argument --join: must be HOST:PORT"),
         (["--join", "front..svc:1"], "argument --join: must be HOST:PORT"),
-        (["--join", f"{AT},{AT}"], "argument --join: must be at most 16 frontends, each once"),
+        (["--join", f"{AT},{AT}"], "argument --join: must be at most 16 frontends, without duplicates"),
         (["--join", AT, "--name=-x"], "argument --name: must be 1 to 64"),
         (["--join", AT, "--host-label", "a b"], "argument --host-label: must be 1 to 64"),
         (["--join", AT, "--nnodes", "0"], "argument --nnodes: must be at least 1, got 0"),
-        (["--join", AT, "--node-rank", "1"], "argument --nnodes: --node-rank and --dist-init-addr are for a group on"),
+        (["--join", AT, "--node-rank", "1"], "argument --nnodes: --node-rank and --dist-init-addr require --nnodes"),
         (["--join", AT, "--nnodes", "2", "--node-rank", "1"], "argument --nnodes: 2 nodes need --node-rank and --dist"),
         (
             ["--join", AT, "--nnodes", "2", "--node-rank", "2", "--dist-init-addr", AT],
@@ -91,21 +92,21 @@ def test_settings_are_the_frontends_but_for_what_is_given_and_what_is_of_a_host(
         (["--join", AT, "--cluster-key-file", "/none"], "argument --cluster-key-file: cannot read the cluster key"),
     ],
 )
-def test_bad_input_exits_2_and_is_named(argv, said, capsys, monkeypatch) -> None:
+def test_bad_input_exits_2_and_is_named(argv, message, capsys, monkeypatch) -> None:
     monkeypatch.delenv("SGLANG_KEVLAR_CLUSTER_KEY", raising=False)
     with pytest.raises(SystemExit) as exit_:
         join_config.split_args(argv)
-    assert exit_.value.code == 2 and said in capsys.readouterr().err
+    assert exit_.value.code == 2 and message in capsys.readouterr().err
 
 
-def test_help_needs_nothing(capsys) -> None:
+def test_help_works_without_required_flags(capsys) -> None:
     with pytest.raises(SystemExit) as exit_:
         join_config.split_args(["--help"])
     out = capsys.readouterr().out
     assert exit_.value.code == 0 and "--join" in out and "--standby" in out and "--worker-groups" not in out
 
 
-def test_flags_of_one_host_and_secrets_are_not_told() -> None:
+def test_host_specific_flags_and_secrets_are_not_sent_to_groups() -> None:
     argv = [
         "--model-path",
         "m",
@@ -125,7 +126,7 @@ def test_flags_of_one_host_and_secrets_are_not_told() -> None:
     assert for_groups(argv) == ["--model-path", "m", "--lora-paths", "a=b", "c=d", "--tp", "2"]
 
 
-def test_groups_of_other_hosts_do_not_need_the_file_of_flags(tmp_path: Path) -> None:
+def test_remote_groups_do_not_need_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "flags.yaml"
     file.write_text("tp-size: 2\napi-key: secret\nenable-lora: true\nworker-urls: [a:1, b:1]\n")
     assert for_groups(["--config", str(file), "--dtype", "float32"]) == [

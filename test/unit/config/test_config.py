@@ -1,4 +1,4 @@
-"""Our own flags: what is ours, what is SGLang's, and what is refused."""
+"""Parsing of our flags: which are ours, which pass through to SGLang, and which values are rejected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sglang_kevlar.upstream.releases import SUPPORTED
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 
-def test_flags_of_sglang_pass_through_in_order_and_ours_are_taken_out():
+def test_sglang_flags_pass_through_in_order_and_ours_are_removed():
     args, rest = cli.split_args(
         [
             "--model-path",
@@ -44,7 +44,7 @@ def test_a_switch_takes_no_value():
     assert args == KevlarArgs(allow_chaos=True, worker_groups=3) and rest == ["m"]
 
 
-def test_defaults_are_those_of_the_protocol():
+def test_an_empty_command_line_gives_the_struct_defaults():
     assert cli.split_args([]) == (KevlarArgs(), [])
 
 
@@ -55,11 +55,11 @@ def test_no_abbreviation_of_ours_swallows_a_flag_of_sglang(token):
     assert rest == [token, "7"]
 
 
-def test_nothing_behind_a_double_dash_is_ours():
+def test_flags_after_a_double_dash_pass_through():
     assert cli.split_args(["--", "--worker-groups", "9"]) == (KevlarArgs(), ["--", "--worker-groups", "9"])
 
 
-def test_no_flag_of_ours_has_the_name_of_one_of_sglang():
+def test_our_flag_names_do_not_collide_with_sglangs():
     for version in SUPPORTED:
         assert not set(KevlarArgs.__struct_fields__) & fields_of(version)
 
@@ -127,19 +127,19 @@ def test_several_urls_follow_one_flag_as_with_sglang_router():
     assert cli.split_args(["--worker-groups", "0", "--worker-urls", "http://a:1"])[0].worker_groups == 0
 
 
-def test_what_is_decided_later_is_what_was_not_given():
+def test_left_open_lists_the_deferred_flags_that_were_not_given():
     assert cli.left_open(["--model-path", "m"]) == ["worker_groups", "hold_timeout"]
     assert cli.left_open(["--worker-groups=2", "--hang-timeout", "5"]) == ["hold_timeout"]
     assert cli.left_open(["--hold-timeout", "60", "--worker-groups", "1"]) == []
     assert cli.left_open(["--", "--worker-groups", "1"]) == ["worker_groups", "hold_timeout"]
 
 
-def test_standbys_may_be_all_that_is_said_of_groups():
+def test_standby_groups_alone_raises_the_number_of_worker_groups():
     args, _ = cli.split_args(["--standby-groups", "2"])
     assert (args.worker_groups, args.standby_groups) == (3, 2)
 
 
-def test_all_groups_may_be_on_other_hosts_where_they_can_join():
+def test_zero_local_groups_are_accepted_with_listen():
     args, _ = cli.split_args(["--worker-groups", "0", "--listen", "[::1]:1000"])
     assert (args.worker_groups, args.listen) == (0, "[::1]:1000")
 
@@ -150,7 +150,7 @@ def test_config_imports_nothing_heavy():
     assert not {"torch", "sglang", "zmq"} & set(done.stdout.split())
 
 
-def test_stock_becomes_sglangs_own_server_with_the_remaining_flags(monkeypatch):
+def test_stock_execs_sglangs_own_server_with_the_remaining_flags(monkeypatch):
     became = []
     monkeypatch.setattr(os, "execv", lambda path, argv: became.append(argv))
     with pytest.raises(SystemExit):  # execv does not return; what follows it here does not matter

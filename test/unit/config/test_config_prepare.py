@@ -1,4 +1,4 @@
-"""launcher.prepare: decided once, for all processes; what cannot work is refused before anything starts."""
+"""`runtime.launcher.prepare` computes the launch plan once, and refuses an unworkable launch before anything starts."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def done(tmp_path_factory) -> dict[str, Done]:
     return done
 
 
-def test_the_record_and_the_plan(done):
+def test_preparation_writes_the_record_and_the_plan(done):
     plan = done["good"].plan
     assert (plan.tp_size, plan.pp_size, plan.port, plan.launch_id) == (2, 1, 35123, "abc")
     assert plan.kevlar.worker_groups == 3
@@ -105,7 +105,7 @@ def test_the_record_and_the_plan(done):
     assert first.endswith("True 64 1") and "('a', '" in first
 
 
-def test_a_file_of_the_model_that_this_user_may_not_read(tmp_path, monkeypatch):
+def test_an_unreadable_model_file_is_skipped_when_copying(tmp_path, monkeypatch):
     def copy(source, to, copyfile=shutil.copyfile):
         if source.endswith("private"):
             raise PermissionError
@@ -127,14 +127,14 @@ def test_a_file_of_the_model_that_this_user_may_not_read(tmp_path, monkeypatch):
         ("broken model", "error: cannot load the model '"),
         ("no weights", "/empty: there are no weights in this folder (.safetensors, .bin, .pt)"),
         # `config.flag_errors` finds most of them before, but not on a host that joins.
-        ("no folder", "error: --model-path /no/such: there is no such folder"),
+        ("no folder", "error: --model-path /no/such: no such directory"),
         ("no name", "no/such--model is no folder here. The model hub is asked for it."),
         ("no name", "cannot load the model 'no/such--model', which is no folder here: "),
         ("divided attention", "--attn-dp-size 2: SGLang has no data-parallel attention for LlamaFor"),
         ("one daemon", "--weight-cache-socket /tmp/s: is one daemon's"),
     ],
 )
-def test_what_cannot_work_is_refused_with_the_reason(done, case, said):
+def test_an_unworkable_launch_is_refused_with_the_reason(done, case, said):
     refused = done[case]
     assert refused.status == EXIT_CONFIG and said in refused.stderr
     assert not (refused.directory / "plan.json").exists()
@@ -158,7 +158,7 @@ def test_tracing_needs_packages(monkeypatch: pytest.MonkeyPatch) -> None:
         checks.tracing(True)
 
 
-def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_non_loopback_address_needs_a_cluster_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
     for args in (KevlarArgs(), KevlarArgs(advertise="127.0.0.1")):
         checks.cluster_key(args)
@@ -174,7 +174,7 @@ def test_an_address_for_others_needs_a_key(tmp_path: Path, monkeypatch: pytest.M
     checks.cluster_key(KevlarArgs(advertise="10.0.0.1"))
 
 
-def test_events_that_another_frontend_would_not_make_again() -> None:
+def test_flags_that_make_stream_events_irreproducible_are_refused_with_peers() -> None:
     peers = KevlarArgs(peers="a=127.0.0.1:7000,b=127.0.0.1:7001", frontend_name="a")
     for size in (0, 1):
         with pytest.raises(prepare.LaunchRefusedError, match=rf"--batch-notify-size {size}: with --peers"):
@@ -187,7 +187,7 @@ def assign(groups, ranks, base=0, step=1, available=8):
     return prepare.assign_devices(groups, ranks, base=base, step=step, available=available)
 
 
-def test_devices():
+def test_devices_are_assigned_by_group_and_rank():
     assert assign(2, 2) == [[0, 1], [2, 3]]
     assert assign(2, 2, base=4) == [[4, 5], [6, 7]]
     assert assign(2, 2, step=2) == [[0, 2], [4, 6]]

@@ -1,4 +1,4 @@
-"""Wrong flags are named at once, with those that were meant, and no right one is refused."""
+"""Invalid flags are reported immediately, with suggestions, and no valid flag is rejected."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         ("--modle-path m", "unknown flag --modle-path; did you mean --model-path?"),
         ("--model-path m --worker-group=2", "unknown flag --worker-group; did you mean --worker-groups?"),
         ("--model_path m", "unknown flag --model_path; did you mean --model-path?"),
         ("--model m -tp 2", "unknown flag -tp; did you mean --tp-size?"),
         ("--model m --zzz 1 --portt 1", "unknown flag --zzz; --help lists all flags\n  unknown flag --portt; did you"),
-        ("--tp 2", "no model is named"),
-        ("--model-path /no/such", "--model-path /no/such: there is no such folder"),
-        ("--model m --tokenizer-path=./none", "--tokenizer-path ./none: there is no such folder"),
-        ("--model=~/none", "--model ~/none: there is no such folder; shells do not replace ~"),
-        ("--model-path models/of/mine", "--model-path models/of/mine: there is no such folder"),
-        ("--model-path mine/", "--model-path mine/: there is no such folder"),
+        ("--tp 2", "no model specified"),
+        ("--model-path /no/such", "--model-path /no/such: no such directory"),
+        ("--model m --tokenizer-path=./none", "--tokenizer-path ./none: no such directory"),
+        ("--model=~/none", "--model ~/none: no such directory; shells do not expand ~"),
+        ("--model-path models/of/mine", "--model-path models/of/mine: no such directory"),
+        ("--model-path mine/", "--model-path mine/: no such directory"),
         ("--config none.yaml", "--config none.yaml: No such file or directory"),
-        ("--model m --config", "argument --config: must be a file whose name ends with .yaml, got ''"),
+        ("--model m --config", "argument --config: must be a .yaml or .yml file, got ''"),
         ("--model m --tp-size two", "argument --tp-size/--tensor-parallel-size: invalid int value: 'two'"),
         ("--model m --mem-fraction-static=80%", "argument --mem-fraction-static: invalid float value: '80%'"),
         ("--model m --dtype fp16", "argument --dtype: invalid choice: 'fp16' (choose from"),
@@ -42,11 +42,11 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
         ("--model m --port 70000", "argument --port: must be 0 to 65535, got 70000"),
     ],
 )
-def test_a_mistake_is_named(argv: str, said: str, capsys: pytest.CaptureFixture) -> None:
+def test_an_invalid_flag_is_reported_by_name(argv: str, message: str, capsys: pytest.CaptureFixture) -> None:
     with pytest.raises(SystemExit) as exit_:
         flag_errors.exit_on_mistake(argv.split())
     assert exit_.value.code == 2
-    assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {said}")
+    assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {message}")
 
 
 FILE = """
@@ -63,7 +63,9 @@ json-model-override-args: {a: 1}
 """
 
 
-def test_flags_in_a_file_are_known_as_early_as_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flags_in_a_config_file_are_read_before_sglang_is_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "flags.yaml"
     file.write_text(FILE, "utf-8-sig")
     for given in (["--config", str(file)], [f"--config={file}"]):
@@ -81,26 +83,28 @@ def test_flags_in_a_file_are_known_as_early_as_others(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("model-path: m".encode("utf-16"), "--config FILE: is not text in UTF-8"),
-        (b"a: [", "--config FILE: is not YAML: while parsing"),
-        (b"--tp-size 2", "--config FILE: must have a line for each flag"),
+        (b"a: [", "--config FILE: is not valid YAML: while parsing"),
+        (b"--tp-size 2", "--config FILE: must be a mapping from flags to values"),
         (b"model: m\napi-key:", "--config FILE: api-key has no value"),
-        (b"tp-size: 2", "no model is named"),
+        (b"tp-size: 2", "no model specified"),
         (b"prot: 2", "unknown flag --prot; did you mean --port?"),
         (b"{model: m, tp-size: 0}", "argument --tp-size: must be at least 1, got 0"),
     ],
 )
-def test_a_mistake_in_a_file_is_named(content: bytes, said: str, tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
+def test_an_invalid_config_file_is_reported(
+    content: bytes, message: str, tmp_path: Path, capsys: pytest.CaptureFixture
+) -> None:
     file = tmp_path / "flags.yaml"
     file.write_bytes(content)
     with pytest.raises(SystemExit):
         flag_errors.exit_on_mistake(["--config", str(file)])
-    assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {said.replace('FILE', str(file))}")
+    assert capsys.readouterr().err.startswith(f"sglang-kevlar: error: {message.replace('FILE', str(file))}")
 
 
-def test_what_may_be_right_is_left_to_sglang(tmp_path: Path) -> None:
+def test_possibly_valid_flags_are_left_to_sglangs_parser(tmp_path: Path) -> None:
     (tmp_path / "a model").mkdir()
     for argv in (
         ["--model", "org/name", "--tensor-par", "2", "--served-model-name", "--a name with spaces"],
@@ -112,13 +116,13 @@ def test_what_may_be_right_is_left_to_sglang(tmp_path: Path) -> None:
         flag_errors.exit_on_mistake(argv)
 
 
-def test_options_get_the_names_by_which_they_are_looked_for() -> None:
+def test_aliases_and_prefixes_get_their_canonical_names() -> None:
     given = "--tp 2 --model=m --dty half --nccl-init-addr h:1 --worker-groups 1 --no --d -- --tp"
     named = "--tp-size 2 --model-path=m --dtype half --dist-init-addr h:1 --worker-groups 1 --no --d -- --tp"
     assert given_flags.named_fully(given.split()) == named.split()
 
 
-def test_the_options_of_sglang_and_their_values_are_known() -> None:
+def test_options_read_from_source_match_sglangs_parser() -> None:
     done = warm.program(PROGRAMS / "print_sglang_options.py")
     options = json.loads(done.stdout.splitlines()[-1])
     assert len(options) > 300, done.stderr
@@ -133,12 +137,12 @@ def test_the_options_of_sglang_and_their_values_are_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "message"),
     [
         ("launch_server --modle-path m", "unknown flag --modle-path; did you mean --model-path?"),
         (
             "launch_worker_group --join 127.0.0.1:9 --worker-groups 2",
-            "--worker-groups: only a server takes it, and not its worker group",
+            "--worker-groups: this flag is for the server, not for a worker group",
         ),
         ("launch_server --nnodes 2 --node-r 2 --nccl-init-addr h:1", "argument --node-rank: must be 0 to 1, got 2"),
         (
@@ -147,12 +151,12 @@ def test_the_options_of_sglang_and_their_values_are_known() -> None:
         ),
     ],
 )
-def test_the_answer_does_not_wait_for_sglang_or_a_server(command: str, said: str) -> None:
+def test_errors_are_reported_without_importing_sglang_or_contacting_a_server(command: str, message: str) -> None:
     module, *argv = command.split()
     program = PROGRAMS / "run_command.py"
     done = subprocess.run([sys.executable, program, module, *argv], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (2, "[]\n")
-    assert done.stderr == f"sglang-kevlar: error: {said}\n"
+    assert done.stderr == f"sglang-kevlar: error: {message}\n"
 
 
 @pytest.mark.parametrize("flag", ["--worker-group", "--standby-groups"])

@@ -1,4 +1,4 @@
-"""What a server says where PyTorch finds no GPU, with a driver that is made up."""
+"""What a server reports when PyTorch finds no GPU, with a fake driver."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def test_a_driver_that_is_too_old_is_named_with_both_versions(machine: Callable[
     machine(12040)
     with pytest.raises(LaunchRefusedError) as refusal:
         checks.why_no_gpu(None)
-    said = str(refusal.value)
-    assert "driver 550.54.15 runs CUDA up to 12.4, and CUDA 13.0 is needed" in said and "--device cpu" in said
+    message = str(refusal.value)
+    assert "driver 550.54.15 runs CUDA up to 12.4, and CUDA 13.0 is needed" in message and "--device cpu" in message
     assert checks.why_no_gpu("cpu") == ""
     with pytest.raises(host.WrongDriver, match=r"up to 12\.4, and CUDA 13\.0") as wrong:
         host.check_for_cuda("13.0")
@@ -58,13 +58,13 @@ def test_a_driver_that_is_new_enough_is_not_blamed(
         checks.why_no_gpu(None)
 
 
-def test_a_container_without_the_drivers_library_is_told_of_it(machine: Callable[[int], None]) -> None:
+def test_a_missing_driver_library_in_a_container_is_reported(machine: Callable[[int], None]) -> None:
     machine(0)
     with pytest.raises(LaunchRefusedError, match=r"cannot load libcuda\.so\.1 of the driver 550"):
         checks.why_no_gpu("cuda")
 
 
-def test_who_wants_the_cpu_gets_it_with_the_reason(
+def test_cpu_fallback_is_reported_with_the_reason(
     machine: Callable[[int], None], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert checks.why_no_gpu(None) == "no GPU was found"
@@ -78,7 +78,7 @@ def test_who_wants_the_cpu_gets_it_with_the_reason(
     assert checks.why_no_gpu(None) == ""
 
 
-def test_gpus_are_hidden_from_a_server_for_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpus_are_hidden_from_a_cpu_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {"CUDA_VISIBLE_DEVICES": "3"})
     for argv in ([], ["--device"], ["--device", "cpu", "--device=cuda"], ["--model-path", "cpu"]):
         engine_environment.prepare(argv)

@@ -1,4 +1,4 @@
-"""What a worker group takes of its host, from resolved arguments."""
+"""The host resources that a worker group needs, derived from SGLang's resolved arguments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def needs(ranks: int = 1, model_config: Any = None, **args: object) -> Any:
     return needs_of(SimpleNamespace(**{**ARGS, **args}), model_config, ranks, 1000 * GB)
 
 
-def test_flags_that_name_one_device_are_for_one_group() -> None:
+def test_flags_that_name_one_device_allow_only_one_group() -> None:
     assert needs().alone == ""
     assert "--weight-cache-socket" in needs(weight_cache_mode="client", weight_cache_socket="/s").alone
     assert needs(weight_cache_mode="client").alone == ""
@@ -37,7 +37,7 @@ def test_flags_that_name_one_device_are_for_one_group() -> None:
     assert needs(device="cpu", numa_node=[0]).alone == ""
 
 
-def test_host_memory_of_a_group_on_devices() -> None:
+def test_host_memory_of_a_gpu_group_follows_its_flags() -> None:
     bare = needs(ranks=2).memory
     assert needs(ranks=2, cpu_offload_gb=10).memory == bare + 20 * GB
     assert needs(ranks=2, enable_hierarchical_cache=True, hicache_size=30).memory == bare + 60 * GB
@@ -51,18 +51,18 @@ def hierarchical(**args: object) -> Any:
     return SimpleNamespace(**{**ARGS, **given, **args})
 
 
-def test_a_group_that_comes_back_needs_what_upstream_leaves_free() -> None:
+def test_a_restarting_group_needs_sglangs_memory_reserve() -> None:
     upstream = Path(find_spec("sglang").origin).parent / "srt/mem_cache/pool_host/base.py"
     assert "HICACHE_HOST_MEMORY_RESERVE_BYTES: int = 10 * (1024**3)\n" in upstream.read_text()
     # The last rank of a group that comes back finds the memory of three ranks taken, and asks for that of two.
     view, enough = hierarchical(hicache_size=30), (3 + 2) * 30 * GB + 10 * 1024**3
     assert group_count.share(None, view, 2, enough) == ""
-    said = group_count.share(None, view, 2, enough - 1)
-    assert "may not come back" in said and "all ranks take 120 GB" in said
+    message = group_count.share(None, view, 2, enough - 1)
+    assert "may be unable to restart" in message and "all ranks need 120 GB" in message
     assert group_count.share(None, view, 0, 0) == group_count.share(None, hierarchical(hicache_size=0), 2, 0) == ""
 
 
-def test_groups_share_the_memory_that_upstream_takes_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_divide_the_automatic_hicache_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     torchvision_shim.install()
     from sglang.srt.arg_groups import overrides
 
@@ -74,7 +74,7 @@ def test_groups_share_the_memory_that_upstream_takes_by_itself(monkeypatch: pyte
     assert declared == {"hicache_host_memory_fraction": 0.2}
 
 
-def test_weights_on_a_cpu(tmp_path: Path) -> None:
+def test_weights_count_toward_host_memory_on_a_cpu(tmp_path: Path) -> None:
     (tmp_path / "a.safetensors").write_bytes(bytes(600))
     (tmp_path / "b.safetensors").write_bytes(bytes(400))
     (tmp_path / "pytorch_model.bin").write_bytes(bytes(900))

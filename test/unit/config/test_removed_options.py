@@ -53,7 +53,7 @@ def test_removed_variables_get_their_successors(environment, argv, variables):
 
 
 @pytest.mark.parametrize("line", ["--enable-pdmux", "--moe-runner-backend triton_kernel", "--schedule-policy=priority"])
-def test_an_option_without_a_successor_is_refused_with_the_way_out(line):
+def test_an_option_without_a_successor_is_refused_with_a_remedy(line):
     with pytest.raises(CannotTranslateError, match=r"was removed in SGLang 1\.0.*SGLANG_VERSION=0\.5\.23"):
         translate(line.split(), {})
 
@@ -71,7 +71,7 @@ def test_a_config_file_is_translated_too_with_one_warning(tmp_path, capsys):
 
 
 @on_1_0
-def test_all_that_sglang_lists_as_removed_is_translated_or_refused():
+def test_every_option_that_sglang_removed_is_translated_or_refused():
     from sglang.srt.arg_groups.choices import REMOVED_CHOICES
     from sglang.srt.environ import REMOVED_ENVS
     from sglang.srt.server_args import REMOVED_FLAGS, RENAMED_KWARGS

@@ -8,7 +8,7 @@ from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream.adapter import flags_api
 
 
-def test_an_older_sglang_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_speculative_decoding_is_refused_on_an_older_sglang(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = prepare._parse(["--model-path", "m", "--speculative-algorithm", "NGRAM"])
     prepare._check_supported(asked, None)
     monkeypatch.setattr(flags_api, "SPECULATES", False)

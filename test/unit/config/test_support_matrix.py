@@ -12,13 +12,21 @@ from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.start_summary import never_ran
-from sglang_kevlar.config.support_served import AGAIN, ERROR, EXACTLY, KINDS, SERVED
-from sglang_kevlar.config.support_table import DROPPED, REFUSED, REFUSED_ENVIRONMENT
+from sglang_kevlar.config.support_table import (
+    AGAIN,
+    DROPPED,
+    ERROR,
+    EXACTLY,
+    KINDS,
+    REFUSED,
+    REFUSED_ENVIRONMENT,
+    SERVED,
+)
 from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
-#: how the README says the outcomes of `recommended`
+#: The README's wording of the outcomes of `recommended`.
 README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
 
 
@@ -44,7 +52,7 @@ def test_every_field_of_the_installed_version_is_known(server_args_class):
     assert support_matrix.known_fields() == set(server_args_class.__struct_fields__)
 
 
-def test_an_unknown_flag_is_named():
+def test_an_unknown_field_is_reported():
     assert support_matrix.unknown(["tp_size", "brand_new"]) == ["brand_new"]
 
 
@@ -72,18 +80,18 @@ def test_the_tables_name_only_existing_flags_by_their_real_spelling(server_args_
     assert {support_matrix.option(field) for field in fields - internal} <= spellings
 
 
-def test_a_list_that_is_a_difference_differs_in_what_it_says():
+def test_a_field_list_stored_as_a_diff_adds_and_removes_fields():
     older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
     assert {"attn_dp_size", "enable_watermark"} <= newer - older
     assert "cuda_graph_tc_compiler" in older - newer
 
 
-def test_what_a_later_version_dropped_is_accepted_there():
+def test_every_flag_that_a_later_version_removed_has_a_row():
     older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
     assert {row.field for row in DROPPED} == older - newer
 
 
-def test_a_flag_that_the_installed_version_lacks_is_not_asked_for(monkeypatch):
+def test_a_flag_that_the_installed_version_lacks_is_not_queried(monkeypatch):
     monkeypatch.setattr(support_matrix, "known_fields", lambda: frozenset({"encoder_only"}))
     asked = []
     assert support_matrix.refusals(asked.append, {}) == []
@@ -123,7 +131,7 @@ def test_refused_by_name_and_with_a_reason(defaults, field, value, shown):
         ("device", "cuda"),
     ],
 )
-def test_served(defaults, field, value):
+def test_supported_values_are_not_refused(defaults, field, value):
     assert refusals(defaults, **{field: value}) == []
 
 
@@ -132,7 +140,7 @@ def test_all_findings_are_reported_at_once(defaults):
 
 
 @pytest.mark.parametrize("name", REFUSED_ENVIRONMENT)
-def test_environment_that_selects_another_server(defaults, name):
+def test_unsupported_environment_variables_are_refused(defaults, name):
     [message] = refusals(defaults, environment={name: "1"})
     assert message.startswith(f"{name} in the environment:")
     assert refusals(defaults, environment={name: "0"}) == []
@@ -145,7 +153,7 @@ def test_no_flag_is_both_refused_for_every_use_and_served():
 
 
 def used(defaults, **values):
-    """Fates by flag."""
+    """Recovery modes by flag."""
 
     def value(name):
         return values.get(name, getattr(defaults, name))
@@ -154,11 +162,11 @@ def used(defaults, **values):
     return {row.field: row.fate for row in rows}
 
 
-def test_a_plain_launch_uses_nothing_that_needs_a_remark(defaults):
+def test_a_default_launch_matches_no_row(defaults):
     assert used(defaults) == {}
 
 
-def test_each_use_of_a_flag_has_its_fate(defaults):
+def test_each_flag_in_use_has_its_recovery_mode(defaults):
     flags = {"dcp_size": 8, "enable_return_hidden_states": True, "tp_size": 2, "speculative_algorithm": "DSPARK"}
     assert used(defaults, **flags) == {
         "dcp_size": AGAIN, "enable_return_hidden_states": ERROR, "tp_size": EXACTLY, "speculative_algorithm": EXACTLY
@@ -172,27 +180,27 @@ def test_one_row_applies_to_each_algorithm_of_speculation():
         assert found == ([] if tested is None else [bool(tested)]), value
 
 
-def test_the_tests_that_rows_name_are_there():
+def test_the_tests_that_rows_name_exist():
     named = {row.ran for row in (*SERVED, *KINDS) if row.ran} | set(recommended.RAN.values())
     assert {name for name in named if not (ROOT / name).is_file()} == set()
 
 
-def test_help_names_each_fate():
+def test_help_lists_each_recovery_mode():
     text = support_matrix.help_text()
-    for said in ("continued exactly", f"{AGAIN}, with --", f"{ERROR}, if a", "refused at the start: --"):
-        assert said in text
+    for message in ("continued exactly", f"{AGAIN}, with --", f"{ERROR}, if a", "refused at startup: --"):
+        assert message in text
     assert max(map(len, text.splitlines())) <= 100
 
 
 def test_recommended_commands_start_as_the_readme_says():
     found = recommended.counts()
-    said = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
+    message = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
     assert len(recommended.commands()) == 43 and found["refused"] <= 4
     readme = " ".join((ROOT / "README.md").read_text().split())
-    assert all(words in readme for words in said), said
+    assert all(words in readme for words in message), message
 
 
-def test_the_recommended_commands_of_one_model(capsys):
+def test_recommended_commands_can_be_filtered_by_model(capsys):
     assert recommended.main(["Qwen/qwen3.8-27b"]) == 0
     *lines, total = capsys.readouterr().out.splitlines()
     assert lines and all(line.startswith("Qwen3.8-27B (") for line in lines)

@@ -49,7 +49,7 @@ def test_fields_and_defaults_are_those_of_sglang_router() -> None:
     ours = plain(dataclasses.asdict(RouterArgs()))
     assert DEFAULTS.keys() <= ours.keys()
     different = {name for name, value in DEFAULTS.items() if value != ours[name]}
-    said = {flag.field for flag in FLAGS if flag.otherwise}
+    said = {flag.field for flag in FLAGS if flag.default_text}
     assert different - said == {"prometheus_host", "log_level"}, "these two mean the same as None"
 
 
@@ -81,7 +81,7 @@ def test_there_are_enough_commands() -> None:
     assert len({command["args"] for command in COMMANDS}) >= 40 and all(c["source"] for c in COMMANDS)
 
 
-def test_flags_of_the_server_and_their_values_stay_its_own() -> None:
+def test_server_flags_and_their_values_are_separated_from_router_flags() -> None:
     ours, router = ["--lease", "2", "--tokenizer-worker-num", "2"], ["--worker-urls", "http://a", "http://b"]
     assert split([*ours, *router, "--model", "m", "--worker-u", "http://c", "--", "x"]) == (
         [*router, "--worker-u", "http://c"],
@@ -112,11 +112,11 @@ def test_flags_of_the_server_and_their_values_stay_its_own() -> None:
         ("--prometheus-duration 1 2", "--bucket-time-to-first-token 1.0 2.0 --bucket-e2e-request-latency 1.0 2.0"),
     ],
 )  # fmt: skip
-def test_what_flags_become(args: str, flags: str) -> None:
+def test_router_flags_are_translated(args: str, flags: str) -> None:
     assert translate(parsed(args.split())).argv == flags.split()
 
 
-def test_sglang_takes_what_flags_become() -> None:
+def test_sglang_accepts_the_translated_flags() -> None:
     from sglang_kevlar.runtime.launcher.prepare import _parsed
 
     values = {str: "a", int: 7, float: 1.5}
@@ -139,10 +139,10 @@ def test_sglang_takes_what_flags_become() -> None:
     [
         ("--jwt-issuer a", "--admin-api-key"),
         ("--backend openai", "SGLang servers"),
-        ("--control-plane-api-keys 1:a:admin:k 2:b:admin:l", "one key for operators"),
+        ("--control-plane-api-keys 1:a:admin:k 2:b:admin:l", "only one admin key"),
     ],
 )
-def test_a_router_does_not_start_without_what_was_asked_for(args: str, reason: str) -> None:
+def test_an_unsupported_feature_is_refused(args: str, reason: str) -> None:
     assert reason in (translate(parsed(args.split())).problem or "")
 
 
@@ -157,7 +157,7 @@ def test_a_router_does_not_start_without_what_was_asked_for(args: str, reason: s
         ("--worker-urls ftp://a:1", "argument --worker-urls"),
         ("--worker-urls http://a --wurst", "unknown flag --wurst"),
         ("--worker-urls http://a --queue-size -1", "--queue-size: must be at least 0"),
-        ("--worker-urls http://a --client-cert-path /dev/null", "goes with --client-key-path"),
+        ("--worker-urls http://a --client-cert-path /dev/null", "together with --client-key-path"),
     ],
 )
 def test_wrong_commands_say_what_is_wrong(args: str, says: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -173,12 +173,12 @@ def test_only_a_router_waits_for_servers(capsys: pytest.CaptureFixture[str]) -> 
     assert "somebody has to serve" in capsys.readouterr().err
 
 
-def test_check_says_what_becomes_of_each_flag(capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_reports_how_each_flag_is_handled(capsys: pytest.CaptureFixture[str]) -> None:
     assert launch_router.run(["--check", "--worker-urls", dead_url(), "--host=::", "--history-backend=none"]) == 0
     obeyed, different, without = capsys.readouterr().out.split(":\n")[1:]
     assert "--worker-urls" in obeyed and "--host" in obeyed
     assert "--request-timeout-secs" in different and "--host" not in different
-    assert "--history-backend: keeps no conversations" in without
+    assert "--history-backend: conversations are not stored" in without
     everything = report()
     assert all(f"  {flag.name}" in everything for flag in FLAGS)
 

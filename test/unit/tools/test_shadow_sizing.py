@@ -31,23 +31,23 @@ DEEPSEEK_V3: dict[str, Any] = {"num_hidden_layers": 61, "kv_lora_rank": 512, "qk
         ({"text_config": LLAMA_8B}, 1, 1, TokenBytes(131072, 131072)),
     ],
 )
-def test_bytes_of_a_token(config: dict[str, Any], tp: int, pp: int, expected: TokenBytes) -> None:
+def test_kv_bytes_per_token_match_known_models(config: dict[str, Any], tp: int, pp: int, expected: TokenBytes) -> None:
     assert token_bytes(config, 2, tp, pp) == expected
 
 
-def test_what_is_missing_is_named() -> None:
+def test_a_missing_config_field_is_named() -> None:
     with pytest.raises(UnknownModel, match="num_hidden_layers"):
         token_bytes({}, 2, 1, 1)
 
 
-def test_report(models: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_shows_kv_size_and_bandwidth(models: Path, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--model-path", str(models / "llama-f32"), "--request-rate", "10", "--input-tokens", "900"])
     out = capsys.readouterr().out
     # 2 layers, keys and values of 2 heads of 32 float32; 13,000 new tokens a second
     assert "2.0 KB" not in out and "1.0 KB" in out and "13.3 MB/s" in out
 
 
-def test_a_file_that_is_no_configuration(tmp_path: Path) -> None:
+def test_an_invalid_or_missing_config_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps({"num_hidden_layers": "two"}))
     with pytest.raises(SystemExit, match="num_hidden_layers"):
         main(["--model-path", str(tmp_path)])

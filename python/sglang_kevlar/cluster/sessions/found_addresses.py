@@ -1,6 +1,6 @@
-"""Decides which addresses are dialled of those that names stand for.
+"""Chooses which of the resolved frontend addresses to dial.
 
-The name of a Kubernetes Service stands for all of its pods, which come and go. A look-up may fail, or lag behind.
+The name of a Kubernetes Service resolves to all of its pods, which come and go. A DNS lookup may fail or be stale.
 """
 
 from __future__ import annotations
@@ -10,38 +10,38 @@ from ipaddress import ip_address
 
 from sglang_kevlar.config.addresses import MAX_FRONTENDS as MAX_FRONTENDS
 
-#: seconds between two look-ups of a name
+#: Seconds between DNS lookups of a name.
 LOOK_UP_INTERVAL = 5.0
-#: seconds for which an address is still dialled that no look-up finds any more
+#: Seconds for which an address is still dialed after lookups stop returning it.
 STAYS = 30.0
 
 
 class FoundAddresses:
-    """All addresses are HOST:PORT, where HOST is a number."""
+    """The addresses that recent lookups returned. Every address is IP:PORT."""
 
-    def __init__(self, names: Sequence[str], most: int = MAX_FRONTENDS) -> None:
-        """``most``: how many addresses are dialled at once."""
-        self._names = {name: place for place, name in enumerate(names)}
-        self._most = most
-        #: by address: the place of the name that stands for it, and when that was last seen
+    def __init__(self, names: Sequence[str], limit: int = MAX_FRONTENDS) -> None:
+        """``names``: the names to resolve, in order of priority. ``limit``: how many addresses to dial at once."""
+        self._names = {name: position for position, name in enumerate(names)}
+        self._limit = limit
+        #: By address: the position of the name that resolved to it, and the time of the last such lookup.
         self._seen: dict[str, tuple[int, float]] = {}
 
     def found(self, name: str, addresses: Collection[str], now: float) -> None:
-        """A look-up of ``name`` has ended. Without an address it may have failed."""
+        """Record the result of a lookup of ``name``. An empty result may mean that the lookup failed."""
         for address in addresses:
-            place = min(self._names[name], self._seen.get(address, (len(self._names), now))[0])
-            self._seen[address] = place, now
+            position = min(self._names[name], self._seen.get(address, (len(self._names), now))[0])
+            self._seen[address] = position, now
 
     def dialled(self, connected: Collection[str], now: float) -> list[str]:
-        """What to dial now. Whoever is connected stays, whatever its name stands for by now."""
+        """The addresses to dial now. A connected address is retained even if its name no longer resolves to it."""
         for address, (_, at) in list(self._seen.items()):
             if now - at > STAYS and address not in connected:
                 del self._seen[address]
         first = sorted(self._seen, key=lambda address: (address not in connected, self.order(address)))
-        return sorted(first[: self._most], key=self.order)
+        return sorted(first[: self._limit], key=self.order)
 
     def order(self, address: str) -> tuple[int, int, int, str]:
-        """All groups have the same order: that of the names, and of the addresses of one name."""
+        """Sort key on which all groups agree: by position of the name, then by address."""
         host, _, port = address.rpartition(":")
         number = ip_address(host.strip("[]"))
         return self._seen.get(address, (len(self._names), 0.0))[0], number.version, int(number), port
