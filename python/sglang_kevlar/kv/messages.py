@@ -1,4 +1,4 @@
-"""Messages about KV that a frontend and a scheduler send each other."""
+"""KV cache messages between a frontend and a scheduler."""
 
 from __future__ import annotations
 
@@ -10,53 +10,53 @@ from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 
 class CopyKvEarlyReq(BaseReq, kw_only=True, tag="CopyKvEarlyReq"):  # type: ignore[call-arg, misc]
-    """Frontend to a group: a request will go on here, so put its KV into the pool.
+    """Frontend to a decode group: prefetch the KV of a request that is about to be handed off to this group.
 
-    The group answers with `CopiedKvOutput`. ``rid`` is that of the request in the group that runs it.
+    The group replies with `CopiedKvOutput`. ``rid`` is the request's id on the group that runs it now.
     """
 
     extra_key: str | None
     cache_salt: str | None
     #: prompt and output
     tokens: array  # type: ignore[type-arg]
-    #: Whether copies of it come from another host, into this group's shadow store. Otherwise other groups of the launch
-    #: have it in their pools.
+    #: True: the KV is replicated from another host into this group's shadow store. False: the KV is in the pool of
+    #: another group of the same launch.
     arrives: bool = False
 
 
 class CopiedKvOutput(BaseReq, kw_only=True, tag="CopiedKvOutput"):  # type: ignore[call-arg, misc]
-    """Scheduler to frontend: all KV was copied that could be copied for the request ``rid``."""
+    """Scheduler to frontend: the prefetch or transfer for request ``rid`` has copied all that it could."""
 
-    #: how many tokens of its context have no KV here, without those of a page that is not full
+    #: tokens of the request's context that have no KV here, not counting a partial last page
     missing: int
-    #: whether nothing was sent because the group has no room now; not if that is taken by transfers that have failed
+    #: whether nothing was sent because the group has no free KV capacity; False if failed transfers hold that capacity
     was_full: bool = False
 
 
 class TransferKvReq(BaseReq, kw_only=True, tag="TransferKvReq"):  # type: ignore[call-arg, misc]
-    """Frontend to two groups: SGLang's transfer shall take the KV of these tokens from one to the other.
+    """Frontend to a prefill and a decode group: move the KV of these tokens with SGLang's KV transfer.
 
-    The group that gets it answers with `CopiedKvOutput`. ``rid`` is that of the request in the group that runs it.
+    The decode group replies with `CopiedKvOutput`. ``rid`` is the request's id on the group that runs it now.
     """
 
     extra_key: str | None
     cache_salt: str | None
     #: prompt and output
     tokens: array  # type: ignore[type-arg]
-    #: HOST:PORT at which the group that has the KV is asked for it
+    #: HOST:PORT at which the prefill group serves the KV
     source: str
-    #: number of this transfer
+    #: id of this transfer (SGLang's ``bootstrap_room``)
     room: int
 
 
 class ShadowPlanReq(BaseReq, kw_only=True, tag="ShadowPlanReq"):  # type: ignore[call-arg, misc]
-    """Frontend to a group: which weights its KV belongs to, and which group keeps its shadow. Sent at every change."""
+    """Frontend to a group: the weights that its KV belongs to, and its replication target. Sent on every change."""
 
-    #: Name of the weights that the group serves. While they change it is empty, and the group copies no KV.
+    #: Name of the weights that the group serves. Empty during a weight update, when the group replicates no KV.
     content: str
-    #: None: no group keeps the shadow
+    #: None: the group's KV is not replicated
     target: ShadowTarget | None = None
-    #: Whether some groups may still have KV from before a flush. Until the next plan, the group copies no KV.
+    #: Whether some groups may still have KV from before a flush. If so, the group copies no KV until the next plan.
     flushing: bool = False
 
 

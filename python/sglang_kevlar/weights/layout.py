@@ -1,7 +1,7 @@
-"""Says which bytes of a rank's memory are its weights, in which order they travel, and whether two ranks fit.
+"""Which bytes of a rank's memory are its weights, their transfer order, and whether two ranks are compatible.
 
-Weights are copied as they lie in memory, and not tensor by tensor. So weights that were packed or quantised after
-loading travel as they are, and shared ones travel once.
+Weights are copied as raw memory rather than tensor by tensor. So weights that were packed or quantized after loading
+are transferred as they are, and tied weights are transferred once.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ def pieces(layout: WeightLayout, largest: int) -> Iterator[Region]:
 
 
 def size(layout: WeightLayout) -> int:
-    """How many bytes travel."""
+    """The number of bytes to transfer."""
     return sum(region.end - region.start for region in regions(layout))
 
 
 def digest(layout: WeightLayout) -> Any:  # type: ignore[explicit-any]  # hashlib's type has no public name
-    """A hash over names, types, shapes and places of the tensors. The caller adds the bytes of the pieces, in order."""
+    """A hash over the tensors' names, types, shapes and locations. The caller adds the pieces' bytes, in order."""
     return blake2b(msgspec.msgpack.encode(layout, order="deterministic"), digest_size=DIGEST_BYTES)
 
 

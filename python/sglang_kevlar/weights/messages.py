@@ -1,4 +1,4 @@
-"""Control requests with which the frontend makes one group take over the weights of another."""
+"""Control requests with which the frontend makes one group copy the weights of another."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromTensorReqInput,
 )
 
-#: updates that only running processes can receive: they cannot be sent again later
+#: updates that only running processes can receive: they cannot be replayed later
 LIVE_UPDATES = (
     BeginWeightUpdateReqInput,
     EndWeightUpdateReqInput,
@@ -25,7 +25,7 @@ LIVE_UPDATES = (
     UpdateWeightsFromTensorReqInput,
 )
 UPDATES = (*LIVE_UPDATES, UpdateWeightFromDiskReqInput)
-#: requests that take the memory of the model away, and give it back
+#: requests that release the model's memory and restore it
 MEMORY = (ReleaseMemoryOccupationReqInput, ResumeMemoryOccupationReqInput)
 #: requests that may write to the weights; `CheckWeightsReqInput` does in some cases
 WRITERS = (*UPDATES, *MEMORY, CheckWeightsReqInput)
@@ -34,7 +34,7 @@ WRITERS = (*UPDATES, *MEMORY, CheckWeightsReqInput)
 class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ignore[call-arg, misc]
     """To a group that has the weights: each rank offers them once, to the same rank of another group.
 
-    The weights are those that all earlier requests have made. A later request that changes them ends the transfer.
+    The offered weights include all earlier updates. A later request that changes them aborts the transfer.
     """
 
     #: names the transfer; a rank that does not know the ticket gets nothing
@@ -47,14 +47,14 @@ class ServeWeightsReqOutput(BaseReq, kw_only=True, tag="ServeWeightsReqOutput"):
     ticket: str
     success: bool
     message: str = ""
-    #: whether another try may succeed soon, because the weights are just being changed
+    #: whether a retry may succeed soon, because a weight update is in progress
     busy: bool = False
     #: where each rank offers its weights, in the order of the ranks
     endpoints: list[str] = msgspec.field(default_factory=list)
 
 
 class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ignore[call-arg, misc]
-    """To a group that does not serve yet: each rank takes the weights from the endpoint with its number."""
+    """To a group that is not serving yet: each rank fetches the weights from the endpoint at its index."""
 
     ticket: str
     endpoints: list[str]
@@ -63,18 +63,18 @@ class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ig
 
 
 class FetchWeightsReqOutput(BaseReq, kw_only=True, tag="FetchWeightsReqOutput"):  # type: ignore[call-arg, misc]
-    """The answer. ``success``: every rank has the weights, and the digests agree."""
+    """The reply to `FetchWeightsReq`. ``success``: every rank has the weights, and the digests agree."""
 
     ticket: str
     success: bool
     message: str = ""
     busy: bool = False
-    #: how many bytes all ranks took together
+    #: total bytes fetched by all ranks
     bytes: int = 0
 
 
 #: After one of these requests the weights may differ from those on disk, or may be gone.
 MAY_CHANGE_WEIGHTS = (*WRITERS, FetchWeightsReq)
 
-#: the types that `worker.messages.register_wire_types` makes known to upstream
+#: the types that `worker.messages.register_wire_types` registers with SGLang
 TYPES = (ServeWeightsReq, ServeWeightsReqOutput, FetchWeightsReq, FetchWeightsReqOutput)

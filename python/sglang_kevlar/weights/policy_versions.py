@@ -1,6 +1,6 @@
-"""Which versions of the weights may answer a request, as trainers ask for it with ``weight_version`` in its body.
+"""Decides which weight versions may serve a request, as RL trainers specify with ``weight_version`` in its body.
 
-Versions follow each other as they were published. A name says nothing of that, unless it is a whole number.
+Versions are ordered by publication. A name implies no order, unless it is an integer.
 """
 
 from __future__ import annotations
@@ -8,23 +8,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-#: the version of the command line's weights, if --weight-version does not say otherwise
+#: the version of the weights loaded at startup, unless --weight-version sets another
 AT_START = "default"
-#: trainers count versions from this one, which they have published nowhere
-_FIRST = "0"
-#: most versions that are remembered
-MOST = 1000
-#: the longest name of a version in a request, and the longest wait in seconds
-_LONGEST_NAME, LONGEST_WAIT = 256, 3600.0
+#: trainers count from this version, which they never publish
+_FIRST_VERSION = "0"
+#: older versions are forgotten
+MAX_VERSIONS = 1000
+#: limits for the fields of a request
+_MAX_NAME_LENGTH, MAX_WAIT_S = 256, 3600.0
 
 
 @dataclass(frozen=True)
 class VersionConstraint:
-    """What a request says. It gets no answer of any other version."""
+    """The versions that a request accepts. No other version may serve it."""
 
     least: str | None = None
     exact: str | None = None
-    #: how many seconds the request waits for such a version; 0: it is refused at once
+    #: seconds that the request waits for a matching version; 0 rejects it at once
     wait: float = 0.0
 
     def __str__(self) -> str:
@@ -32,7 +32,7 @@ class VersionConstraint:
 
 
 def wish_of(field: object) -> VersionConstraint | None:
-    """Read ``weight_version`` of a body. Raises ValueError."""
+    """Parse the ``weight_version`` field of a request body. Raises ValueError."""
     if field is None:
         return None
     form = "weight_version must be an object with min_version or exact_version, and perhaps wait"
@@ -42,8 +42,8 @@ def wish_of(field: object) -> VersionConstraint | None:
         raise ValueError(f"{form}; {unknown[0][:64]!r} is not known")
     least, exact = (_name(field, key) for key in ("min_version", "exact_version"))
     wait = field.get("wait") or 0
-    if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 <= wait <= LONGEST_WAIT:
-        raise ValueError(f"weight_version: wait must be 0 to {LONGEST_WAIT:g} seconds, got {str(wait)[:64]!r}")
+    if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 <= wait <= MAX_WAIT_S:
+        raise ValueError(f"weight_version: wait must be 0 to {MAX_WAIT_S:g} seconds, got {str(wait)[:64]!r}")
     return None if least is None and exact is None else VersionConstraint(least, exact, float(wait))
 
 
@@ -51,21 +51,21 @@ def _name(field: dict[object, object], key: str) -> str | None:
     value = field.get(key)
     if value is None:
         return None
-    if isinstance(value, bool) or not isinstance(value, int | str) or len(str(value)) > _LONGEST_NAME:
+    if isinstance(value, bool) or not isinstance(value, int | str) or len(str(value)) > _MAX_NAME_LENGTH:
         raise ValueError(f"weight_version: {key} must be a number or a name, got {str(value)[:64]!r}")
-    return _same(str(value))
+    return _normalized(str(value))
 
 
-def _same(version: str) -> str:
-    return _FIRST if version == AT_START else version
+def _normalized(version: str) -> str:
+    return _FIRST_VERSION if version == AT_START else version
 
 
 class PublishedVersions:
-    """The versions that requests began with so far, the present one last."""
+    """The versions that have served so far, oldest first; the last is the current one."""
 
     def __init__(self, versions: Iterable[str]) -> None:
-        """``versions``: at least one."""
-        self._order = [_same(version) for version in versions]
+        """``versions`` must not be empty."""
+        self._order = [_normalized(version) for version in versions]
 
     @property
     def order(self) -> Sequence[str]:
@@ -76,28 +76,30 @@ class PublishedVersions:
         return self._order[-1]
 
     def publish(self, version: str) -> bool:
-        """Requests begin with this version from now on. Returns whether they did not before."""
-        version = _same(version)
+        """Make ``version`` the current one for new requests. Returns whether that is a change."""
+        version = _normalized(version)
         if version == self.now:
             return False
         if version in self._order:
-            # What came after it was taken back, or a trainer has started anew and counts from the beginning.
+            # The later versions were rolled back, or a trainer has restarted and counts from the beginning.
             del self._order[self._order.index(version) :]
         self._order.append(version)
-        del self._order[:-MOST]
+        del self._order[:-MAX_VERSIONS]
         return True
 
-    def grants(self, wish: VersionConstraint, version: str | None = None) -> bool:
-        """Whether this version may answer; None: the present one."""
-        version = self.now if version is None else _same(version)
-        return wish.exact in (None, version) and (wish.least is None or self._follows(version, wish.least))
+    def grants(self, constraint: VersionConstraint, version: str | None = None) -> bool:
+        """Whether ``version`` satisfies the constraint. None stands for the current version."""
+        version = self.now if version is None else _normalized(version)
+        return constraint.exact in (None, version) and (
+            constraint.least is None or self._follows(version, constraint.least)
+        )
 
     def _follows(self, version: str, least: str) -> bool:
         if version == least:
             return True
         if least in self._order:
             return version in self._order and self._order.index(version) > self._order.index(least)
-        # It was never served here: it is still to come, or it was left out for a newer one.
+        # The minimum version was never served here: it is yet to come, or was skipped for a newer one.
         return _is_number(version) and _is_number(least) and int(version) > int(least)
 
 

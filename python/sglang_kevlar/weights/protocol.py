@@ -1,9 +1,9 @@
-"""Messages with which a rank takes over the weights of the same rank of another group (msgpack over ZMQ).
+"""The protocol by which a rank copies the weights of the same rank of another group (msgpack over ZMQ).
 
-The rank that has the weights is a ROUTER, the one that takes them a DEALER. `BeginMessage` is answered by
-`OfferMessage`. Then a `PieceMessage` follows for each piece that `CreditMessage` allows, with its bytes in a second
-frame. `weights.layout.pieces` gives the order. At the end comes `SentMessage`, which the other side answers with
-`TakenMessage`. `FailedMessage` may come in place of any answer.
+The source has a ROUTER socket, the target a DEALER. The source replies to `BeginMessage` with `OfferMessage`. Then it
+sends a `PieceMessage` for each piece that `CreditMessage` allows, with the bytes in a second frame, in the order of
+`weights.layout.pieces`. It ends with `SentMessage`, which the target confirms with `TakenMessage`. `FailedMessage` may
+replace any reply.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ import msgspec
 
 
 class TensorLayout(msgspec.Struct, frozen=True):
-    """Where a tensor of the model lies. Storages are numbered in the order in which the tensors first use them."""
+    """The location of a model's tensor. Storages are numbered in the order in which tensors first use them."""
 
     name: str
     dtype: str
     shape: tuple[int, ...]
-    #: number of elements, not bytes
+    #: in elements, not bytes
     stride: tuple[int, ...]
     storage: int
     #: first byte of the tensor in its storage
     offset: int
-    #: how many bytes lie between this one and the end of the last element
+    #: bytes from ``offset`` to the end of the last element
     extent: int
 
 
 class WeightLayout(msgspec.Struct, frozen=True):
-    """All weights of a rank. Two ranks with equal layouts can take over each other's weights."""
+    """All weights of a rank. Two ranks with equal layouts can copy each other's weights."""
 
-    #: every tensor; one that has several names comes once for each
+    #: every tensor; one with several names is listed once per name
     tensors: list[TensorLayout]
-    #: numbers that loading computed beside the tensors, such as scales; they are compared and not copied
+    #: scalars computed during loading, such as scales; they are compared, not copied
     numbers: dict[str, float]
 
 
@@ -41,7 +41,7 @@ class BeginMessage(msgspec.Struct, frozen=True, tag="begin"):
 
 
 class CreditMessage(msgspec.Struct, frozen=True, tag="credit"):
-    """The sender may send so many more pieces."""
+    """Flow control: the source may send this many more pieces."""
 
     pieces: int
 
@@ -66,13 +66,15 @@ class SentMessage(msgspec.Struct, frozen=True, tag="sent"):
 
 class FailedMessage(msgspec.Struct, frozen=True, tag="failed"):
     reason: str
-    #: whether another try may succeed soon, because the weights were just being changed
+    #: whether a retry may succeed soon, because a weight update was in progress
     busy: bool = False
 
 
 class RankStatement(msgspec.Struct, frozen=True):
-    """How a transfer went for one rank.
-    The rank writes it into a file (`Paths.weights`), and the first rank reads them all."""
+    """The result of a transfer on one rank.
+
+    Each rank writes its result to a file (`Paths.weights`), and the first rank reads them all.
+    """
 
     ticket: str
     #: why the transfer failed; empty if it did not

@@ -1,10 +1,11 @@
-"""Makes checkpoints on this host of what a trainer publishes: whole ones, and what turns one version into the next.
+"""Builds local checkpoints from what a trainer publishes: full checkpoints, and deltas between versions.
 
-    SOURCE/weight_v000007/    a checkpoint, or a delta to version 6: then its index has ``delta_encoding``
-    LOCAL/weight_v000007/     the checkpoint
+``SOURCE/weight_v000007/`` is a checkpoint, or a delta to version 6 if its index has ``delta_encoding``. The resulting
+checkpoint is ``LOCAL/weight_v000007/``.
 
-The trainer then has the groups load LOCAL, and they load the newest version in it. Each has a folder of its own, so a
-group that starts never reads one that is being changed. slime (delta mode) and miles (``disk-delta``) publish so.
+The trainer then tells the groups to load LOCAL, and they load the newest version in it. Each version has its own
+directory, so a starting group never reads one that is being modified. slime (delta mode) and miles (``disk-delta``)
+publish in this format.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ INDEX = "model.safetensors.index.json"
 #: the name of a version's folder
 VERSION = re.compile(r"weight_v(\d+)")
 _LIBZSTD = "libzstd.so.1"
-#: Reading and writing memory takes longest, and one thread cannot do that as fast as the machine.
+#: Applying a delta is memory-bound, and one thread cannot saturate the memory bandwidth.
 _THREADS = min(16, os.cpu_count() or 1)
 
 
 class PullError(Exception):
-    """The text says why."""
+    """A version cannot be built. The message says why."""
 
 
 def versions_in(folder: Path) -> dict[int, Path]:
@@ -45,7 +46,7 @@ def versions_in(folder: Path) -> dict[int, Path]:
 
 
 def newest(model_path: str) -> str:
-    """The newest version in a folder of `pull`; any other path as it is."""
+    """The newest version if ``model_path`` is a directory filled by `pull`; otherwise ``model_path`` itself."""
     folder = Path(model_path)
     if (folder / "config.json").exists() or not (versions := versions_in(folder)):
         return model_path
@@ -53,21 +54,21 @@ def newest(model_path: str) -> str:
 
 
 def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[str]) -> None:
-    """Make version ``target`` in ``local``. Version 0 is ``base``. Older versions go, except those ``in_use``.
+    """Build version ``target`` in ``local``, and delete the other versions except those ``in_use``.
 
-    Raises PullError, OSError and ValueError, and leaves no part of the version behind.
+    Version 0 is ``base``. Raises PullError, OSError or ValueError, and then leaves no partial version behind.
     """
     local.mkdir(parents=True, exist_ok=True)
     with open(local / ".lock", "w", encoding="utf-8") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        made = versions_in(local)
-        if target not in made:
+        existing = versions_in(local)
+        if target not in existing:
             start = target
-            while start > 0 and start not in made and is_delta(_published(source, start)):
+            while start > 0 and start not in existing and is_delta(_published(source, start)):
                 start -= 1
-            seed = made.get(start) or (_published(source, start) if start else base)
+            seed = existing.get(start) or (_published(source, start) if start else base)
             if not seed.is_dir():
-                raise PullError(f"{seed}, with which the versions begin, is no folder of this host")
+                raise PullError(f"the base checkpoint {seed} is not a directory on this host")
             unfinished = local / f"{target}.unfinished"
             shutil.rmtree(unfinished, ignore_errors=True)
             try:
@@ -90,7 +91,7 @@ def _published(source: Path, version: int) -> Path:
 
 def is_delta(checkpoint: Path) -> bool:
     if not checkpoint.is_dir():
-        raise PullError(f"{checkpoint} is not there")
+        raise PullError(f"{checkpoint} does not exist")
     return "delta_encoding" in _metadata(checkpoint)
 
 
@@ -114,26 +115,26 @@ def _apply(delta: Path, checkpoint: Path) -> None:
     metadata = _metadata(delta)
     encoding, digest = metadata["delta_encoding"], metadata["checksum_format"]
     if metadata["compression_format"] != "zstd" or encoding not in ("xor", "overwrite"):
-        raise PullError(f"{delta} is compressed or encoded in a way that is not known here: {metadata}")
+        raise PullError(f"{delta} uses an unsupported compression or encoding: {metadata}")
     mapped = {file: _map(file, mmap.ACCESS_WRITE) for file in checkpoint.glob("*.safetensors")}
     places = {name: mapped[file][begin:end] for file in mapped for name, begin, end, _ in _tensors(file)}
     changes = [(file, *each) for file in sorted(delta.glob("*.safetensors")) for each in _tensors(file)]
     read = {file: _map(file, mmap.ACCESS_READ) for file in {file for file, *_ in changes}}
     decompress = _decompressor()
 
-    def change(file: Path, name: str, begin: int, end: int, wanted: str | None) -> None:
+    def change(file: Path, name: str, begin: int, end: int, expected_checksum: str | None) -> None:
         if name not in places:
-            raise PullError(f"{delta} changes {name}, which the version before does not have")
+            raise PullError(f"{delta} changes {name}, which the previous version does not have")
         tensor = places[name]
         if encoding == "xor":
             tensor ^= decompress(read[file][begin:end].tobytes(), tensor.size)
         else:
-            # how many bytes change, where, and to what
+            # the number of changed bytes, their offsets, and their new values
             content = decompress(read[file][begin:end].tobytes(), 4 + 5 * tensor.size)
             count = int(content[:4].view("<u4")[0])
             tensor[content[4 : 4 + 4 * count].view("<u4")] = content[4 + 4 * count : 4 + 5 * count]
-        if _checksum(digest, tensor) != wanted:
-            raise PullError(f"{name} has another checksum than {delta} says")
+        if _checksum(digest, tensor) != expected_checksum:
+            raise PullError(f"the checksum of {name} does not match the one in {delta}")
 
     with ThreadPoolExecutor(_THREADS) as pool:
         for done in [pool.submit(change, *each) for each in changes]:
@@ -156,14 +157,14 @@ def _checksum(kind: str, content: Any) -> str:
         try:
             import blake3
         except ImportError:
-            raise PullError("checksums of the kind 'blake3' need its package: pip install blake3") from None
+            raise PullError("blake3 checksums need the blake3 package: pip install blake3") from None
 
         return str(blake3.blake3(content).hexdigest())
-    raise PullError(f"checksums of the kind {kind!r} are not known here")
+    raise PullError(f"unsupported checksum format {kind!r}")
 
 
 def _decompressor() -> Any:
-    """A function of compressed bytes and the most that they may become. Package managers need this library, too."""
+    """Returns ``decompress(content, max_bytes)``. It uses the system's libzstd, which package managers need too."""
     try:
         library = ctypes.CDLL(_LIBZSTD)
     except OSError as error:
@@ -172,9 +173,9 @@ def _decompressor() -> Any:
     library.ZSTD_decompress.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p, ctypes.c_size_t]
     library.ZSTD_isError.argtypes = [ctypes.c_size_t]
 
-    def decompress(content: bytes, most: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        whole = np.empty(most, np.uint8)
-        size = library.ZSTD_decompress(whole.ctypes.data, most, content, len(content))
+    def decompress(content: bytes, max_bytes: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
+        whole = np.empty(max_bytes, np.uint8)
+        size = library.ZSTD_decompress(whole.ctypes.data, max_bytes, content, len(content))
         if library.ZSTD_isError(size):
             raise PullError("a delta cannot be decompressed")
         return whole[:size]

@@ -1,8 +1,8 @@
-"""A weight update that goes from group to group, while the other groups serve.
+"""Plans a rolling weight update: one worker group is updated at a time, while the others serve.
 
-During the update the groups serve two sets of weights. A request keeps one set from its first token to its last. Before
-the switch requests begin with the old weights, after it with the new ones, and never with the old ones again. Requests
-that began with the old weights end on groups that have them.
+During the update the groups serve two sets of weights, and a request uses one set from its first token to its last. New
+requests start on the old weights before the switch, and only on the new weights after it. Requests that started on the
+old weights finish on groups that still have them.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from sglang_kevlar.core.weights_name import WeightsName
 
 
 def version_of(model_path: str, used: Container[str]) -> str:
-    """A version for weights that the operator did not name: the last part of the path, with a number if it is used."""
+    """A version for weights that the operator did not name: the path's last component, numbered if that is taken."""
     name = PurePath(model_path).name or "weights"
     return next(each for n in itertools.count(1) if (each := name if n == 1 else f"{name}-{n}") not in used)
 
 
 @dataclass(frozen=True)
 class Take:
-    """Move the requests of this group away and give it the new weights."""
+    """Migrate this group's requests away, and load the new weights."""
 
     group: int
-    #: whether no other group has the old weights, so that requests that need them can only end there
+    #: whether no other group has the old weights, so that requests that need them must finish on this group
     last: bool
 
 
 @dataclass(frozen=True)
 class Switch:
-    """From now on requests begin with the new weights."""
+    """From now on, new requests start on the new weights."""
 
 
 @dataclass(frozen=True)
 class Wait:
-    """Wait for a group that starts, or for the last requests that need the old weights."""
+    """Wait for a group to start, or for the last requests that need the old weights."""
 
     why: str
 
@@ -58,46 +58,48 @@ Step: TypeAlias = Take | Switch | Wait | Refuse | Done
 
 @dataclass(frozen=True)
 class Progress:
-    """How far the update is, for the other frontends of a launch."""
+    """The state of the update, for the other frontends of a launch."""
 
     old: WeightsName
     new: WeightsName
-    #: the operator's names of both
+    #: the operator's version names for both sets of weights
     versions: dict[WeightsName, str]
     switched: bool
-    #: epoch, weights and whether it is being emptied, for each group that may have requests
+    #: for each group that may have requests: its epoch, its weights, and whether it is draining
     groups: Mapping[int, tuple[int, WeightsName, bool]]
 
 
 @dataclass(frozen=True)
 class InUse:
-    """What other frontends need."""
+    """The weights and groups that other frontends still use."""
 
-    #: how many requests with the old weights are under way
+    #: number of requests in flight on the old weights
     old_requests: int = 0
-    #: the groups that run requests; None if nobody knows
+    #: the groups that run requests; None if unknown
     groups: Collection[int] | None = ()
 
     def runs_on(self, group: int) -> bool:
         return self.groups is None or group in self.groups
 
     @classmethod
-    def by_all(cls, answers: Iterable[InUse]) -> InUse:
-        several = list(answers)
-        known = [answer.groups for answer in several if answer.groups is not None]
+    def by_all(cls, reports: Iterable[InUse]) -> InUse:
+        all_reports = list(reports)
+        known = [report.groups for report in all_reports if report.groups is not None]
         groups = {group for groups in known for group in groups}
-        return cls(sum(answer.old_requests for answer in several), groups if len(known) == len(several) else None)
+        return cls(
+            sum(report.old_requests for report in all_reports), groups if len(known) == len(all_reports) else None
+        )
 
 
 @dataclass
 class RollingUpdate:
-    """The course of one update. `weights.update_log` gives the weights their names."""
+    """The state machine of one update. `weights.update_log` names the weights."""
 
     old: WeightsName
     new: WeightsName
-    #: whether a group that starts can be given the old weights
+    #: whether a restarting group can be given the old weights
     old_replayable: bool
-    #: whether a group has taken the new weights, which shows that they can be loaded
+    #: whether a group has loaded the new weights, which proves that they are loadable
     proven: bool = False
     switched: bool = False
 
@@ -115,9 +117,8 @@ class RollingUpdate:
         assert len(old) + len(new) == len(serving), f"a third kind of weights: {dict(serving)}"
         self.proven |= bool(new)
         if not self.switched:
-            # Switch when half of the groups have the new weights. Then neither half has more
-            # than its share of the load for long. If no group is left on which requests
-            # could begin, switch at once, so that they need not wait for one to start.
+            # Switch when half of the groups have the new weights, so that neither half is overloaded for long. If no
+            # group with the old weights is left, switch at once, so that new requests need not wait for a restart.
             if new and len(new) >= len(old):
                 return Switch()
             if len(old) > 1:
@@ -132,7 +133,7 @@ class RollingUpdate:
         return Refuse() if old_requests else Done()
 
     def starts_with(self, serving: Mapping[int, WeightsName], old_requests: int) -> WeightsName:
-        """Name of the weights for a group that starts: the old ones while they are needed and no group serves them."""
+        """The weights for a starting group: the old ones while they are needed and no group serves them."""
         needed = not self.switched or old_requests > 0
         served = self.old in serving.values()
         return self.old if self.old_replayable and (not self.proven or (needed and not served)) else self.new

@@ -1,9 +1,9 @@
 """``python -m sglang_kevlar.weights.trainer_members``: this server's members of a trainer's process group.
 
-A rank that is a member ends the process group when it dies, because PyTorch gives its place to nobody else. So these
-processes are the members, one for each place, and outlive ranks and frontends. They write what the trainer broadcasts
-into memory, where the ranks read it (`from_trainer`). `weights.trainer_groups` starts them, and ends them. They also
-end with the trainer, which may take another name for its process group when it starts again.
+If a scheduler rank were a member, its crash would break the process group, because PyTorch cannot replace a member. So
+dedicated processes join instead, one per member rank, and outlive schedulers and frontends. They write the trainer's
+broadcasts to shared memory, where the ranks read them (`weights.rank.trainer_tensors`). `weights.trainer_groups` starts
+and stops these processes. They also exit with the trainer, which may use another process group name after a restart.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from sglang_kevlar.weights.trainer_protocol import Broadcast, JoinTrainer, Outco
 
 
 def main() -> None:
-    """The parent of the members. It is none itself."""
+    """Run the parent process, which starts the members and is not a member itself."""
     paths, order = Paths(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=JoinTrainer)
-    members = _members(order, paths.received(order.name))
+    members = _start_members(order, paths.received(order.name))
     listener = socket.socket(socket.AF_UNIX)
-    if (reason := _reason(members)) is None:
+    if (reason := _wait_for_members(members)) is None:
         listener.bind(paths.trainer_members(order.name))
         listener.listen()
-        # Where the trainer's store listens. Nothing is sent here, and the kernel closes it when the trainer dies.
+        # An idle connection to the trainer's store, which the kernel closes when the trainer exits.
         trainer = socket.create_connection((order.host, order.port), order.timeout)
         trainer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     os.write(1, msgspec.json.encode(Outcome(reason)) + b"\n")
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the frontend waits for nothing else there
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the frontend expects no further output
     try:
         while reason is None and trainer not in select.select([listener, trainer], [], [])[0]:
             connection, _ = listener.accept()
@@ -54,20 +54,20 @@ def main() -> None:
             os.unlink(paths.trainer_members(order.name))
 
 
-def _members(order: JoinTrainer, received: str) -> list[Connection]:
+def _start_members(order: JoinTrainer, received: str) -> list[Connection]:
     os.environ[PARENT_ENV] = str(os.getpid())
     context, members = multiprocessing.get_context("fork"), []
     for number in range(order.count):
         ours, theirs = context.Pipe()
-        context.Process(target=_member, args=(order, number, received, theirs), daemon=True).start()
+        context.Process(target=_run_member, args=(order, number, received, theirs), daemon=True).start()
         theirs.close()
         members.append(ours)
     return members
 
 
 def _serve(connection: socket.socket, members: Sequence[Connection], received: str) -> str | None:
-    """Receive one broadcast. Returns why the process group cannot go on, or None if it can."""
-    with connection.makefile("rwb") as stream, contextlib.suppress(OSError):  # the frontend may die
+    """Receive one broadcast. Returns why the process group is broken, or None if it is still usable."""
+    with connection.makefile("rwb") as stream, contextlib.suppress(OSError):  # the frontend may crash
         if not (line := stream.readline()):
             return None
         broadcast, reason = msgspec.json.decode(line, type=Broadcast), None
@@ -79,16 +79,16 @@ def _serve(connection: socket.socket, members: Sequence[Connection], received: s
         with _memory(received, size):
             for member in members:
                 member.send(broadcast)
-            reason = _reason(members)
+            reason = _wait_for_members(members)
             stream.write(msgspec.json.encode(Outcome(reason)) + b"\n")
             stream.flush()
-            stream.read()  # until the ranks have it
+            stream.read()  # blocks until the ranks have read the tensors
     return reason
 
 
 @contextlib.contextmanager
 def _memory(path: str, size: int) -> Iterator[None]:
-    """New memory each time, because a model may still use what it got from the last one."""
+    """Allocate new memory for each broadcast, because a model may still refer to tensors of the previous one."""
     file = os.memfd_create("kevlar trainer", os.MFD_CLOEXEC)
     try:
         os.ftruncate(file, size)
@@ -100,8 +100,8 @@ def _memory(path: str, size: int) -> Iterator[None]:
         os.close(file)
 
 
-def _reason(members: Sequence[Connection]) -> str | None:
-    """Wait until all have done what they were told. Returns None, or why one of them could not."""
+def _wait_for_members(members: Sequence[Connection]) -> str | None:
+    """Wait until all members have finished their current task. Returns the first error, or None."""
     waiting = list(members)
     while waiting:
         for member in wait(waiting):
@@ -109,14 +109,14 @@ def _reason(members: Sequence[Connection]) -> str | None:
             try:
                 reason = member.recv()
             except EOFError:
-                reason = "a member of the process group has died"
+                reason = "a member of the process group has crashed"
             if reason is not None:
-                return f"{reason}; the process group has to be made anew"
+                return f"{reason}; the process group must be initialized again"
             waiting.remove(member)
     return None
 
 
-def _member(order: JoinTrainer, number: int, received: str, parent: Connection) -> None:
+def _run_member(order: JoinTrainer, number: int, received: str, parent: Connection) -> None:
     die_with_parent()
     try:
         if order.devices:
@@ -134,7 +134,7 @@ def _member(order: JoinTrainer, number: int, received: str, parent: Connection) 
                 if number == 0:
                     memory.copy_(on_device)
             else:
-                # All members get the same bytes. So they may write them to the same memory.
+                # All members receive the same bytes, so they can write them to the same memory.
                 _receive(group, places, broadcast.flattened, memory)
             parent.send(None)
     except Exception as error:
@@ -142,7 +142,7 @@ def _member(order: JoinTrainer, number: int, received: str, parent: Connection) 
 
 
 def _join(order: JoinTrainer, rank: int) -> Any:
-    """As trainers and SGLang do, so that the names in the trainer's store are the same."""
+    """Join in the same way as trainers and SGLang, so that the keys in the trainer's store match."""
     host = f"[{order.host}]" if ":" in order.host else order.host
     timeout = timedelta(seconds=order.timeout)
     store, *_ = next(rendezvous(f"tcp://{host}:{order.port}", rank, order.world_size, timeout=timeout))

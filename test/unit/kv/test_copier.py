@@ -1,4 +1,4 @@
-"""What a copier reads from the living pool of a rank, and sends to a store."""
+"""The copier process reads a running rank's pool and replicates its KV to a store."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def copied(request, tmp_path, monkeypatch) -> Iterator[Copied]:
 A, B = list(range(100, 140)), list(range(100, 120)) + list(range(500, 540))
 
 
-def test_what_requests_have_arrives_and_goes_on(copied):
+def test_kv_of_running_requests_is_replicated_as_they_grow(copied):
     copied.rank.run("a", A)
     copied.rank.run("b", B)
     copied.copy()
@@ -162,7 +162,7 @@ def test_what_requests_have_arrives_and_goes_on(copied):
     assert copied.counters.saved_tokens == 20, "both begin alike"
 
 
-def test_another_copier_goes_on_where_the_last_one_died(copied):
+def test_restarted_copier_resumes_where_the_crashed_one_stopped(copied):
     copied.rank.run("a", A)
     copied.copy()
     copied.rank.run("a", [1] * 8)
@@ -175,7 +175,7 @@ def test_another_copier_goes_on_where_the_last_one_died(copied):
     assert copied.counters.sent_tokens == 8 + 40, "the store says what it has"
 
 
-def test_pages_that_belong_to_others_by_now_are_not_sent(copied):
+def test_pages_reallocated_before_the_poll_are_not_sent(copied):
     copied.rank.run("a", A)
     copied.rank.end("a")
     copied.rank.evict("a")
@@ -185,7 +185,7 @@ def test_pages_that_belong_to_others_by_now_are_not_sent(copied):
     assert copied.counters.dropped_tokens == 40
 
 
-def test_pages_that_are_given_away_before_they_are_sent_are_not(copied, monkeypatch):
+def test_pages_reallocated_after_queueing_are_not_sent(copied, monkeypatch):
     """They had been read when the sender had no room for them."""
     copied.rank.run("a", A)
     waiting: list = []
@@ -204,7 +204,7 @@ def test_pages_that_are_given_away_before_they_are_sent_are_not(copied, monkeypa
     assert copied.has(B) == 60
 
 
-def test_who_began_last_is_covered_first(copied, monkeypatch):
+def test_newest_request_is_replicated_first(copied, monkeypatch):
     for request in range(RUNNING):
         copied.rank.run(str(request), [request] * 40)
     copied.rank.end("3")
@@ -220,7 +220,7 @@ def test_who_began_last_is_covered_first(copied, monkeypatch):
     assert list(dict.fromkeys(sent)) == [2, 1, 0, 3], "the one that has ended comes last"
 
 
-def test_a_flush_and_other_weights(copied):
+def test_replication_follows_a_flush_and_a_change_of_weights(copied):
     copied.rank.run("a", A)
     copied.copy()
     assert not copied.copier.turn("") and not copied.copier.turn("others")
@@ -237,8 +237,8 @@ def test_a_flush_and_other_weights(copied):
     assert copied.has(B) == 60
 
 
-def test_requests_that_ended_give_their_place_to_others_and_memory_is_used_again(monkeypatch):
-    monkeypatch.setattr(request_table, "KEPT", 3)
+def test_entries_and_memory_of_finished_requests_are_reused(monkeypatch):
+    monkeypatch.setattr(request_table, "FINISHED_ENTRIES", 3)
     memory: dict[str, bytearray] = {}
 
     def writer() -> RequestTableWriter:
@@ -261,7 +261,7 @@ def test_requests_that_ended_give_their_place_to_others_and_memory_is_used_again
     assert requests(second)[-1] == (21, 7, True)
 
 
-def test_pages_that_gave_way_to_equal_ones_are_noted_again():
+def test_pages_replaced_by_duplicates_are_recorded_again():
     memory: dict[str, bytearray] = {}
     writer = RequestTableWriter(lambda size, what: memory.setdefault(what, bytearray(size)), 2, 10, 1)
     writer.note("a", np.arange(10), 5, moving=True)
@@ -271,7 +271,7 @@ def test_pages_that_gave_way_to_equal_ones_are_noted_again():
     assert writer.pages(writer._places["a"], 0, 7).tolist() == [1, 2, 3, 4, 5, 6, 0]
 
 
-def test_an_order_that_finds_no_room_ends_the_copies_and_not_the_rank(tmp_path: Path) -> None:
+def test_failure_to_write_a_copy_order_stops_replication_but_not_the_rank(tmp_path: Path) -> None:
     path, blocked = tmp_path / "order", tmp_path / "order.new"
     orders = CopierOrders(str(path), CopyOrder(pool="pool", layout=shadow_world.LAYOUT, ranks=1, content="old"))
     blocked.mkdir()  # fails as on a full disk
@@ -283,7 +283,7 @@ def test_an_order_that_finds_no_room_ends_the_copies_and_not_the_rank(tmp_path: 
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
-def test_a_killed_copier_is_replaced_and_the_last_one_ends_with_its_epoch(tmp_path, monkeypatch, transport):
+def test_killed_copier_is_restarted_and_exits_with_its_epoch(tmp_path, monkeypatch, transport):
     (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g0.rank0"])
     paths, handlers, said = Paths(str(tmp_path)), {}, []
     for world in make_world(transport, tmp_path, monkeypatch):
@@ -316,7 +316,7 @@ def test_a_killed_copier_is_replaced_and_the_last_one_ends_with_its_epoch(tmp_pa
     os.close(descriptor)
 
 
-def test_a_request_that_was_sent_in_part_is_gone_on_with_at_once(copied, monkeypatch):
+def test_partly_sent_request_is_continued_without_delay(copied, monkeypatch):
     """Even if the sender has made room by then."""
     copied.rank.run("a", A)
     rooms = iter([100, 2])

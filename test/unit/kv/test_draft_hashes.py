@@ -1,4 +1,4 @@
-"""Page hashes for EAGLE's drafts, whose KV of a token depends on the next token, too."""
+"""Page hashes with EAGLE, whose draft KV for a token also depends on the next token."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def table(pages: int, page: int) -> PageHashTable:
     return PageHashTable(lambda size, what: kept.setdefault(what, bytearray(size)), pages, page, 1)
 
 
-def test_rows_have_the_tokens_behind_them() -> None:
+def test_rows_include_the_lookahead_tokens() -> None:
     tokens = np.arange(9)
     assert rows_of(tokens, 4, 0).tolist() == [[0, 1, 2, 3], [4, 5, 6, 7]]
     assert rows_of(tokens, 4, 1).tolist() == [[0, 1, 2, 3, 4], [4, 5, 6, 7, 8]]
@@ -27,7 +27,7 @@ def test_rows_have_the_tokens_behind_them() -> None:
     assert len(rows_of(tokens[:4], 4, 1)) == 0
 
 
-def test_pages_before_different_tokens_have_different_hashes() -> None:
+def test_pages_with_different_lookahead_tokens_have_different_hashes() -> None:
     """In upstream's tree they are different nodes, so no path may use the page of the other one."""
     hashes = table(20, 2)
     one, other = np.array([1, 2, 3, 4, 5, 6, 7]), np.array([1, 2, 3, 4, 9, 9, 9])

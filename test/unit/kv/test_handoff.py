@@ -1,4 +1,4 @@
-"""A request changes from the group that computed its prompt to another one, once that has the KV."""
+"""PD disaggregation: a request is handed off to a decode group once that group has its KV."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ from actor_world import LENGTH, World, play
 from frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.disaggregation import handoff
-from sglang_kevlar.kv.disaggregation.handoff import COPY_TIMEOUT, FAILURES, FEW, FOLLOWS, RETRY
+from sglang_kevlar.kv.disaggregation.handoff import (
+    COPY_TIMEOUT_S,
+    MAX_CATCH_UP_COPIES,
+    MAX_FAILED_TRANSFERS,
+    MAX_LAG_TOKENS,
+    RETRY_DELAYS_S,
+)
 from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, TransferKvReq
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
@@ -39,7 +45,7 @@ async def copied(world: World, wire: str, missing: int = 0, group: int = DECODE,
     await asyncio.sleep(0.01)
 
 
-def test_the_first_group_goes_on_until_the_second_has_the_kv() -> None:
+def test_prefill_group_keeps_decoding_until_the_decode_group_has_the_kv() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         old = await begin(world)
@@ -65,7 +71,7 @@ def test_the_first_group_goes_on_until_the_second_has_the_kv() -> None:
     play(script, ARGS)
 
 
-def test_it_stays_while_groups_are_flushed() -> None:
+def test_no_handoff_during_a_flush() -> None:
     """The next group may have been flushed already, and would get KV from before."""
 
     async def script(world: World) -> None:
@@ -82,7 +88,7 @@ def test_it_stays_while_groups_are_flushed() -> None:
     play(script, ARGS)
 
 
-def test_it_is_no_move_for_any_limit() -> None:
+def test_handoff_does_not_count_against_migration_limits() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         old = await begin(world)
@@ -97,7 +103,7 @@ def test_it_is_no_move_for_any_limit() -> None:
     play(script, ARGS)
 
 
-def test_without_the_next_group_it_stays_and_goes_when_that_is_back() -> None:
+def test_handoff_waits_for_a_lost_decode_group_to_return() -> None:
     async def script(world: World) -> None:
         await world.ready(0)
         old = await begin(world)
@@ -110,7 +116,7 @@ def test_without_the_next_group_it_stays_and_goes_when_that_is_back() -> None:
         await world.ready(1, epoch=2)
         await copied(world, old)
         assert world.attempt().group == PREFILL, "another epoch has answered"
-        await asyncio.sleep(COPY_TIMEOUT + RETRY[0] + 1)
+        await asyncio.sleep(COPY_TIMEOUT_S + RETRY_DELAYS_S[0] + 1)
         assert asked(world) == [old]
         await copied(world, old)
         assert world.attempt().group == DECODE
@@ -118,7 +124,7 @@ def test_without_the_next_group_it_stays_and_goes_when_that_is_back() -> None:
     play(script, ARGS)
 
 
-def test_if_the_first_group_is_lost_meanwhile_that_is_a_failover() -> None:
+def test_loss_of_the_prefill_group_during_a_handoff_is_a_failover() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         old = await begin(world)
@@ -139,13 +145,13 @@ def test_if_the_first_group_is_lost_meanwhile_that_is_a_failover() -> None:
     play(script, ARGS)
 
 
-def test_what_cannot_be_copied_stays_for_a_while() -> None:
+def test_failed_copy_delays_the_handoff() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         old = await begin(world, prompt=2000)
         await copied(world, old, missing=1999)
         assert world.wire() == old
-        await asyncio.sleep(RETRY[0] + 1)
+        await asyncio.sleep(RETRY_DELAYS_S[0] + 1)
         assert asked(world) == [old, old]
         world.actor.abort(AbortReq(rid="a"))
         await copied(world, old)
@@ -154,7 +160,7 @@ def test_what_cannot_be_copied_stays_for_a_while() -> None:
     play(script, ARGS)
 
 
-def test_a_full_group_gets_it_later() -> None:
+def test_handoff_to_a_full_decode_group_happens_later() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1, capacity=1000)
         first = await begin(world, "a", prompt=800)
@@ -169,7 +175,7 @@ def test_a_full_group_gets_it_later() -> None:
     play(script, ARGS)
 
 
-def test_many_that_wait_for_room_are_not_all_compared_with_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_waiting_for_capacity_are_not_all_compared_with_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(world: World) -> None:
         await world.ready(0, capacity=100_000)
         await world.ready(1, capacity=1000)
@@ -184,7 +190,7 @@ def test_many_that_wait_for_room_are_not_all_compared_with_all_groups(monkeypatc
     play(script, ARGS)
 
 
-def test_groups_that_cannot_copy_do_both(caplog: Any) -> None:
+def test_groups_that_cannot_copy_kv_do_both_prefill_and_decode(caplog: Any) -> None:
     async def script(world: World) -> None:
         world.copies_kv = False
         await world.ready(0, 1)
@@ -193,7 +199,7 @@ def test_groups_that_cannot_copy_do_both(caplog: Any) -> None:
     play(script, ARGS)
 
 
-def test_sglangs_transfer_is_told_to_both_groups() -> None:
+def test_kv_transfer_request_is_sent_to_both_groups() -> None:
     async def script(world: World) -> None:
         world.transfers = True
         await world.ready(0, 1)
@@ -208,33 +214,33 @@ def test_sglangs_transfer_is_told_to_both_groups() -> None:
     play(script, ARGS)
 
 
-def test_kv_of_tokens_that_came_during_a_transfer_follows_before_the_request_moves() -> None:
+def test_tokens_generated_during_a_transfer_are_copied_before_the_handoff() -> None:
     async def script(world: World) -> None:
         world.transfers = True
         await world.ready(0, 1)
         old = await begin(world)
-        for follow in range(FOLLOWS + 1):
+        for follow in range(MAX_CATCH_UP_COPIES + 1):
             assert world.wire() == old
             orders = [m for m in world.inputs[DECODE] if isinstance(m, TransferKvReq)]
-            assert len(orders) == follow + 1 and len(orders[-1].tokens) == 4 + follow * (FEW + 1)
-            await world.output(PREFILL, (old, [6] * (FEW + 1), "y", None))
+            assert len(orders) == follow + 1 and len(orders[-1].tokens) == 4 + follow * (MAX_LAG_TOKENS + 1)
+            await world.output(PREFILL, (old, [6] * (MAX_LAG_TOKENS + 1), "y", None))
             await copied(world, old)
         assert world.attempt().group == DECODE, "it cannot wait for ever"
 
     play(script, ARGS)
 
 
-def test_all_groups_do_both_where_kv_does_not_arrive() -> None:
+def test_repeated_transfer_failures_disable_the_roles() -> None:
     async def script(world: World) -> None:
         world.transfers = True
         await world.ready(0, 1)
-        wires = [await begin(world, str(number), prompt=300) for number in range(FAILURES)]
+        wires = [await begin(world, str(number), prompt=300) for number in range(MAX_FAILED_TRANSFERS)]
         for wire in wires[1:]:
             await copied(world, wire, missing=300)
         assert world.actor.groups.router.roles
         await copied(world, wires[0], missing=300, was_full=True)
         assert world.actor.groups.router.roles, "long answers may fill a group for a while"
-        await asyncio.sleep(RETRY[0] + 1)
+        await asyncio.sleep(RETRY_DELAYS_S[0] + 1)
         await copied(world, wires[0], missing=300)
         assert not world.actor.groups.router.roles
         world.submit("next")

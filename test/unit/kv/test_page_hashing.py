@@ -1,4 +1,4 @@
-"""Whatever requests come and go, the pages of those that run have the hashes of their tokens."""
+"""For any sequence of requests, the pages of running requests have the hashes of their tokens."""
 
 import os
 import random
@@ -135,7 +135,7 @@ def test_all_full_pages_of_running_requests_have_hashes(path, page, seed):
 
 
 @pytest.mark.parametrize("page", [1, 4])
-def test_what_new_weights_compute_behind_older_kv_has_no_hashes(path, page):
+def test_kv_of_new_weights_after_older_kv_is_not_hashed(path, page):
     """Another group, which still has the older weights, would take it for theirs."""
     rank = Rank(path, 5, page)
     for number in range(60):
@@ -146,7 +146,7 @@ def test_what_new_weights_compute_behind_older_kv_has_no_hashes(path, page):
         rank.step()
 
 
-def test_nothing_gets_a_hash_behind_a_page_that_has_lost_its_own(path):
+def test_pages_after_one_that_lost_its_hash_are_not_hashed(path):
     rank = Rank(path, 1, 1)
     for number in range(30):
         rank.step()

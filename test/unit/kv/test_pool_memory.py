@@ -1,4 +1,4 @@
-"""Memory that outlives a rank: what the next one recognises, and what it does not."""
+"""Persistent memory: what a restarted rank recognizes as valid, and what it discards."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def open_pieces(path, words=WORDS):
     return memory, np.frombuffer(memory.take(words * 8, "kv"), np.uint64)
 
 
-def test_another_process_finds_what_a_killed_one_has_left(path):
+def test_memory_survives_a_killed_process(path):
     program = PROGRAMS / "fill_pool_and_crash.py"
     assert subprocess.run([sys.executable, program, path]).returncode == -9
     memory, found = open_pieces(path)
@@ -44,7 +44,7 @@ def test_another_process_finds_what_a_killed_one_has_left(path):
 
 
 @pytest.mark.parametrize(("owner", "words"), [("other model", WORDS), ("model", WORDS - 1)])
-def test_another_owner_or_size_does_not_count_and_neither_does_what_was_there_before(path, owner, words):
+def test_different_owner_or_size_invalidates_the_memory_for_good(path, owner, words):
     memory, kept = open_pieces(path)
     assert not memory.recognise("model")
     memory.sign("model")
@@ -55,7 +55,7 @@ def test_another_owner_or_size_does_not_count_and_neither_does_what_was_there_be
 
 
 @pytest.mark.parametrize(("proven", "afresh"), [(True, False), (False, False), (True, True)])
-def test_a_takeover_that_never_served_or_a_fresh_start_gives_everything_back(path, proven, afresh):
+def test_unproven_restore_or_fresh_start_frees_all_memory(path, proven, afresh):
     memory, kept = open_pieces(path)
     memory.sign("model")
     kept[:], memory.budget = KEPT, 77
@@ -89,7 +89,7 @@ def other(tmp_path):
     os.close(descriptor)
 
 
-def test_another_rank_reads_a_pool_of_any_size(path, other):
+def test_peer_reads_a_pool_of_any_size(path, other):
     view = PoolView(other, pool_at(path, 10).description("model"))
     assert not view.look(), "nobody was there yet"
     for slots in (20, 200, 5):
@@ -100,12 +100,12 @@ def test_another_rank_reads_a_pool_of_any_size(path, other):
 
 
 @pytest.mark.parametrize("different", [{"row_bytes": 16}, {"owner": "other model"}])
-def test_a_pool_that_does_not_fit_is_not_read(path, other, different):
+def test_incompatible_pool_is_not_read(path, other, different):
     pool_at(other, 10, **different)
     assert not PoolView(other, pool_at(path, 10).description("model")).look()
 
 
-def test_a_pool_of_another_version_is_not_read(other, monkeypatch):
+def test_pool_of_another_format_version_is_not_read(other, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(memory_module, "FORMAT", memory_module.FORMAT + 1)
         pool_at(other, 10)
@@ -113,7 +113,7 @@ def test_a_pool_of_another_version_is_not_read(other, monkeypatch):
     assert not PoolView(other, None).look()
 
 
-def test_who_reads_a_pool_outlives_its_end(path, other):
+def test_reader_survives_the_end_of_the_pool(path, other):
     memory = pool_at(other, 10_001)
     view = PoolView(other, pool_at(path, 10).description("model"))
     assert view.look()
@@ -125,7 +125,7 @@ def test_who_reads_a_pool_outlives_its_end(path, other):
     assert not PoolView(other, pool_at(path, 10).description("model")).look()
 
 
-def test_what_was_left_is_found_by_nobody_after_a_flush(path):
+def test_flush_invalidates_the_persistent_kv(path):
     disown(path)  # no rank was there so far
     memory, _ = open_pieces(path)
     memory.sign("model")
@@ -146,7 +146,7 @@ def test_what_was_left_is_found_by_nobody_after_a_flush(path):
     assert not open_pieces(path)[0].recognise("model")
 
 
-def test_what_a_larger_pool_needed_is_given_back(path):
+def test_smaller_pool_frees_the_excess_memory(path):
     memory, kept = open_pieces(path, 1 << 20)
     kept[:] = 1
     memory.sign("model")
@@ -165,11 +165,11 @@ def test_namespaces_are_found_by_their_hashes():
     assert NamespaceTable(memory).read() == hashes
 
 
-def test_more_namespaces_than_there_is_room_for_harm_no_others(caplog):
+def test_full_namespace_table_keeps_existing_namespaces(caplog):
     memory = bytearray(NAMESPACES_BYTES)
     namespaces = NamespaceTable(memory)
     hashes = [namespaces.add(Namespace("0", None, f"{number:01000000}")) for number in range(20)]
-    assert [record.message for record in caplog.records if "not kept for now" in record.message] != []
+    assert [record.message for record in caplog.records if "not persisted for now" in record.message] != []
     assert len(caplog.records) == 1
     assert all(hashes[:4]) and not any(hashes[4:])
     assert list(NamespaceTable(memory).read()) == hashes[:4]
@@ -178,7 +178,7 @@ def test_more_namespaces_than_there_is_room_for_harm_no_others(caplog):
     assert namespaces.add(Namespace("0", None, f"{0:01000000}")) is not None and len(NamespaceTable(memory).read()) == 1
 
 
-def test_namespaces_without_pages_make_room_for_new_ones():
+def test_namespaces_without_pages_are_dropped_for_new_ones():
     """However many cache salts come, those of the KV that is there are told."""
     memory, reader_saw = bytearray(NAMESPACES_BYTES // 512), {}
     namespaces, reader = NamespaceTable(memory), NamespaceTable(memory)
@@ -197,7 +197,7 @@ def test_namespaces_without_pages_make_room_for_new_ones():
     assert len(reader_saw) < 600
 
 
-def test_namespaces_that_have_pages():
+def test_table_reports_which_namespaces_have_pages():
     hashes = PageHashTable(lambda size, _: bytearray(size), 10, 1)
     before = [bytes([number]) * HASH_BYTES for number in range(1, 4)]
     for page, namespace in enumerate(before):
@@ -225,7 +225,7 @@ def test_a_search_for_many_hashes_takes_little_longer_than_one_for_few():
     assert cost(lambda: hashes.find(wanted)) < 16 * cost(lambda: hashes.find(wanted[:100]))
 
 
-def test_a_takeover_does_not_look_at_all_pages_for_each_salt():
+def test_restore_does_not_scan_all_pages_for_each_salt():
     def takeover(salts: int):
         namespaces = [Namespace("0", None, str(number)).hash for number in range(salts)]
         hashes = PageHashTable(lambda size, _: bytearray(size), 20_000, 1)
@@ -238,7 +238,7 @@ def test_a_takeover_does_not_look_at_all_pages_for_each_salt():
     assert cost(takeover(20_000)) < 50 * cost(takeover(100))
 
 
-def test_what_follows_a_page_is_found_wherever_that_has_gone():
+def test_children_are_found_after_their_parent_page_has_moved():
     """The page that stood before another one may hold something else, while a third one has the same KV."""
     hashes = PageHashTable(lambda size, _: bytearray(size), 1000, 1)
     namespace, draw = b"r" * HASH_BYTES, np.random.default_rng(0)

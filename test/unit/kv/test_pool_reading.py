@@ -1,4 +1,4 @@
-"""A group finds the KV of a request that another one ran by the pages that this one had for it, and copies it."""
+"""A group finds a migrated request's KV through the peer's request table, and copies it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def found(rank, tokens, namespace=NAMESPACE):
     return len(pages) * rank.page
 
 
-def test_the_request_that_has_most_of_a_context_is_found(rank):
+def test_request_with_the_longest_matching_prefix_is_found(rank):
     assert found(rank, A) == 0
     rank.run("b", B)
     assert found(rank, A) == 0, "another request, which only begins alike"
@@ -57,7 +57,7 @@ def test_the_request_that_has_most_of_a_context_is_found(rank):
     assert found(rank, A, Namespace("weights", "another adapter", "salt")) == 0
 
 
-def test_pages_that_others_have_by_now_do_not_count(rank):
+def test_reallocated_pages_do_not_match(rank):
     rank.run("a", A)
     rank.end("a")
     rank.evict("a")
@@ -76,7 +76,7 @@ def test_pages_that_have_moved_are_searched_for(rank):
     assert len(own) == len(shadow_world.LAYOUT.rows)
 
 
-def test_the_memory_of_a_pool_that_cannot_be_read_any_more_is_let_go(rank):
+def test_unreadable_pool_is_unmapped(rank):
     reader = PoolReader(rank.memory.path, None, rank.page, 0)
     assert reader.look() is not None
     pieces = [weakref.ref(piece) for piece in reader.view.pieces.values()]

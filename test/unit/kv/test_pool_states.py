@@ -1,4 +1,4 @@
-"""Copies of recurrent states: which one the next rank finds, whenever the last one died."""
+"""Snapshots of recurrent states: which ones a restarted rank finds, whenever its predecessor crashed."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Rank:
         return found
 
 
-def test_the_next_rank_finds_the_last_two_copies_of_a_request() -> None:
+def test_restarted_rank_finds_the_last_two_snapshots_of_a_request() -> None:
     memory = Memory()
     rank = Rank(memory)
     for seen in range(41, 41 + 3 * INTERVAL):
@@ -105,7 +105,7 @@ def test_the_next_rank_finds_the_last_two_copies_of_a_request() -> None:
     assert sorted(found) == [41 + INTERVAL, 41 + 2 * INTERVAL]
 
 
-def test_a_copy_counts_only_when_its_pass_has_ended() -> None:
+def test_snapshot_is_valid_only_after_its_forward_pass() -> None:
     memory = Memory()
     rank = Rank(memory)
     rank.decode(0, 50)
@@ -113,7 +113,7 @@ def test_a_copy_counts_only_when_its_pass_has_ended() -> None:
     assert Rank(memory).take_over(0) == {50: 50}
 
 
-def test_the_next_request_in_a_row_takes_one_copy_after_the_other() -> None:
+def test_next_request_in_a_row_overwrites_one_snapshot_at_a_time() -> None:
     memory = Memory()
     rank = Rank(memory)
     rank.decode(0, 50)
@@ -122,7 +122,7 @@ def test_the_next_request_in_a_row_takes_one_copy_after_the_other() -> None:
     assert Rank(memory).take_over(0) == {50 + INTERVAL: 50 + INTERVAL}
 
 
-def test_without_room_for_states_the_rest_is_left() -> None:
+def test_restore_stops_when_state_slots_run_out() -> None:
     memory = Memory()
     rank = Rank(memory)
     rank.decode(0, 50)

@@ -1,4 +1,4 @@
-"""Which prefixes of a model with sliding windows can be used again."""
+"""Which prefixes of a sliding-window model can be reused."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def memory() -> Memory:
     return Memory()
 
 
-def test_the_next_rank_uses_the_windows_that_are_there(memory: Memory) -> None:
+def test_restarted_rank_restores_the_surviving_windows(memory: Memory) -> None:
     rank = Rank(memory).serve()
     long, short = rank.allocator.alloc(20), rank.allocator.alloc(3)
     rank.allocator.free_swa(long[:12])
@@ -97,7 +97,7 @@ def test_the_next_rank_uses_the_windows_that_are_there(memory: Memory) -> None:
     assert after.allocator.swa_available_size() == WINDOWS - 8 - 3
 
 
-def test_a_prefix_without_a_whole_window_is_of_no_use(memory: Memory) -> None:
+def test_prefix_with_an_incomplete_window_is_not_reused(memory: Memory) -> None:
     rank = Rank(memory).serve()
     slots = rank.allocator.alloc(20)
     rank.allocator.free_swa(slots[:7])
@@ -107,7 +107,7 @@ def test_a_prefix_without_a_whole_window_is_of_no_use(memory: Memory) -> None:
     assert after.allocator.swa_available_size() == WINDOWS - 4
 
 
-def test_another_group_may_use_the_same_prefixes(memory: Memory) -> None:
+def test_peer_group_can_use_the_same_prefixes(memory: Memory) -> None:
     rank = Rank(memory).serve()
     slots = rank.allocator.alloc(20)
     source: Any = SimpleNamespace(view=memory, pages=slots.numpy())
@@ -120,7 +120,7 @@ def test_another_group_may_use_the_same_prefixes(memory: Memory) -> None:
     assert rank.windows.usable(source) == 0
 
 
-def test_another_group_reads_what_a_dead_rank_had_until_the_next_one_has_taken_over(memory: Memory) -> None:
+def test_peer_reads_a_crashed_ranks_windows_until_the_restore(memory: Memory) -> None:
     rank = Rank(memory).serve()
     kept, lost = rank.allocator.alloc(10), rank.allocator.alloc(10)
     sources: list[Any] = [SimpleNamespace(view=memory, pages=slots.numpy()) for slots in (kept, lost)]
@@ -130,7 +130,7 @@ def test_another_group_reads_what_a_dead_rank_had_until_the_next_one_has_taken_o
     assert [after.windows.usable(source) for source in sources] == [10, 0]
 
 
-def test_nothing_is_left_when_a_rank_has_begun_without_it(memory: Memory) -> None:
+def test_start_without_restore_discards_the_windows(memory: Memory) -> None:
     slots = Rank(memory).serve().allocator.alloc(10)
     after = Rank(memory)
     other = after.allocator.alloc(4)
@@ -141,7 +141,7 @@ def test_nothing_is_left_when_a_rank_has_begun_without_it(memory: Memory) -> Non
 
 
 @pytest.mark.parametrize("freed", [0, 1])
-def test_of_two_pages_with_the_same_kv_the_one_with_a_window_counts(memory: Memory, freed: int) -> None:
+def test_duplicate_page_with_a_window_is_preferred(memory: Memory, freed: int) -> None:
     """Two requests that begin at the same time compute their common prefix twice. One of both is freed then."""
     rank = Rank(memory).serve()
     both = [rank.allocator.alloc(10), rank.allocator.alloc(10)]
@@ -166,7 +166,7 @@ def test_a_window_may_begin_in_a_prefix_that_two_paths_share(memory: Memory) -> 
     assert (after.allocator.full_to_swa_index_mapping[long[8:10]] > 0).all()
 
 
-def test_what_was_computed_behind_a_page_without_a_window_is_found_behind_the_other_one(memory: Memory) -> None:
+def test_children_of_a_page_without_a_window_are_found_through_its_duplicate(memory: Memory) -> None:
     rank = Rank(memory).serve()
     first, second = rank.allocator.alloc(10), rank.allocator.alloc(12)
     rank.allocator.free_swa(second[:10])

@@ -1,4 +1,4 @@
-"""Which groups compute prompts, which go on with the answers, and who is handed over to whom."""
+"""PD disaggregation: which groups prefill, which decode, and where a request is handed off to."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ P, D = "prefill", "decode"
         ([0, 1, 2, 3, 6], 3, 6, {0: P, 1: P, 2: P, 3: D, 6: D}),
     ],
 )
-def test_each_group_has_a_role_and_standbys_that_of_those_that_are_missing(serving, prefill, active, roles) -> None:
+def test_standbys_take_the_roles_of_missing_groups(serving, prefill, active, roles) -> None:
     assert given(serving, prefill, active) == roles
 
 
@@ -48,7 +48,9 @@ def given(serving: Iterable[int], prefill: int, active: int) -> dict[int, Role]:
         (set(), {}),
     ],
 )
-def test_a_group_without_anybody_to_work_with_does_both(ways: set[tuple[int, int]], left: dict[int, Role]) -> None:
+def test_group_without_a_reachable_counterpart_does_both_roles(
+    ways: set[tuple[int, int]], left: dict[int, Role]
+) -> None:
     assert without_unreached({0: P, 1: P, 2: D, 3: D}, lambda *way: way in ways) == left
     lost_prefill = {2: D, 3: D}
     assert without_unreached(lost_prefill, lambda *way: way in ways) == lost_prefill
@@ -62,7 +64,7 @@ def router(*capacities: int) -> RequestRouter:
     return made
 
 
-def test_prompts_and_answers_go_to_their_groups_and_to_the_others_when_there_are_none() -> None:
+def test_requests_are_routed_by_role_and_fall_back_to_the_other_role() -> None:
     made = router(1000, 1000, 1000)
     assert made.choose([], role=P) == 0 and made.choose([], role=D) == 1
     made.started(0, 1000, [])
@@ -82,7 +84,7 @@ def entry(delivered: int = 1, new_tokens: int = 100, group: int = 0) -> Entry:
     return made
 
 
-def test_an_answer_goes_on_in_the_least_busy_group_that_has_room() -> None:
+def test_handoff_picks_the_least_loaded_decode_group_with_capacity() -> None:
     made = router(1000, 1000, 1000)
 
     def to(request: Entry, **coming: int) -> int | None:

@@ -1,4 +1,4 @@
-"""Ranks agree on the blocks that they use, and those that share a store read it while nothing there changes."""
+"""Ranks agree on the blocks that they use, and a shared store does not change while they read it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def all_read(ranks: list[CommonBlocks]) -> list[list[bytes]]:
         return list(pool.map(read, ranks, [0.05 * number for number in range(len(ranks))]))
 
 
-def test_ranks_use_as_many_blocks_as_each_of_them_has() -> None:
+def test_ranks_use_only_the_blocks_that_all_of_them_have() -> None:
     stores = [ShadowStore(8, BLOCK, shared=True) for _ in range(3)]
     least = Ranks(3).least
     for store, count in zip(stores, (6, 2, 4), strict=True):
@@ -63,7 +63,7 @@ def test_ranks_use_as_many_blocks_as_each_of_them_has() -> None:
 
 
 @pytest.mark.parametrize("stages", [1, 2])
-def test_ranks_with_the_same_kv_read_it_in_one_store(stages: int) -> None:
+def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
     """The first rank of each stage keeps it, and what is there stays until the others have read it, too."""
     stores = [ShadowStore(6, BLOCK, shared=True) for _ in range(stages)]
     least = Ranks(3 * stages).least

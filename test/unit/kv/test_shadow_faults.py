@@ -1,4 +1,4 @@
-"""Harm on the line from a source to a store: it recovers, and nothing wrong is ever found."""
+"""Faults on the link from a source to a store: the link recovers, and corrupt KV is never found."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ HARMS = {
     [(transport, harm) for transport in TRANSPORTS for harm in HARMS if (transport, harm) != ("tcp", "other bytes")],
     indirect=["world"],
 )
-def test_whatever_happens_to_a_parcel_the_link_recovers_and_no_wrong_byte_is_found(world, monkeypatch, harm):
+def test_link_recovers_from_any_parcel_fault_and_no_corrupt_byte_is_found(world, monkeypatch, harm):
     monkeypatch.setattr(sender_module, "SILENCE", 1.0)
     store = world.store()
     proxy = world.proxy(store)
@@ -78,7 +78,7 @@ ALONG = {
 
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
 @pytest.mark.parametrize("harm", ALONG)
-def test_other_bytes_along_with_a_parcel(world, harm):
+def test_parcel_with_a_wrong_payload_is_rejected(world, harm):
     store = world.store()
     proxy = world.proxy(store)
     source = world.source().to(proxy).linked()
@@ -96,7 +96,7 @@ def test_other_bytes_along_with_a_parcel(world, harm):
 
 
 @pytest.mark.parametrize("world", ["shm", "mooncake"], indirect=True)
-def test_bytes_along_with_a_parcel_whose_own_are_elsewhere(world):
+def test_unexpected_payload_on_a_window_transport_is_rejected(world):
     store = world.store()
     peer = world.peer(store)
     assert isinstance(peer.ask(peer.hello), AcceptMessage)
@@ -105,7 +105,7 @@ def test_bytes_along_with_a_parcel_whose_own_are_elsewhere(world):
     assert len(store.store) == 0
 
 
-def test_a_parcel_of_an_older_session_is_of_no_effect(world):
+def test_parcel_of_an_older_session_is_ignored(world):
     store = world.store()
     proxy = world.proxy(store)
     source = world.source().to(proxy).linked()
@@ -122,8 +122,8 @@ def test_a_parcel_of_an_older_session_is_of_no_effect(world):
     assert store.has(sequence(2, 4)) == 4 and store.has([b"lie"]) == 0
 
 
-def test_what_goes_wrong_every_time_is_not_tried_all_the_time(world, monkeypatch):
-    monkeypatch.setattr(sender_module, "PAUSE", 0.2)
+def test_repeated_session_failures_are_retried_with_backoff(world, monkeypatch):
+    monkeypatch.setattr(sender_module, "RESYNC_BACKOFF_S", 0.2)
     store = world.store()
     proxy = world.proxy(store)
     source = world.source()
@@ -142,7 +142,7 @@ def test_what_goes_wrong_every_time_is_not_tried_all_the_time(world, monkeypatch
 
 
 @pytest.mark.parametrize("world", ["mooncake"], indirect=True)
-def test_what_an_older_session_still_writes_is_noticed_by_the_one_that_has_its_window_now(world):
+def test_late_write_of_an_older_session_is_detected_in_the_reused_window(world):
     """A one-sided write that has begun cannot be called back."""
     store = world.store()
     old, between, new = [world.peer(store) for _ in range(3)]
@@ -161,7 +161,7 @@ def test_what_an_older_session_still_writes_is_noticed_by_the_one_that_has_its_w
 
 @pytest.mark.parametrize("world", ["mooncake"], indirect=True)
 @pytest.mark.parametrize("harm", ["refused by the target", "of no such target"])
-def test_a_write_that_fails_ends_the_session_and_the_next_is_whole(world, harm):
+def test_failed_write_ends_the_session_and_the_next_one_recovers(world, harm):
     store = world.store()
     source = world.source()
     source.to(store).linked()
@@ -178,7 +178,7 @@ def test_a_write_that_fails_ends_the_session_and_the_next_is_whole(world, harm):
 
 
 @pytest.mark.parametrize("world", ["mooncake"], indirect=True)
-def test_writes_that_always_fail_are_not_tried_all_the_time(world, monkeypatch):
+def test_repeated_write_failures_are_retried_with_backoff(world, monkeypatch):
     monkeypatch.setattr(sender_module, "RETRY", 0.2)
 
     def fail(*_):
@@ -202,5 +202,5 @@ def test_a_source_with_another_transport_is_refused(world):
     peer = world.peer(store)
     for name in {*TRANSPORTS, "", "x" * 1000} - {world.transport_name}:
         answer = peer.ask(msgspec.structs.replace(peer.hello, transport=name))
-        assert isinstance(answer, RefuseMessage) and "not taken here" in answer.reason
+        assert isinstance(answer, RefuseMessage) and "does not accept" in answer.reason
     assert isinstance(peer.ask(peer.hello), AcceptMessage)

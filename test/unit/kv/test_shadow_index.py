@@ -1,4 +1,4 @@
-"""The store's books against a model that says only what must hold: what is kept, and what goes first."""
+"""The store's index against a reference model of what must be kept and what is evicted first."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ TestIndex = IndexMachine.TestCase
 TestIndex.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
 
 
-def test_books_that_change_a_lot_stay_small():
+def test_index_stays_bounded_under_churn():
     index = StoreIndex(8)
     keys = [b"%d" % number for number in range(8)]
     for parent, block in pairwise([None, *keys]):

@@ -1,4 +1,4 @@
-"""Equal keys mean equal KV, and a shared prefix has the same keys however it came about."""
+"""Equal keys mean equal KV, and a shared prefix has the same keys however it was computed."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_no_key_is_shared_between_block_sizes():
         assert not one & other
 
 
-def test_blocks_are_whole_pages_and_not_small():
+def test_blocks_are_whole_pages_and_have_a_minimum_size():
     for page in range(1, 130):
         block = block_tokens(page)
         assert block % page == 0 and MIN_BLOCK_TOKENS <= block < MIN_BLOCK_TOKENS + max(page, MIN_BLOCK_TOKENS)
@@ -87,7 +87,7 @@ def test_a_chain_grows_by_whole_blocks_of_int64_only(bad):
 
 @given(tokens.filter(bool), st.data())
 @settings(max_examples=60, deadline=None)
-def test_tokens_belong_to_their_keys_and_no_others_do(sequence: array[int], data: st.DataObject):
+def test_keys_match_only_their_own_tokens(sequence: array[int], data: st.DataObject):
     root = b"r" * KEY_BYTES
     keys = keys_of(sequence, root)
     start = data.draw(st.integers(0, len(keys) - 1))

@@ -1,4 +1,4 @@
-"""The source's books: pieces of the window that never overlap, and what the target is known to hold."""
+"""The sender's link state: parcels never overlap in the window, and the target's keys are tracked."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sglang_kevlar.kv.replication.link_state import ShadowLink
 
 @given(st.integers(1, 40), st.lists(st.integers(-3, 40), max_size=60))
 @settings(max_examples=100, deadline=None)
-def test_pieces_in_flight_never_overlap(size: int, steps: list[int]):
+def test_parcels_in_flight_never_overlap(size: int, steps: list[int]):
     """A positive step takes a piece of that size, another gives the oldest back."""
     link = ShadowLink(size)
     #: offset, size, number, and where its room begins: before a gap at the end of the window, if it has one
@@ -49,7 +49,7 @@ def test_pieces_in_flight_never_overlap(size: int, steps: list[int]):
     assert link.send(size, 1, len(steps), 0.0) is not None, "the whole window is free again"
 
 
-def test_missing_is_the_first_that_the_target_does_not_have():
+def test_missing_returns_the_first_key_that_the_target_lacks():
     link = ShadowLink(8)
     keys = [b"a", b"b", b"c", b"d"]
     assert link.missing(keys, 0) == 0
@@ -61,7 +61,7 @@ def test_missing_is_the_first_that_the_target_does_not_have():
     assert [link.missing(keys, start) for start in range(3)] == [1, 1, 3]
 
 
-def test_the_scheduler_may_ask_what_is_in_flight_while_the_sender_changes_it():
+def test_scheduler_can_read_tokens_in_flight_while_the_sender_modifies_them():
     link = ShadowLink(1000)
     errors = []
     stop = threading.Event()

@@ -1,4 +1,4 @@
-"""A shadow of another host: who may send to it, and connections that break, stop or are slow."""
+"""KV replication between hosts: authentication, and connections that break, stall or are slow."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def new_key() -> keys.ClusterKey:
 @pytest.fixture(params=["tcp", "mooncake"])
 def world(request, tmp_path, monkeypatch) -> Iterator[World]:
     monkeypatch.setattr(sender_module, "SILENCE", 2.0)
-    monkeypatch.setattr(sender_module, "STILL", 0.2)
+    monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 0.2)
     yield from make_world(request.param, tmp_path, monkeypatch)
 
 
@@ -66,7 +66,7 @@ class Networks:
             network.close()
 
 
-def test_blocks_arrive(world, networks):
+def test_blocks_arrive_over_tcp(world, networks):
     store = world.store(network=networks.one())
     assert store.endpoint.startswith("tcp://127.0.0.1:")
     source = world.source(network=networks.one()).to(store).linked()
@@ -81,7 +81,7 @@ def test_blocks_arrive(world, networks):
 
 @only_tcp
 @pytest.mark.parametrize("whose", ["nobody's", "another cluster's"])
-def test_without_the_key_nobody_gets_in(world, networks, whose, monkeypatch):
+def test_peer_without_the_cluster_key_is_rejected(world, networks, whose, monkeypatch):
     monkeypatch.setattr(sender_module, "SILENCE", 0.1)
     store = world.store(network=networks.one())
     stranger = world.source(network=networks.one(None if whose == "nobody's" else new_key()))
@@ -92,7 +92,7 @@ def test_without_the_key_nobody_gets_in(world, networks, whose, monkeypatch):
     world.source(group=1, network=networks.one()).to(store).linked().send(sequence(1, 3))
 
 
-def test_without_a_key_there_is_loopback_only():
+def test_only_loopback_is_allowed_without_a_cluster_key():
     network = Network(None)
     for host in ("0.0.0.0", "192.0.2.1", "a.host.invalid"):
         with pytest.raises(TransportError, match="without a cluster key"):
@@ -107,7 +107,7 @@ def test_without_a_key_there_is_loopback_only():
     network.close()
 
 
-def test_an_address_that_is_not_ours_is_said():
+def test_listening_on_a_foreign_address_reports_an_error():
     network = Network(new_key())
     for host in ("192.0.2.1", "a.host.invalid"):
         with pytest.raises(TransportError, match=f"cannot listen on {host}"):
@@ -116,12 +116,12 @@ def test_an_address_that_is_not_ours_is_said():
 
 
 @only_tcp
-def test_other_hosts_name_no_files(world, networks):
+def test_remote_peer_cannot_use_the_shared_memory_transport(world, networks):
     store = world.store(network=networks.one())
     peer = world.peer(store, network=networks.one())
     assert isinstance(peer.ask(peer.hello), AcceptMessage)
     refused = peer.ask(msgspec.structs.replace(peer.hello, transport="shm", window=peer.session))
-    assert isinstance(refused, RefuseMessage) and "not taken here" in refused.reason
+    assert isinstance(refused, RefuseMessage) and "does not accept" in refused.reason
 
 
 @only_tcp
@@ -138,7 +138,7 @@ def test_groups_of_two_launches_may_have_one_name(world, networks):
 
 
 @only_tcp
-def test_who_sends_more_than_there_may_be_is_cut_off(world, networks, monkeypatch):
+def test_oversized_message_disconnects_the_peer(world, networks, monkeypatch):
     monkeypatch.setattr(sockets_module, "MAX_FRAME_BYTES", 1 << 20)
     store = world.store(network=networks.one())
     peer, good = (world.peer(store, network=networks.one(), group=group) for group in range(2))
@@ -156,7 +156,7 @@ def test_who_sends_more_than_there_may_be_is_cut_off(world, networks, monkeypatc
 
 
 @only_tcp
-def test_garbage_on_the_port_is_nobodys_business(world, networks):
+def test_garbage_on_the_port_does_not_disturb_replication(world, networks):
     store = world.store(network=networks.one())
     source = world.source(network=networks.one()).to(store).linked()
     host, _, port = store.endpoint.removeprefix("tcp://").rpartition(":")
@@ -236,7 +236,7 @@ def cable(world, networks) -> Iterator[tuple]:
 
 @only_tcp
 @pytest.mark.parametrize("after", [1, 200, 777, 1500])
-def test_a_connection_that_breaks_in_the_middle_of_a_parcel(cable, after):
+def test_link_recovers_from_a_disconnect_in_the_middle_of_a_parcel(cable, after):
     store, cable, source = cable
     source.send(sequence(1, 5))
     cable.cut_after = after
@@ -248,7 +248,7 @@ def test_a_connection_that_breaks_in_the_middle_of_a_parcel(cable, after):
 
 
 @only_tcp
-def test_a_connection_that_breaks_while_there_is_nothing_to_send(cable):
+def test_link_recovers_from_a_disconnect_while_idle(cable):
     """What the store says meanwhile is lost."""
     store, cable, source = cable
     keys = sequence(1, 6)
@@ -263,7 +263,7 @@ def test_a_connection_that_breaks_while_there_is_nothing_to_send(cable):
 
 @only_tcp
 @pytest.mark.parametrize("busy", [True, False])
-def test_a_line_that_is_dead_and_not_closed(cable, busy, monkeypatch):
+def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch):
     monkeypatch.setattr(sender_module, "SILENCE", 0.5)
     store, cable, source = cable
     keys = sequence(1, 60)
@@ -292,7 +292,7 @@ class Anybodys(SharedMemory):
 
 @pytest.mark.parametrize("transport", [Anybodys, SharedMemory])
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
-def test_other_bytes_with_the_same_checksum_are_found_out_where_they_can_be_written(world, transport, monkeypatch):
+def test_digest_detects_a_checksum_collision_on_an_unauthenticated_transport(world, transport, monkeypatch):
     monkeypatch.setattr(transports, "xxh3_64_intdigest", zlib.crc32)
     monkeypatch.setattr(World, "transport", lambda self: transport())
     store = world.store()
@@ -314,7 +314,7 @@ def test_other_bytes_with_the_same_checksum_are_found_out_where_they_can_be_writ
 
 @pytest.mark.parametrize("transport", [Anybodys, SharedMemory])
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
-def test_digests_are_there_where_they_have_to_be(world, transport, monkeypatch):
+def test_parcel_without_required_digests_is_rejected(world, transport, monkeypatch):
     monkeypatch.setattr(World, "transport", lambda self: transport())
     store = world.store()
     wrong = [[], [b"x" * 16]] if transport is Anybodys else [[b"x" * 16] * 2]

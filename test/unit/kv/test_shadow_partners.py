@@ -1,4 +1,4 @@
-"""Who keeps whose shadow, over random fleets on several hosts."""
+"""The assignment of replication targets, over random fleets on several hosts."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from steps import exponent
         ("ab", "0", "1", {0: 1, 1: 0}),
     ],
 )
-def test_groups_that_compute_prompts(hosts, prompts, standbys, expected):
+def test_prefill_groups_replicate_to_serving_decode_groups(hosts, prompts, standbys, expected):
     up = {i: Place(str(i), at, standby=str(i) in standbys, for_prompts=str(i) in prompts) for i, at in enumerate(hosts)}
     assert partners(up, [], {}) == expected
 
 
-def test_who_cannot_be_reached_keeps_nobodys():
+def test_unreachable_group_is_not_a_target():
     here = {0: Place("0"), 1: Place("1")}
     there = {2: Place("b", "b", local=False), 3: Place("c", "c", local=False, endpoints=("tcp://c:1",))}
     assert partners({**here, **there}, [], {}) == {0: 3, 1: 3, 2: 3}, "of files, others do not know"
@@ -56,7 +56,7 @@ def best_for(source: int, up: dict[int, Place], draining: set[int]) -> list[int]
 
 @given(FLEETS, st.dictionaries(st.integers(0, 9), st.integers(0, 9)))
 @settings(max_examples=150, deadline=None)
-def test_everybody_has_the_best_there_is_for_him_whatever_was_before(drawn, before):
+def test_every_group_gets_a_best_target_regardless_of_the_previous_plan(drawn, before):
     up, draining = fleet(drawn)
     targets = partners(up, draining, before)
     assert set(targets) == (set(up) if len(up) > 1 else set())
@@ -69,7 +69,7 @@ def test_everybody_has_the_best_there_is_for_him_whatever_was_before(drawn, befo
 @given(FLEETS, st.dictionaries(st.integers(0, 9), st.integers(0, 9)))
 @example(dict.fromkeys((0, 1), ("a", False, False)), {0: 0, 1: 1})
 @settings(max_examples=150, deadline=None)
-def test_no_shadow_could_move_to_a_group_that_keeps_two_fewer(drawn, before):
+def test_shadows_are_balanced_across_equal_targets(drawn, before):
     up, draining = fleet(drawn)
     targets = partners(up, draining, before)
     kept = Counter(targets.values())
@@ -80,7 +80,7 @@ def test_no_shadow_could_move_to_a_group_that_keeps_two_fewer(drawn, before):
 
 @given(FLEETS, st.integers(0, 9))
 @settings(max_examples=150, deadline=None)
-def test_a_group_that_goes_or_comes_moves_few_links(drawn, who):
+def test_joining_or_leaving_group_changes_few_links(drawn, who):
     """Of groups that are all alike but for their hosts."""
     whole = {group: Place(str(group), host) for group, (host, *_) in drawn.items()}
     some = {group: place for group, place in whole.items() if group != who}
@@ -97,7 +97,7 @@ def test_a_group_that_goes_or_comes_moves_few_links(drawn, who):
     assert len(returned) <= 2 * Counter(again.values())[who] + 1
 
 
-def test_no_kv_goes_from_one_version_of_the_software_to_another() -> None:
+def test_groups_of_different_software_versions_are_not_partners() -> None:
     up = {number: Place(str(number), version=version) for number, version in enumerate(("1", "1", "2", "2", "3"))}
     assert partners(up, (), {}) == {0: 1, 1: 0, 2: 3, 3: 2}
     assert partners(up, (), {0: 2, 2: 0, 4: 1}) == {0: 1, 1: 0, 2: 3, 3: 2}

@@ -1,4 +1,4 @@
-"""What groups are told about shadows: all that is news, and nothing twice."""
+"""Replication plans: each group is sent every change, and nothing twice."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def as_pair(target: ShadowTarget | None) -> tuple[int, int] | None:
     return int(target.name), target.epoch
 
 
-def test_groups_that_copy_no_kv_during_a_flush():
+def test_plans_pause_replication_during_a_flush():
     plans = plans_of()
     told(plans, {0: 1, 1: 1})
     for flushing in (True, False):
@@ -68,7 +68,7 @@ def test_groups_that_copy_no_kv_during_a_flush():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_who_acts_on_all_news_knows_the_whole_plan(seed):
+def test_applying_all_changed_plans_yields_the_full_assignment(seed):
     dice = random.Random(seed)
     plans = plans_of()
     epochs: dict[int, int] = {}
@@ -96,7 +96,7 @@ def test_who_acts_on_all_news_knows_the_whole_plan(seed):
             assert knows[source, epoch] == (content, None if target is None else (target, epochs[target]))
 
 
-def test_others_are_told_where_the_ranks_listen_and_those_of_this_launch_their_files():
+def test_remote_groups_get_tcp_endpoints_and_local_groups_unix_sockets():
     plans = plans_of()
     here = Channel(0, 1, Place("0", endpoints=("tcp://a:1",)))
     beside = Channel(1, 1, Place("1"))
@@ -111,7 +111,7 @@ def test_others_are_told_where_the_ranks_listen_and_those_of_this_launch_their_f
     assert [plan.target for _, plan in news_of(plans, [here, moved])] == [ShadowTarget("b7", 3, ["tcp://b:2"])]
 
 
-def test_with_tcp_for_all_those_of_this_launch_are_told_that_too():
+def test_tcp_transport_gives_local_groups_tcp_endpoints_too():
     plans = plans_of(shadow_transport="tcp")
     channels = [Channel(group, 1, Place(str(group), endpoints=(f"tcp://a:{group}",))) for group in range(2)]
     news = {who.group: plan.target for who, plan in news_of(plans, channels)}
@@ -121,7 +121,7 @@ def test_with_tcp_for_all_those_of_this_launch_are_told_that_too():
     }
 
 
-def test_a_group_that_another_frontend_tells_is_told_once_it_is_ours() -> None:
+def test_group_gets_a_plan_once_this_frontend_becomes_its_planner() -> None:
     plans = plans_of()
     here, shared = channel(0, 1), Channel(1, 1, Place("x", local=False, endpoints=("tcp://x:1",)), ours=False)
     news = news_of(plans, [here, shared])
@@ -130,7 +130,7 @@ def test_a_group_that_another_frontend_tells_is_told_once_it_is_ours() -> None:
     assert [who.group for who, _ in news_of(plans, [here, ours])] == [1]
 
 
-def test_weights_have_another_name_in_another_version_of_the_software() -> None:
+def test_weights_name_differs_between_software_versions() -> None:
     plans = plans_of()
     groups = [Channel(number, 1, Place(str(number), version=v)) for number, v in enumerate(("1", "1", "2"))]
     news = {who.group: plan for who, plan in news_of(plans, groups)}

@@ -1,4 +1,4 @@
-"""Rows of the real pools: what is read, laid out as blocks and written elsewhere is the same KV."""
+"""Rows of real KV pools survive being read, packed into blocks and written to another pool."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_round_trip_through_blocks(kind, page):
 
 
 @pytest.mark.parametrize("kind", POOLS)
-def test_part_of_the_blocks_and_a_skip_of_all_but_a_token(kind):
+def test_partial_write_can_skip_all_but_one_token(kind):
     source, target = POOLS[kind](1), POOLS[kind](1)
     fill(source, 3)
     rows = PoolRows(source)
@@ -138,14 +138,14 @@ def test_the_layout_tells_dtypes_and_shapes_apart():
         "MiniMaxSparseKVPool",
     ],
 )
-def test_a_pool_that_holds_more_than_rows_is_refused_by_name(name):
+def test_pool_with_more_than_rows_is_refused_by_name(name):
     """Most of them are subclasses of one that is supported."""
     kind = getattr(memory_pool, name)
     with pytest.raises(ValueError, match=name):
         PoolRows(kind.__new__(kind))
 
 
-def test_what_is_no_pool_and_another_layout_are_refused():
+def test_unknown_pool_type_and_kv_layout_are_refused():
     with pytest.raises(ValueError, match="SimpleNamespace"):
         PoolRows(SimpleNamespace(kv_buffer=[], size=1))
     with pytest.raises(ValueError, match="page_first"):
@@ -160,7 +160,7 @@ def test_a_pool_with_scales_beside_its_rows_is_refused():
         PoolRows(pool)
 
 
-def test_want_of_memory_for_a_copy_is_no_error_and_all_else_is(monkeypatch):
+def test_out_of_memory_skips_the_copy_and_other_errors_are_raised(monkeypatch):
     rows = PoolRows(mha(1, torch.float32))
     slots = torch.arange(1, 17)
 
@@ -183,7 +183,7 @@ def test_want_of_memory_for_a_copy_is_no_error_and_all_else_is(monkeypatch):
     ("device", "overlap", "stages", "stream"),
     [("cpu", True, 1, None), ("cuda", True, 1, "own"), ("cuda", False, 1, "scheduler's"), ("cuda", False, 2, "own")],
 )
-def test_copies_are_in_the_stream_of_the_passes(device, overlap, stages, stream, monkeypatch):
+def test_copies_run_on_the_forward_stream(device, overlap, stages, stream, monkeypatch):
     monkeypatch.setattr(scheduler_api, "overlaps", lambda scheduler: overlap)
     scheduler = SimpleNamespace(device=device, forward_stream="own", schedule_stream="scheduler's")
     assert _stream_of_passes(scheduler, stages) == stream

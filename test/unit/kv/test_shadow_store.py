@@ -1,4 +1,4 @@
-"""The store: bytes that come out are those that went in, or nothing comes out."""
+"""The shadow store returns exactly the bytes that were put in, or nothing."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def flip(store: ShadowStore, key: bytes) -> None:
     store.memory[store._index.get(key).slot, BLOCK // 2] ^= 1
 
 
-def test_what_is_put_is_read_also_when_the_source_overwrites_its_copy():
+def test_stored_block_is_unaffected_when_the_source_overwrites_its_copy():
     store = ShadowStore(8, BLOCK)
     keys = names("a", 3)
     data = np.stack([content(key) for key in keys])
@@ -86,7 +86,7 @@ def test_what_is_put_is_read_also_when_the_source_overwrites_its_copy():
     assert store.take_dropped() == []
 
 
-def test_what_has_no_room_or_no_parent_is_said_to_be_missing():
+def test_blocks_without_capacity_or_parent_are_reported_missing():
     store = ShadowStore(4, BLOCK)
     # Its source believes that the parent is held.
     assert put(store, names("a", 3), parent=b"unknown") == [b"unknown", *names("a", 3)]
@@ -101,7 +101,7 @@ def test_what_has_no_room_or_no_parent_is_said_to_be_missing():
     assert holds(store, names("a", 3)) == 2 and holds(store, names("c", 2)) == 2
 
 
-def test_it_does_without_large_pages(monkeypatch):
+def test_store_works_without_huge_pages(monkeypatch):
     """As where the kernel has none, or would not promise so much memory."""
     monkeypatch.setattr(store_module, "take_large_pages", lambda size: take_large_pages(1 << 60))
     store = ShadowStore(8, BLOCK)
@@ -112,7 +112,7 @@ def test_it_does_without_large_pages(monkeypatch):
 
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
-def test_a_block_damaged_on_the_way_is_not_kept_nor_what_follows(damaged):
+def test_block_damaged_in_transit_is_dropped_with_its_successors(damaged):
     store = ShadowStore(8, BLOCK)
     keys = names("a", 3)
     data = np.stack([content(key) for key in keys])
@@ -124,7 +124,7 @@ def test_a_block_damaged_on_the_way_is_not_kept_nor_what_follows(damaged):
     assert put(store, keys) == [] and holds(store, keys) == 3
 
 
-def test_it_knows_the_tokens_of_what_runs_longest_first():
+def test_running_requests_are_listed_longest_first_with_their_tokens():
     store = ShadowStore(16, BLOCK)
     put(store, names("long", 4)[:2], request=b"a")
     put(store, names("long", 4)[2:], parent=b"long1", request=b"a")
@@ -150,7 +150,7 @@ def test_a_block_damaged_in_memory_is_never_found_and_can_be_sent_again(damaged)
     assert holds(store, keys) == 3
 
 
-def test_a_damaged_block_that_somebody_has_pinned_stays_and_is_not_found_by_others():
+def test_pinned_damaged_block_stays_but_is_not_found_by_other_lookups():
     store = ShadowStore(8, BLOCK)
     keys = names("a", 3)
     put(store, keys)
@@ -164,7 +164,7 @@ def test_a_damaged_block_that_somebody_has_pinned_stays_and_is_not_found_by_othe
     assert len(store) == 1 and store.take_dropped() == [b"a2", b"a1"]
 
 
-def test_what_is_pinned_stays_also_when_all_is_forgotten():
+def test_pinned_blocks_survive_a_clear():
     store = ShadowStore(2, BLOCK)
     keys = names("a", 2)
     put(store, keys)
@@ -179,7 +179,7 @@ def test_what_is_pinned_stays_also_when_all_is_forgotten():
     check_books(store)
 
 
-def test_blocks_are_not_evicted_while_they_are_looked_at(monkeypatch):
+def test_blocks_are_not_evicted_while_they_are_verified(monkeypatch):
     store = ShadowStore(4, BLOCK)
     keys = names("a", 4)
     put(store, keys)
@@ -195,7 +195,7 @@ def test_blocks_are_not_evicted_while_they_are_looked_at(monkeypatch):
     assert put(store, [b"x"]) == []
 
 
-def test_two_threads_put_and_pin_and_every_byte_read_is_right():
+def test_concurrent_put_and_pin_return_correct_bytes():
     """With little room, so that slots change hands all the time; some of the bytes go bad."""
     store = ShadowStore(24, BLOCK)
     chains = [names(f"c{number}-", 6) for number in range(8)]

@@ -1,4 +1,4 @@
-"""A stream from rank to rank, over its real sockets and window: what arrives, and who may send."""
+"""KV replication from rank to rank over real sockets and windows: what arrives, and which sources are accepted."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def written(store: Store) -> ShadowCounters:
 # -- what arrives
 
 
-def test_blocks_arrive_with_their_bytes_and_shared_ones_travel_once(world):
+def test_blocks_arrive_intact_and_shared_blocks_are_sent_once(world):
     store, source = world.store(), world.source()
     source.to(store).linked()
     assert world.windows() == [], "both have it mapped: its name is gone"
@@ -57,7 +57,7 @@ def test_blocks_arrive_with_their_bytes_and_shared_ones_travel_once(world):
     eventually(lambda: store.live(other[0]) == 0)
 
 
-def test_a_flush_empties_the_store_and_what_comes_after_it_is_kept(world):
+def test_flush_empties_the_store_and_later_blocks_are_stored(world):
     store, source = world.store(), world.source()
     old, new = sequence(1, 6), sequence(2, 6)
     source.to(store).linked().send(old, b"request")
@@ -69,7 +69,7 @@ def test_a_flush_empties_the_store_and_what_comes_after_it_is_kept(world):
     assert source.counters.resyncs == store.counters.rejected_frames == 0
 
 
-def test_bandwidth_is_a_limit(world):
+def test_bandwidth_limit_is_enforced(world):
     store, source = world.store(), world.source(bandwidth=40 * LAYOUT.block_bytes)
     source.to(store).linked()
     started = time.monotonic()
@@ -79,7 +79,7 @@ def test_bandwidth_is_a_limit(world):
     assert store.has(sequence(1, 20)) == 20
 
 
-def test_a_source_pauses_for_longer_than_a_store_may_be_silent(world, monkeypatch):
+def test_source_may_be_idle_for_longer_than_the_ack_timeout(world, monkeypatch):
     monkeypatch.setattr(sender_module, "SILENCE", 0.3)
     store, source = world.store(), world.source()
     source.to(store).linked().send(sequence(1, 2))
@@ -89,7 +89,7 @@ def test_a_source_pauses_for_longer_than_a_store_may_be_silent(world, monkeypatc
     assert store.has(sequence(1, 2)) == 2
 
 
-def test_what_the_target_holds_from_before_is_not_sent_again(world):
+def test_blocks_that_the_target_already_holds_are_not_resent(world):
     store, first = world.store(), world.source(group=0)
     keys = sequence(1, 10)
     first.to(store).linked().send(keys[:6])
@@ -108,8 +108,8 @@ def test_what_the_target_holds_from_before_is_not_sent_again(world):
     assert other.counters.sent_tokens == 7 * TOKENS and store.has(keys) == 10
 
 
-def test_a_source_that_is_not_told_of_everything_sends_the_rest(world, monkeypatch):
-    monkeypatch.setattr(server_module, "HELD_KEYS", 4)
+def test_source_resends_the_blocks_that_the_target_did_not_report(world, monkeypatch):
+    monkeypatch.setattr(server_module, "MAX_REPORTED_KEYS", 4)
     store, first, other = world.store(), world.source(group=0), world.source(group=1)
     keys = sequence(1, 10)
     first.to(store).linked().send(keys)
@@ -120,7 +120,7 @@ def test_a_source_that_is_not_told_of_everything_sends_the_rest(world, monkeypat
 # -- a store that is slow, stopped, or somewhere else
 
 
-def test_a_stopped_store_never_holds_up_the_scheduler_and_costs_bounded_memory(world, monkeypatch):
+def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world, monkeypatch):
     monkeypatch.setattr(sender_module, "SILENCE", 0.4)
     store, source = world.store(start=False), world.source()
     source.to(store)
@@ -146,7 +146,7 @@ def test_a_stopped_store_never_holds_up_the_scheduler_and_costs_bounded_memory(w
     assert source.counters.linked
 
 
-def test_a_sender_ends_and_begins_anew_when_nobody_reads_what_it_says(world):
+def test_sender_resyncs_and_stops_when_the_target_does_not_read(world):
     store, source = world.store(), world.source()
     keys = sequence(1, 2)
     source.to(store).linked().send(keys, b"request")
@@ -159,7 +159,7 @@ def test_a_sender_ends_and_begins_anew_when_nobody_reads_what_it_says(world):
         assert time.monotonic() - started < 2
 
 
-def test_another_target_in_the_middle_of_everything(world):
+def test_target_can_change_in_the_middle_of_a_transfer(world):
     first, second = world.store("first"), world.store("second")
     source = world.source().to(first).linked()
     keys = sequence(1, 40)
@@ -180,7 +180,7 @@ def test_another_target_in_the_middle_of_everything(world):
     assert not source.offer(keys)
 
 
-def test_what_a_target_refuses_is_asked_again_later(world, monkeypatch):
+def test_refusing_target_is_retried_later(world, monkeypatch):
     monkeypatch.setattr(sender_module, "RETRY", 0.2)
     store, source = world.store(), world.source(epoch=1)
     newer = world.peer(store, epoch=2)
@@ -192,7 +192,7 @@ def test_what_a_target_refuses_is_asked_again_later(world, monkeypatch):
 
 
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
-def test_without_shared_memory_there_is_no_shadow_until_there_is(world, monkeypatch):
+def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
     """A container has 64 MiB of it by default, and writing to more would end the process."""
     monkeypatch.setattr(sender_module, "RETRY", 0.2)
     free = os.statvfs(shm_module.DIRECTORY)
@@ -214,7 +214,7 @@ def test_without_shared_memory_there_is_no_shadow_until_there_is(world, monkeypa
     assert store.has(sequence(1, 3)) == 3
 
 
-def test_counters_that_cannot_be_written_cost_nothing_else(world):
+def test_unwritable_counters_file_does_not_affect_replication(world):
     store, source = world.store(start=False), world.source()
     store.report.path = str(world.directory / "gone" / "file")
     store.start()
@@ -227,10 +227,10 @@ def test_counters_that_cannot_be_written_cost_nothing_else(world):
 # -- several sources
 
 
-def test_a_source_that_says_nothing_any_more_costs_no_room(world, monkeypatch):
+def test_session_of_a_silent_source_is_closed(world, monkeypatch):
     """It may have died, or have another target by now."""
-    monkeypatch.setattr(server_module, "SILENCE", 0.3)
-    monkeypatch.setattr(sender_module, "STILL", 1.0)
+    monkeypatch.setattr(server_module, "SESSION_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 1.0)
     store = world.store(capacity=8)
     silent = world.source(group=0).to(store).linked()
     run = sequence(1, 8)
@@ -248,7 +248,7 @@ def test_a_source_that_says_nothing_any_more_costs_no_room(world, monkeypatch):
 # -- who may open a session
 
 
-def test_an_older_epoch_is_refused_while_the_newer_is_there(world):
+def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
     store = world.store()
     newer, older = world.peer(store, epoch=5), world.peer(store, epoch=4)
     assert isinstance(newer.ask(newer.hello), AcceptMessage)
@@ -270,7 +270,7 @@ def test_an_older_epoch_is_refused_while_the_newer_is_there(world):
     assert isinstance(again.hears(), ResyncMessage), "its session is over"
 
 
-def test_a_session_that_is_opened_twice_goes_on(world):
+def test_duplicate_hello_does_not_disturb_the_session(world):
     """Its window has no name any more when the second message comes."""
     store = world.store()
     peer = world.peer(store)
@@ -299,11 +299,11 @@ def test_a_source_with_another_layout_is_refused(world, field):
 @pytest.mark.parametrize(
     ("name", "size", "why"),
     [
-        ("../../etc/passwd", 100, "no name of a window"),
-        ("/etc/passwd", 100, "no name of a window"),
-        ("kevlar-00000000-g0e1.window0.0/../x", 100, "no name of a window"),
-        ("kevlar-00000000-g0e1.window0.0\n", 100, "no name of a window"),
-        ("", 100, "no name of a window"),
+        ("../../etc/passwd", 100, "not a window name"),
+        ("/etc/passwd", 100, "not a window name"),
+        ("kevlar-00000000-g0e1.window0.0/../x", 100, "not a window name"),
+        ("kevlar-00000000-g0e1.window0.0\n", 100, "not a window name"),
+        ("", 100, "not a window name"),
         ("kevlar-00000000-g0e1.window0.0", 100, "cannot be opened"),
         (None, 4097, "smaller"),
         (None, 0, "smaller"),
@@ -311,7 +311,7 @@ def test_a_source_with_another_layout_is_refused(world, field):
         (None, 2**62, "smaller"),
     ],
 )
-def test_a_window_that_is_not_ours_or_too_short_is_refused(world, name, size, why):
+def test_foreign_or_short_window_is_refused(world, name, size, why):
     store = world.store()
     peer = world.peer(store, size=4096)
     answer = peer.ask(
@@ -323,7 +323,7 @@ def test_a_window_that_is_not_ours_or_too_short_is_refused(world, name, size, wh
 
 
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
-def test_a_window_is_not_reached_through_a_link(world):
+def test_window_behind_a_symlink_is_refused(world):
     store = world.store()
     peer = world.peer(store)
     (world.directory / "secret").write_bytes(b"x" * 4096)
@@ -336,7 +336,7 @@ def test_a_window_is_not_reached_through_a_link(world):
     assert isinstance(answer, RefuseMessage) and "cannot be opened" in answer.reason
 
 
-def test_nonsense_from_strangers_costs_nobody_anything(world):
+def test_invalid_messages_from_other_peers_do_not_disturb_replication(world):
     store = world.store()
     good, stranger = world.peer(store, group=0), world.peer(store, group=1)
     assert isinstance(good.ask(good.hello), AcceptMessage)
@@ -359,7 +359,7 @@ def test_nonsense_from_strangers_costs_nobody_anything(world):
     assert isinstance(stranger.ask(stranger.hello), AcceptMessage)
 
 
-def test_no_more_sessions_than_there_is_room_for(world, monkeypatch):
+def test_number_of_sessions_is_bounded(world, monkeypatch):
     monkeypatch.setattr(server_module, "MAX_SESSIONS", 3)
     store = world.store()
     peers = [world.peer(store, group=group) for group in range(5)]

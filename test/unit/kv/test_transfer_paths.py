@@ -1,4 +1,4 @@
-"""How KV gets from the group that computed a prompt to the next one."""
+"""Which path KV takes from a prefill group to a decode group."""
 
 from __future__ import annotations
 
@@ -33,5 +33,7 @@ def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
         (*reversed(ends("network", "network")), False, None),
     ],
 )
-def test_ways(source: KvEnd, target: KvEnd, keeps_shadow: bool, way: KvPath | None) -> None:
+def test_kv_path_depends_on_what_both_groups_support(
+    source: KvEnd, target: KvEnd, keeps_shadow: bool, way: KvPath | None
+) -> None:
     assert kv_path(source, target, keeps_shadow) == way

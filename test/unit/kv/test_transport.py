@@ -1,4 +1,4 @@
-"""Windows from one process to another: what arrives, and what becomes of those whose other end is gone."""
+"""Transport windows between processes: what arrives, and what happens when the other end is gone."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def engine() -> mooncake.Mooncake:
     return source
 
 
-def test_what_is_pushed_arrives_where_it_was(name: str, target: Target) -> None:
+def test_pushed_bytes_arrive_at_the_same_offset(name: str, target: Target) -> None:
     window = target.take(source_of(name))
     dice = np.random.default_rng(1)
     for _ in range(100):
@@ -108,7 +108,7 @@ def test_what_is_pushed_arrives_where_it_was(name: str, target: Target) -> None:
     window.close()
 
 
-def test_windows_follow_each_other(name: str, target: Target) -> None:
+def test_consecutive_windows_each_deliver_their_bytes(name: str, target: Target) -> None:
     for number in range(20):
         window = target.take(source_of(name), SIZE if number % 3 else 2 * SIZE)
         window.bytes[:] = number
@@ -120,14 +120,14 @@ def test_windows_follow_each_other(name: str, target: Target) -> None:
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_push_to_who_is_not_there_any_more_fails_soon(name: str, target: Target, number: int) -> None:
+def test_push_to_an_exited_target_fails_quickly(name: str, target: Target, number: int) -> None:
     size = 32 * SIZE  # more than sockets hold
     window = target.take(source_of(name), size)
     os.kill(target.pid, number)
     started = time.monotonic()
     with pytest.raises(TransportError, match="failed"):
         window.push(0, size)
-    assert time.monotonic() - started < 2 * mooncake.STALL
+    assert time.monotonic() - started < 2 * mooncake.STALL_TIMEOUT_S
     # Others can be written to as before.
     other = Target(name)
     again = other.take(source_of(name), size)
@@ -139,19 +139,19 @@ def test_a_push_to_who_is_not_there_any_more_fails_soon(name: str, target: Targe
 
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
-def test_a_write_that_does_not_end_is_given_up(name: str, target: Target, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_write_times_out(name: str, target: Target, monkeypatch: pytest.MonkeyPatch) -> None:
     window = target.take(source_of(name), 32 * SIZE)
     os.kill(target.pid, signal.SIGSTOP)
-    monkeypatch.setattr(mooncake, "TIMEOUT", 0.2)
+    monkeypatch.setattr(mooncake, "WRITE_TIMEOUT_S", 0.2)
     started = time.monotonic()
-    with pytest.raises(TransportError, match="does not end"):
+    with pytest.raises(TransportError, match="timed out"):
         window.push(0, 32 * SIZE)
     assert time.monotonic() - started < 2
     window.close()
 
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
-def test_a_process_under_the_name_of_another_is_reached_with_the_next_window(name: str, target: Target) -> None:
+def test_process_that_reuses_a_name_is_reached_with_the_next_window(name: str, target: Target) -> None:
     source = transport.choose(name, "127.0.0.1")
     window = target.take(source)
     window.push(0, SIZE)
@@ -168,17 +168,17 @@ def test_a_process_under_the_name_of_another_is_reached_with_the_next_window(nam
 
 
 @pytest.mark.parametrize("descriptor", ["", "x", "a x c", "127.0.0.1:1 0x12", "a 1 b c d", "\0" * 1000])
-def test_a_target_that_describes_nothing_is_not_written_to(engine: mooncake.Mooncake, descriptor: str) -> None:
+def test_invalid_target_descriptor_is_rejected(engine: mooncake.Mooncake, descriptor: str) -> None:
     window = engine.offer("", SIZE)
-    with pytest.raises(TransportError, match="no window of Mooncake"):
+    with pytest.raises(TransportError, match="not a Mooncake window"):
         window.accepted(descriptor)
     window.close()
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1:1", "no.such.host.invalid:17", "nonsense"])
-def test_a_target_that_nobody_knows_is_not_reached(engine: mooncake.Mooncake, host: str) -> None:
+def test_unknown_target_raises_an_error(engine: mooncake.Mooncake, host: str) -> None:
     window = engine.offer("", SIZE)
-    with pytest.raises(TransportError, match="does not reach"):
+    with pytest.raises(TransportError, match="cannot reach"):
         window.accepted(f"{host} 100000 {secrets.token_hex(8)}")
     window.close()
 
@@ -188,7 +188,7 @@ SOURCE = PROGRAMS / "transfer_source.py"
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "::1", "[::1]"])
-def test_hosts_of_either_family_reach_each_other(name: str, host: str) -> None:
+def test_ipv4_and_ipv6_hosts_are_reachable(name: str, host: str) -> None:
     if ":" in host and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     target = Target(name, host)
@@ -272,7 +272,7 @@ def test_ports_that_mooncake_ignores_are_refused(
         mooncake.load()
 
 
-def test_windows_are_used_again_and_bounded(engine: mooncake.Mooncake, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_are_reused_and_bounded(engine: mooncake.Mooncake, monkeypatch: pytest.MonkeyPatch) -> None:
     size = 3 * SIZE
     taken = [engine.take("mooncake", size) for _ in range(3)]
     outgoing = engine.offer("", size)
@@ -280,7 +280,7 @@ def test_windows_are_used_again_and_bounded(engine: mooncake.Mooncake, monkeypat
     assert len(descriptors) == 3
     for window in taken:
         window.close()
-    monkeypatch.setattr(mooncake, "MAX_WINDOWS", sum(map(len, engine._engine.incoming._buffers)))
+    monkeypatch.setattr(mooncake, "MAX_WINDOWS_BYTES", sum(map(len, engine._engine.incoming._buffers)))
     again = [engine.take("mooncake", size) for _ in range(3)]
     assert {window.descriptor for window in again} == descriptors
     # What the source packs is never where a target's late writes could land.
@@ -299,7 +299,7 @@ def test_windows_are_used_again_and_bounded(engine: mooncake.Mooncake, monkeypat
         ("libibverbs.so.1: cannot open", "raise ImportError('libibverbs.so.1: cannot open shared object file')"),
     ],
 )
-def test_without_the_package_or_its_libraries_a_launch_says_so(
+def test_missing_mooncake_package_or_libraries_are_reported_at_launch(
     tmp_path, monkeypatch: pytest.MonkeyPatch, cause: str, source: str | None
 ) -> None:
     for module in [name for name in sys.modules if name.partition(".")[0] == "mooncake"]:

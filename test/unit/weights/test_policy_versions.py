@@ -1,4 +1,4 @@
-"""A request gets an answer of the version of the weights that it names, waits for one, or is refused."""
+"""A request is served by the weight version that it names, waits for that version, or is rejected."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.weights import version_gate
-from sglang_kevlar.weights.policy_versions import MOST, PublishedVersions, wish_of
+from sglang_kevlar.weights.policy_versions import MAX_VERSIONS, PublishedVersions, wish_of
 from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError
 
 
@@ -38,7 +38,7 @@ from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedErr
         ("default 1", {"min_version": 0, "exact_version": 1}, True),
     ],
 )
-def test_versions_follow_each_other_as_they_were_published(published: str, wish: Any, granted: bool) -> None:
+def test_versions_are_ordered_by_publication(published: str, wish: Any, granted: bool) -> None:
     first, *others = published.split()
     versions = PublishedVersions([first])
     for version in others:
@@ -48,7 +48,7 @@ def test_versions_follow_each_other_as_they_were_published(published: str, wish:
 
 
 @pytest.mark.parametrize("field", [None, {}, {"min_version": None, "exact_version": None}, {"wait": 5}])
-def test_a_request_may_wish_for_nothing(field: Any) -> None:
+def test_empty_constraint_is_accepted(field: Any) -> None:
     assert wish_of(field) is None
 
 
@@ -56,16 +56,16 @@ def test_a_request_may_wish_for_nothing(field: Any) -> None:
     "field", [7, "7", [], {"min": 1}, {"min_version": 1.5}, {"min_version": True}, {"exact_version": "x" * 300},
               {"min_version": 1, "wait": -1}, {"min_version": 1, "wait": float("nan")}, {"min_version": 1, "wait": "1"}]
 )  # fmt: skip
-def test_a_wrong_wish_is_named(field: Any) -> None:
+def test_invalid_constraint_is_reported(field: Any) -> None:
     with pytest.raises(ValueError, match="weight_version"):
         wish_of(field)
 
 
 def test_old_versions_are_forgotten() -> None:
     versions = PublishedVersions(["default"])
-    for number in range(MOST + 5):
+    for number in range(MAX_VERSIONS + 5):
         versions.publish(f"v{number}")
-    assert len(versions.order) == MOST and versions.now == f"v{MOST + 4}"
+    assert len(versions.order) == MAX_VERSIONS and versions.now == f"v{MAX_VERSIONS + 4}"
 
 
 def asking(**wish: Any) -> tuple[Any, RequestOutcome]:
@@ -98,14 +98,14 @@ def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
-def test_a_version_counts_also_when_the_disk_is_full(tmp_path: Path) -> None:
+def test_version_is_published_even_when_the_disk_is_full(tmp_path: Path) -> None:
     """An error in the middle of an update would end the frontend, and with it all streams."""
     versions = PolicyVersions("default", str(tmp_path / "gone" / "versions.json"), True, 5)
     versions.publish("1")
     assert versions._versions.now == "1"
 
 
-def test_a_refusal_says_that_the_client_may_ask_again(tmp_path: Path) -> None:
+def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
     async def refusal(versions: PolicyVersions, **wish: Any) -> tuple[int, int | None]:
         request, outcome = asking(**wish)
         with pytest.raises(InvalidRequestError, match="weight"):
@@ -127,7 +127,7 @@ def test_a_refusal_says_that_the_client_may_ask_again(tmp_path: Path) -> None:
     asyncio.run(test())
 
 
-def test_a_client_that_has_left_waits_no_longer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnected_client_stops_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(version_gate, "_LOOK", 0.01)
 
     async def test() -> None:
@@ -149,7 +149,7 @@ def test_a_client_that_has_left_waits_no_longer(tmp_path: Path, monkeypatch: pyt
     asyncio.run(test())
 
 
-def test_no_answer_has_tokens_of_another_version(tmp_path: Path) -> None:
+def test_response_never_has_tokens_of_another_version(tmp_path: Path) -> None:
     async def test() -> None:
         versions = versions_in(tmp_path)
         versions.publish("1")

@@ -1,4 +1,4 @@
-"""A trainer publishes checkpoints and deltas, as slime and miles write them; this host makes whole ones of them."""
+"""A trainer publishes checkpoints and deltas in the format of slime and miles; the host builds full checkpoints."""
 
 from __future__ import annotations
 
@@ -78,14 +78,16 @@ def pulled(path: Path, target: int, in_use: tuple[str, ...] = ()) -> Tensors:
 
 
 @pytest.mark.parametrize("order", [[0, 1, 2, 3, 4, 5], [3, 5], [5], [2, 3]])
-def test_each_version_is_what_the_trainer_had(tmp_path: Path, versions: list[Tensors], order: list[int]) -> None:
+def test_each_built_version_matches_the_trainers_weights(
+    tmp_path: Path, versions: list[Tensors], order: list[int]
+) -> None:
     for target in order:
         for name, tensor in pulled(tmp_path, target).items():
             assert (tensor == versions[target][name]).all(), f"{name} of version {target}"
     assert len(list((tmp_path / "local").glob("weight_v*"))) == 1
 
 
-def test_a_model_that_is_read_only_can_be_changed_here_and_deleted(tmp_path: Path, versions: list[Tensors]) -> None:
+def test_copy_of_a_read_only_model_can_be_modified_and_deleted(tmp_path: Path, versions: list[Tensors]) -> None:
     for path in (tmp_path / "base").iterdir():
         path.chmod(0o444)
     (tmp_path / "base").chmod(0o555)
@@ -93,7 +95,7 @@ def test_a_model_that_is_read_only_can_be_changed_here_and_deleted(tmp_path: Pat
     assert all(path.stat().st_mode & 0o200 for path in (tmp_path / "local").rglob("*"))
 
 
-def test_a_version_that_groups_load_stays_as_it_is(tmp_path: Path, versions: list[Tensors]) -> None:
+def test_version_in_use_is_not_modified(tmp_path: Path, versions: list[Tensors]) -> None:
     pulled(tmp_path, 1)
     used = newest(str(tmp_path / "local"))
     pulled(tmp_path, 3, in_use=(used,))
@@ -102,23 +104,23 @@ def test_a_version_that_groups_load_stays_as_it_is(tmp_path: Path, versions: lis
     assert not Path(used).exists()
 
 
-def test_a_delta_that_does_not_fit_leaves_nothing_behind(tmp_path: Path, versions: list[Tensors]) -> None:
+def test_mismatching_delta_leaves_nothing_behind(tmp_path: Path, versions: list[Tensors]) -> None:
     source = tmp_path / "source"
     (source / "weight_v000001").rename(source / "aside")
-    with pytest.raises(PullError, match="weight_v000001 is not there"):
+    with pytest.raises(PullError, match="weight_v000001 does not exist"):
         pulled(tmp_path, 2)
     delta(source / "weight_v000001", 1, versions[3], versions[2], "xor")
-    with pytest.raises(PullError, match="another checksum"):
+    with pytest.raises(PullError, match="checksum of .* does not match"):
         pulled(tmp_path, 2)
     assert [path.name for path in (tmp_path / "local").iterdir()] == [".lock"]
 
 
-def test_what_a_checksum_needs_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_checksum_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "blake3", None)
     with pytest.raises(PullError, match="pip install blake3"):
         pulled_weights._checksum("blake3", b"")
 
 
-def test_other_paths_stay_as_they_are(tmp_path: Path, versions: list[Tensors]) -> None:
+def test_other_model_paths_are_returned_unchanged(tmp_path: Path, versions: list[Tensors]) -> None:
     for path in (str(tmp_path / "base"), str(tmp_path / "nothing"), "org/model"):
         assert newest(path) == path

@@ -1,4 +1,4 @@
-"""A weight update that goes from group to group: whatever is lost meanwhile, requests begin and end somewhere."""
+"""Rolling weight updates: whichever groups are lost meanwhile, every request can start and finish on some group."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ def rolling(**fields: bool) -> RollingUpdate:
     return RollingUpdate("old", "new", **({"old_replayable": True} | fields))
 
 
-def test_weights_without_a_name_get_one_that_no_others_have() -> None:
+def test_unnamed_weights_get_a_unique_version() -> None:
     assert version_of("/models/new/", []) == "new" and version_of("org/new", ["new", "new-2"]) == "new-3"
     assert version_of("/", ["weights"]) == "weights-2"
 
 
-def test_two_groups_one_after_the_other() -> None:
+def test_two_groups_are_updated_one_after_the_other() -> None:
     course = rolling()
     assert course.next({0: "old", 1: "old"}, 5) == Take(0, last=False)
     assert course.next({0: "new", 1: "old"}, 5) == Switch() and course.proven
@@ -26,20 +26,20 @@ def test_two_groups_one_after_the_other() -> None:
     assert course.next({0: "new", 1: "new"}, 0) == Done()
 
 
-def test_requests_begin_with_the_new_weights_when_half_of_the_groups_have_them() -> None:
+def test_requests_switch_to_the_new_weights_when_half_of_the_groups_have_them() -> None:
     course = rolling(proven=True)
     for new in range(5):
         serving = {group: "new" if group < new else "old" for group in range(5)}
         assert course.next(serving, 0) == (Switch() if new >= 3 else Take(new, last=False))
 
 
-def test_the_only_group_is_not_taken() -> None:
+def test_only_serving_group_is_not_taken_out_of_service() -> None:
     for replayable in (True, False):
         assert isinstance(rolling(proven=True, old_replayable=replayable).next({0: "old"}, 0), Wait)
     assert isinstance(rolling(proven=True).next({}, 0), Wait), "one starts with the old weights"
 
 
-def test_a_group_that_starts_has_the_old_weights_while_nobody_else_has_them_and_they_are_needed() -> None:
+def test_starting_group_gets_the_old_weights_while_they_are_needed_and_unserved() -> None:
     course = rolling()
     assert course.starts_with({0: "old"}, 0) == "old", "nobody knows yet whether the new ones can be loaded"
     course.proven = True
@@ -50,7 +50,7 @@ def test_a_group_that_starts_has_the_old_weights_while_nobody_else_has_them_and_
     assert course.starts_with({0: "new"}, 0) == "new"
 
 
-def test_weights_that_nobody_can_have_again_are_given_up() -> None:
+def test_unrecoverable_old_weights_are_given_up() -> None:
     course = rolling(old_replayable=False)
     assert course.starts_with({}, 9) == "new"
     assert isinstance(course.next({}, 9), Wait)
@@ -59,6 +59,6 @@ def test_weights_that_nobody_can_have_again_are_given_up() -> None:
     assert course.next({0: "new"}, 9) == Refuse()
 
 
-def test_no_two_names_of_the_same_weights() -> None:
+def test_old_and_new_weights_must_have_different_names() -> None:
     with pytest.raises(AssertionError):
         RollingUpdate("same", "same", old_replayable=True)

@@ -1,4 +1,4 @@
-"""Weights in memory that all ranks with one number map (`weights.rank.persistent_host`)."""
+"""Weights in persistent host memory, shared by the same rank of all groups (`weights.rank.persistent_host`)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def take(path: str, value: float = 7.0, owner: str = "files", layers: int = 2) -
     return loaded.model, there
 
 
-def test_the_next_rank_has_them_without_loading(path: str) -> None:
+def test_next_rank_maps_the_weights_without_loading(path: str) -> None:
     first, there = take(path)
     assert not there and first.values() == {7.0}
     second, there = take(path, value=8.0)
@@ -56,7 +56,7 @@ def test_the_next_rank_has_them_without_loading(path: str) -> None:
     assert second.layers[0].weight is second.layers[1].weight
 
 
-def test_what_one_rank_changes_nobody_else_sees(path: str) -> None:
+def test_weight_changes_of_one_rank_are_private(path: str) -> None:
     first, _ = take(path)
     second, _ = take(path)
     second.layers[0].weight.data.fill_(1.0)
@@ -65,9 +65,9 @@ def test_what_one_rank_changes_nobody_else_sees(path: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"), [({"owner": "other files"}, "have changed"), ({"layers": 3}, "laid out otherwise")]
+    ("given", "said"), [({"owner": "other files"}, "have changed"), ({"layers": 3}, "layout differs")]
 )
-def test_another_model_gets_memory_of_its_own(
+def test_different_model_gets_private_memory(
     path: str, caplog: pytest.LogCaptureFixture, given: dict[str, Any], said: str
 ) -> None:
     first, _ = take(path)
@@ -76,7 +76,7 @@ def test_another_model_gets_memory_of_its_own(
     assert said in caplog.text
 
 
-def test_a_rank_that_dies_while_it_puts_them_there_leaves_the_place_to_the_next(
+def test_next_rank_writes_the_weights_after_a_crash_during_the_write(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     child = os.fork()
@@ -96,7 +96,7 @@ def test_a_rank_that_dies_while_it_puts_them_there_leaves_the_place_to_the_next(
     assert there and second.values() == {7.0}
 
 
-def test_where_there_is_no_memory_for_them_nobody_writes_over_what_is_in_use(
+def test_out_of_memory_never_lets_another_rank_overwrite_mapped_weights(
     path: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     write, written = persistent_host._write, []
@@ -115,7 +115,7 @@ def test_where_there_is_no_memory_for_them_nobody_writes_over_what_is_in_use(
     assert not there and second.values() == {8.0} and first.values() == {7.0}
 
 
-def test_who_waits_too_long_for_another_rank_loads_them(path: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_rank_loads_a_private_copy_after_the_lock_timeout(path: str, caplog: pytest.LogCaptureFixture) -> None:
     with open(path) as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         model, there = take(path)

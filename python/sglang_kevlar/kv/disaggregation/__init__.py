@@ -1,1 +1,1 @@
-"""KV that SGLang's own transfer (Mooncake, NIXL) takes from a group that computes prompts to one that goes on."""
+"""PD disaggregation: prefill and decode roles, and the handoff of a request and its KV from one role to the other."""

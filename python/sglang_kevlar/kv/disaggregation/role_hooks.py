@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class PdRoles(RequestHooks):
-    """Comes after the hook of KV replication, because a path for KV may be a shadow."""
+    """Must follow the KV replication hook in the list of hooks, because a handoff may use the replicated KV."""
 
     def __init__(self, failover: SglangFailover) -> None:
         args = failover.plan.kevlar

@@ -1,7 +1,7 @@
-"""Which worker groups compute prompts, which go on with the answers, and when a request changes between them.
+"""Decides which worker groups prefill, which decode, and when a request is handed off between them.
 
-Every group can do both at any time. So a role is only a preference: where all groups of one role are gone, the others
-do its work, and a request may stay where it is.
+Every group can do both at any time, so a role is only a preference. If all groups of one role are down, the others do
+their work, and a request may finish where it started.
 """
 
 from __future__ import annotations
@@ -16,49 +16,51 @@ if TYPE_CHECKING:
     from sglang_kevlar.core.routing import GroupLoad
 
 
-#: A group goes on with a request if it has the KV of the context but for so many tokens, which it computes.
-MOST_MISSING = 256
+#: A decode group takes a request if it lacks the KV of at most this many tokens, which it recomputes.
+MAX_MISSING_TOKENS = 256
 
 
 def roles_of(
     active: Mapping[int, PdRole], standbys: Collection[int], wanted: Mapping[PdRole, int]
 ) -> dict[int, PdRole]:
-    """The role of each group that serves.
+    """The role of each serving group.
 
-    ``active``: what these groups are for. ``standbys``: those that serve now. Each takes the role that lacks the larger
-    share of the groups that are ``wanted`` for it.
+    ``active`` has the configured roles of the serving groups, and ``wanted`` the configured number of groups per role.
+    Each of the serving ``standbys`` takes the role that lacks the larger share of its groups.
     """
     prefill, decode = wanted.get("prefill", 0), wanted.get("decode", 0)
     if not prefill:
         return {}
     roles = dict(active)
     for standby in sorted(standbys):
-        took = list(roles.values())
-        no_prefill, no_decode = prefill - took.count("prefill"), decode - took.count("decode")
-        roles[standby] = "prefill" if no_prefill > 0 and no_prefill * decode >= no_decode * prefill else "decode"
+        assigned = list(roles.values())
+        missing_prefill, missing_decode = prefill - assigned.count("prefill"), decode - assigned.count("decode")
+        roles[standby] = (
+            "prefill" if missing_prefill > 0 and missing_prefill * decode >= missing_decode * prefill else "decode"
+        )
     return roles
 
 
 def without_unreached(roles: Mapping[int, PdRole], reaches: Callable[[int, int], bool]) -> dict[int, PdRole]:
-    """``roles`` without those of groups that have nobody to work with, so that they do both kinds of work.
+    """Drop the role of each group without a reachable counterpart, so that the group does both prefill and decode.
 
-    ``reaches``: whether KV can get from one group to another.
+    ``reaches`` tells whether KV can get from one group to another.
     """
     prefill = [group for group, role in roles.items() if role == "prefill"]
     decode = [group for group, role in roles.items() if role == "decode"]
     if not prefill or not decode:
         return dict(roles)
-    ways = [(source, target) for source in prefill for target in decode if reaches(source, target)]
-    in_use = {group for way in ways for group in way}
+    pairs = [(source, target) for source in prefill for target in decode if reaches(source, target)]
+    in_use = {group for pair in pairs for group in pair}
     return {group: role for group, role in roles.items() if group in in_use}
 
 
 def successor(
     entry: Entry, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole], coming: Mapping[int, int]
 ) -> int | None:
-    """The group that a request should be handed over to now. None if it stays where it is.
+    """The decode group to hand a request off to now, or None if the request stays where it is.
 
-    ``groups``: those with the request's weights. ``coming``: tokens of the requests that are about to come to each.
+    ``groups`` are those with the request's weights. ``coming`` has the tokens of pending handoffs to each group.
     """
     if entry.attempt is None or roles.get(entry.attempt.group) != "prefill":
         return None

@@ -1,18 +1,18 @@
-"""Decides how KV gets from a group that computes prompts to a group that goes on with the answers."""
+"""Chooses the path by which KV gets from a prefill group to a decode group."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-#: "memory": the target reads it in the source's pool. "transfer": SGLang's own transfer (`kv_transfer`).
-#: "copies": the target keeps the source's shadow, so that copies of it arrive there all the time.
+#: "memory": the target reads the source's pool. "transfer": SGLang's KV transfer (Mooncake, NIXL). "copies": the target
+#: holds the source's shadow, so KV cache replication delivers the KV continuously.
 KvPath: TypeAlias = Literal["memory", "transfer", "copies"]
 
 
 @dataclass(frozen=True)
 class KvEnd:
-    """What a group can do with KV of other groups."""
+    """How a group can send KV to other groups and receive KV from them."""
 
     #: name of the group's launch; groups of one launch are on one host
     launch: str
@@ -20,7 +20,7 @@ class KvEnd:
     version: str = ""
     #: whether the group reads the pools of other groups of its launch
     reads_memory: bool = False
-    #: where SGLang's transfer is asked for KV of this group (HOST:PORT); empty if the group sends none
+    #: HOST:PORT at which SGLang's KV transfer serves this group's KV; empty if the group sends none
     source: str = ""
     #: whether SGLang's transfer can write to this group
     takes: bool = False
@@ -29,9 +29,9 @@ class KvEnd:
 
 
 def kv_path(source: KvEnd, target: KvEnd, keeps_shadow: bool) -> KvPath | None:
-    """How KV gets from one group to the other; None if it does not.
+    """The path for KV from ``source`` to ``target``, or None if there is none.
 
-    ``keeps_shadow``: whether ``target`` keeps the shadow of ``source``.
+    ``keeps_shadow`` says whether ``source`` replicates its KV to ``target``.
     """
     if source.version != target.version:
         return None

@@ -1,11 +1,11 @@
-"""Keeps the KV pool of a rank in memory that outlives the rank. The next rank takes the KV over where it lies.
+"""Persistent KV cache: a rank's KV pool lives in memory that outlives the rank, and its successor restores it in place.
 
-Begin with `start`, which a rank calls when it makes its scheduler, and `kept`, whose methods the scheduler calls.
+Start reading at `startup`, which a rank calls when it builds its scheduler, and at `pool`, which the scheduler calls.
 
-* What the memory has beside KV: `memory` is the file itself. `page_hashes` says what each page holds, `namespaces` of
-  which weights and tenant that is, and `request_table` which pages a request has.
-* Who writes it: on a CPU `rank` and `page_hashing`, on a GPU `device_pool`. `auxiliary_states` is for models that need
+* Layout: `memory` is the backing file. `page_hashes` records the content of each page, `namespaces` its weights and
+  tenant, and `request_table` the pages of each request.
+* Writers: `host_pool` and `page_hashing` on CPUs, `device_pool` on GPUs. `auxiliary_states` covers models that need
   more than KV.
-* Who takes it over: the next rank, by `kept`, `paths` and `unplaced`.
-* Who reads it meanwhile: other groups, by `neighbours` and `reading`, and the copiers of `shadow`.
+* Restore after a restart: `pool`, `page_paths` and `lazy_restore`.
+* Concurrent readers: other groups (`peer_copy`, `reader`) and the copier processes of `kv.replication`.
 """

@@ -1,6 +1,7 @@
-"""Auxiliary states: what a prefix needs beside the KV of its pages.
+"""Auxiliary states: what a cached prefix needs besides the KV of its pages.
 
-Most models need nothing. Others need windows (`sliding_windows`) or a recurrent state (`recurrent_states`).
+Most models need nothing. Hybrid models need sliding-window KV (`sliding_windows`) or a recurrent state
+(`recurrent_states`).
 """
 
 from __future__ import annotations
@@ -20,37 +21,37 @@ if TYPE_CHECKING:
     from sglang_kevlar.kv.persistent.memory import PoolMemory, PoolView
     from sglang_kevlar.kv.persistent.page_hashes import PageHashTable
 
-#: Inserts the pages from one number to another one of a path into the radix tree, with more ``InsertParams``. Returns
-#: upstream's ``InsertResult``.
+#: Inserts a range of a path's pages (begin, end) into the radix tree; keywords are extra ``InsertParams``. Returns
+#: SGLang's ``InsertResult``.
 Insert = Callable[..., Any]
 
 
 class Source(NamedTuple):
-    """The pool of another group, and its pages that are copied, from the first one of the context on."""
+    """A peer group's pool, and the pages to copy from it, starting with the first page of the context."""
 
     view: PoolView
     table: PageHashTable
     pages: np.ndarray
-    #: those that the pages have to have, uint64 (pages, 2)
+    #: the expected hashes of ``pages``, uint64 (pages, 2)
     hashes: np.ndarray
 
 
 class AuxiliaryStates:
-    """Of a model that needs none. Subclasses have those of the others."""
+    """The hooks for auxiliary states. This base class serves models that have none."""
 
-    #: whether another group's KV needs `hybrid_neighbours`
+    #: False if copying from a peer's pool needs `hybrid_peer_copy`
     plain = True
 
     def __init__(self, scheduler: Scheduler, memory: PoolMemory, hashes: Callable[[np.ndarray], np.ndarray]) -> None:
-        """``hashes``: those of these pages, uint64 (pages, 2)."""
+        """``hashes`` maps pages to their hashes, uint64 (pages, 2)."""
         self.page = int(scheduler.page_size)
-        #: what gives out the pages that have hashes
+        #: the allocator of the hashed pages
         self.allocator = scheduler.token_to_kv_pool_allocator
         #: the pool that has a row for each slot of these pages
         self.kv = self.allocator.get_kvcache()
 
     def more_kv(self) -> list[torch.Tensor]:
-        """Buffers with rows for other slots."""
+        """Additional KV buffers, whose slots come from another allocator."""
         return []
 
     def slots_of(self, pages: np.ndarray) -> torch.Tensor:
@@ -58,38 +59,41 @@ class AuxiliaryStates:
         return torch.from_numpy(slots)
 
     def clear(self) -> None:
-        """Forget all states. The pages have lost their hashes."""
+        """Forget all states, because the page hashes were cleared."""
 
     # -- while the rank serves
 
     def begin_pass(self, batch: ScheduleBatch) -> Any:
-        """Returns what `end_pass` needs."""
+        """Called before a forward pass. The result is passed to `end_pass`."""
 
     def end_pass(self, begun: Any, hash_of: Callable[[int], bytes | None]) -> None:
-        """The pages of the pass have their hashes."""
+        """Called after a forward pass, once its pages are hashed."""
 
-    # -- when it takes over what an earlier one has left
+    # -- when the rank restores its predecessor's pool
 
     def begin_takeover(self, least: Least) -> None:
-        """All ranks of the group do this at the same time."""
+        """Start the restore. This is a collective call of all ranks of the group."""
 
     def better_pages(self, view: PoolView | None = None) -> np.ndarray | None:
-        """For each page that was left, or is in the pool of another group: whether it has what a prefix needs at its
-        end. Two pages may hold the same KV, and only one of them that. None if it is not by page."""
+        """For each page of the restored pool, or of the peer's ``view``: whether a prefix can end at that page.
+
+        Of two pages with the same KV, only one may have the auxiliary state. None if states are not stored by page.
+        """
         return None
 
     def insert(self, pages: np.ndarray, had: int, insert: Insert) -> int:
-        """Put a path into the tree, which has the first ``had`` pages. Returns how many of them it has then."""
+        """Insert a path whose first ``had`` pages are in the radix tree. Returns how many are in the tree
+        afterwards."""
         insert(had, len(pages))
         return len(pages)
 
     def end_takeover(self) -> None:
-        """Everything that was not put into the tree is free."""
+        """Free all states that were not inserted into the radix tree."""
 
-    # -- when it copies from another group
+    # -- when the rank copies from a peer's pool
 
     def usable(self, source: Source) -> int:
-        """How many of the pages are a prefix that a request can go on from."""
+        """Length in pages of the longest prefix of ``source`` that a request can resume from."""
         return len(source.pages)
 
     def shortfall(self, have: int, end: int) -> dict[str, int]:
@@ -97,11 +101,11 @@ class AuxiliaryStates:
         return {"tokens": max(0, (end - have) * self.page - int(self.allocator.available_size()))}
 
     def fetch(self, source: Source, have: int, slots: torch.Tensor) -> dict[str, Any] | None:
-        """Copy what the pages need. The tree has the first ``have`` of them, and ``slots`` are for the others.
+        """Copy the auxiliary states. The radix tree has the first ``have`` pages, and ``slots`` are for the rest.
 
-        Returns more ``InsertParams``, or None if it was not possible.
+        Returns extra ``InsertParams``, or None if the copy failed.
         """
         return {}
 
     def discard(self, slots: torch.Tensor, more: dict[str, Any] | None) -> None:
-        """Give back what `fetch` has allocated for these slots. ``more``: what it has returned."""
+        """Free what `fetch` allocated for these slots. ``more`` is the result of `fetch`."""

@@ -1,7 +1,7 @@
-"""Copies KV from the pool of another rank on a GPU: on the same one, or on one that NVLink or PCIe reaches.
+"""Copies KV from a peer rank's GPU pool: on the same GPU, or on one reachable over NVLink or PCIe.
 
-That rank writes a number beside the slots that it gives out before a pass writes KV there, and a hash has the number of
-its page (`device_pool`). So KV is that of its hash if the same number still stands there when it has been copied.
+The peer stamps slots with an allocation number before a forward pass writes KV to them, and each page hash records that
+number (`device_pool`). So copied KV matches its hash if the stamp is unchanged after the copy.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ from sglang_kevlar.kv.persistent.reader import PoolReader
 
 logger = logging.getLogger(__name__)
 
-#: so much memory is taken for rows that are on their way
+#: size of the temporary buffer for rows in transit
 _STEP_BYTES = 8 << 20
-#: seconds between two looks whether the other rank begins anew
-_LOOK = 0.1
+#: how often to check whether the peer has discarded its pool
+_POLL_INTERVAL_S = 0.1
 
 
 class DeviceReader(PoolReader):
     def __init__(self, path: str, own: Description, numbers: torch.Tensor, tensors: DeviceTensors, stream: Any) -> None:
-        """``numbers``: those beside our slots, with a row for each page. ``tensors`` has made our pool.
+        """``numbers`` are the allocation stamps of the local pool, one row per page. ``tensors`` allocated that pool.
 
-        ``stream``: that of our passes; None if they run in the scheduler's."""
+        ``stream`` is the CUDA stream of the forward passes, or None if they run on the scheduler's stream.
+        """
         super().__init__(path, own, numbers.shape[1], 0)
         self._path = path
         self._numbers = numbers
@@ -41,10 +42,10 @@ class DeviceReader(PoolReader):
         self._stream = stream
         self._refused = False
         self._memory = DeviceMemory(torch.cuda.current_device())
-        #: held while the other rank's memory is used
+        #: held while the peer's memory is in use
         self._lock = threading.Lock()
         self._mapped: list[Piece] = []
-        #: our rows, and those of the other rank; the last ones are the numbers
+        #: (local buffer, peer's buffer); the last pair is the allocation stamps
         self._pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def look(self) -> PageHashTable | None:
@@ -62,33 +63,33 @@ class DeviceReader(PoolReader):
                 if not self._mapped:
                     self._map([*pool, self._numbers])
             except FileNotFoundError:
-                self._release()  # the other rank is just beginning anew
+                self._release()  # the peer is just rebuilding its pool
             except OSError as error:
-                logger.warning("KV of another group cannot be read, and is computed again: %s", error)
+                logger.warning("Cannot read another group's KV cache; the KV will be recomputed: %s", error)
                 self._refused = True
                 self._release()
             if not self._pairs or there.max() >= min(len(theirs) for _, theirs in self._pairs):
                 return False
-            # A pass that runs may still use these slots, for a request that has ended.
+            # A running forward pass may still use these slots, for a request that has finished.
             stream = self._stream or torch.cuda.current_stream()
             stream.wait_stream(torch.cuda.current_stream())
             with torch.cuda.stream(stream):
-                *kv, (_, given_out) = self._pairs
+                *kv, (_, stamps) = self._pairs
                 for ours, theirs in kv:
-                    most = max(1, _STEP_BYTES // ours[0].nbytes)
-                    for to, source in zip(here.split(most), other.split(most), strict=True):
+                    step_rows = max(1, _STEP_BYTES // ours[0].nbytes)
+                    for to, source in zip(here.split(step_rows), other.split(step_rows), strict=True):
                         ours.index_copy_(0, to, theirs.index_select(0, source))
-                now = given_out.index_select(0, other)[:, 0].cpu()
+                now = stamps.index_select(0, other)[:, 0].cpu()
         return now.numpy().view(np.uint64) == proof[:, 2]
 
     def _map(self, own: Sequence[torch.Tensor]) -> None:
-        """Raises OSError for what the driver refuses."""
+        """Map the peer's buffers read-only. Raises OSError if the driver refuses."""
         name = os.path.basename(self._path)
         for number, piece in enumerate(self._tensors.pieces):
             # SGLang may have keys and values in one tensor, half and half.
             parts = [rows for rows in own if 0 <= rows.data_ptr() - piece.address < piece.size]
             if not parts:
-                raise OSError("there is more beside the KV")
+                raise OSError("the pool has tensors other than KV buffers")
             descriptor, size = self._tensors.of_other(name, number)
             try:
                 theirs = self._memory.adopt(descriptor, size, writes=False)
@@ -103,10 +104,10 @@ class DeviceReader(PoolReader):
         threading.Thread(target=self._watch, name="kevlar-neighbour", daemon=True).start()
 
     def _watch(self) -> None:
-        """Let go of the memory when its rank begins anew, which has no room for another pool before."""
+        """Unmap the peer's pool when the peer discards it; until then the GPU has no space for a new pool."""
         torch.cuda.set_device(self._numbers.device)
         while is_owned(self._path):
-            time.sleep(_LOOK)
+            time.sleep(_POLL_INTERVAL_S)
         with self._lock:
             self._release()
 

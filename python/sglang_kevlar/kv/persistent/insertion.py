@@ -1,4 +1,4 @@
-"""Puts KV that is copied from somewhere else into a rank's pool and radix tree."""
+"""Inserts KV that is copied from another pool or a shadow store into a rank's pool and radix tree."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from sglang_kevlar.upstream.adapter import kv_api
 def insert_copies(
     tree: Any, allocator: Any, key: RadixKey, cached: int, unit: int, copy: Callable[[int, torch.Tensor], int]
 ) -> int:
-    """Copy the KV of ``key``, as far as the tree lacks it. Returns how many tokens it has more now.
+    """Copy the part of the KV for ``key`` that the radix tree lacks. Returns the number of tokens added.
 
-    All ranks do the same in the same step. The first one's tree had ``cached`` tokens. What is copied behind them is a
-    multiple of ``unit`` tokens. ``copy`` writes the KV behind so many tokens to these slots, and returns for how many
-    of them it could.
+    All ranks call this in the same step. ``cached`` is the prefix length that the first rank's tree had. KV after that
+    prefix is copied in multiples of ``unit`` tokens. ``copy(start, slots)`` writes the KV from token ``start`` on to
+    ``slots``, and returns the number of tokens written.
     """
     match = tree.match_prefix(MatchPrefixParams(key=key))
     matched = kv_api.matched_slots(tree, match)
     have = len(matched)
     wanted = len(key) - have
-    # Room for earlier copies of this step may have cost what was there before. What a host tier has is loaded by that.
+    # Earlier copies in this step may have evicted the cached prefix. What HiCache's host tier has, HiCache loads.
     if wanted < unit or have < cached or match.host_hit_length >= wanted:
         return 0
-    # Upstream's idle check counts slots: from here to the insertion nothing may come between.
+    # SGLang's idle check counts slots, so it must not run between the allocation and the insertion.
     lock = tree.inc_lock_ref(match.last_device_node)
     try:
         evict_from_tree_cache(tree, wanted)
         slots = allocator.alloc(wanted)
         if slots is None:
-            return 0  # the group's own requests need the room
+            return 0  # the group's own requests need the capacity
         try:
             copied = copy(have, slots)
         except BaseException:

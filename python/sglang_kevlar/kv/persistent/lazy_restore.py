@@ -1,4 +1,4 @@
-"""What an earlier rank has left gets into the radix tree: first what requests ask for, and the rest between steps."""
+"""Restores a predecessor's pages into the radix tree lazily: on demand for requests, and the rest between steps."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import numpy as np
 from sglang_kevlar.kv.persistent.page_paths import PagePaths, Path
 from sglang_kevlar.upstream.adapter import kv_api
 
-#: In each step, so many paths are placed, or fewer if they have so many pages.
-_PATHS, _PAGES = 8, 4096
+#: A scheduler step stops inserting paths at whichever limit it reaches first.
+_PATHS_PER_STEP, _PAGES_PER_STEP = 8, 4096
 
 
 class LazyRestore:
-    """They are allocated, and the tree does not have them yet. All ranks of a group place the same ones."""
+    """Restored pages that are allocated but not yet in the radix tree. All ranks insert the same pages."""
 
     def __init__(
         self,
@@ -25,37 +25,36 @@ class LazyRestore:
         age: Callable[[int], Any],
         place: Callable[[bytes, np.ndarray, int], int],
     ) -> None:
-        """``count``: of the pool's pages. Only what is in one of the ``namespaces`` is used, which are
-        known by their hashes.
+        """``count`` is the number of pages in the pool. Only paths in ``namespaces`` (keyed by hash) are restored.
 
-        ``place`` puts a path into the tree, which had its first pages already: so many. It returns how many of them the
-        tree has then. ``age``: by the last page of a path.
+        ``place(namespace, pages, had)`` inserts a path whose first ``had`` pages are in the tree, and returns how many
+        are in the tree afterwards. ``age`` maps the last page of a path to a sort key, oldest first.
         """
         self._paths = paths
         self._place_path = place
-        #: by page
+        #: for each page, whether it still awaits insertion
         self.unplaced = np.zeros(count, bool)
         for namespace in namespaces:
             self.unplaced[paths.pages_behind(namespace)] = True
         used = [path for path in paths if path.namespace in namespaces]
-        #: the last one is placed next, because what was used last is to be evicted last
+        #: oldest last, and inserted first, so that the most recently used path is evicted last
         self._waiting: list[Path] = sorted(used, key=lambda path: age(path.runs[-1][-1]), reverse=True)
 
     def __len__(self) -> int:
-        """How many paths wait."""
+        """The number of paths that await insertion."""
         return len(self._waiting)
 
     def place_some(self) -> None:
-        """Place a few of them, but for what was placed before."""
+        """Insert one step's share of the paths, skipping pages that are in the tree already."""
         pages = 0
-        for _ in range(_PATHS):
-            if not self._waiting or pages >= _PAGES:
+        for _ in range(_PATHS_PER_STEP):
+            if not self._waiting or pages >= _PAGES_PER_STEP:
                 return
             path = self._waiting.pop()
             pages += self._place(path.namespace, path.pages)
 
     def place_for(self, namespace: bytes, tokens: np.ndarray) -> None:
-        """Place what holds the beginning of these ``tokens`` (as `page_hashes.rows_of` makes them)."""
+        """Insert the pages that hold a prefix of ``tokens`` (in the format of `page_hashes.rows_of`)."""
         if len(tokens):
             self._place(namespace, self._paths.along(namespace, tokens))
 
@@ -70,7 +69,7 @@ class LazyRestore:
 
 
 class CountedAsEvictable:
-    """Makes upstream's tree count pages that it does not have yet, and place them before it evicts."""
+    """Makes SGLang's radix tree count pending pages as evictable, and insert them before it evicts."""
 
     def __init__(self, tree: Any, rest: LazyRestore, page: int, place_some: Callable[[], None]) -> None:
         """``place_some`` is called until the tree can evict as much as is asked for, or ``rest`` is empty."""

@@ -1,4 +1,4 @@
-"""The memory of one rank's KV pool: a file without a name, which the launcher holds open."""
+"""The persistent memory of one rank's KV pool: an anonymous file that the launcher holds open."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import numpy as np
 
 logger = logging.getLogger(__name__)
 
-#: goes up with every change of what lies in this memory
+#: incremented on every change of the memory's format
 FORMAT = 4
 _DIGEST_BYTES = 16
-#: Words of the header: digest of the description (two), bytes that the pool was sized by, 1 until a takeover is proven,
-#: bytes of the description, tokens that were taken over and copied. Behind them comes the description.
+#: Header words: digest of the description (two words), the pool's memory budget in bytes, 1 from a restore until the
+#: rank has served, length of the description, restored and copied tokens. The description follows them.
 _DIGEST, _BUDGET, _UNPROVEN, _DESCRIBED, _COUNTS, _WORDS = slice(0, 2), 2, 3, 4, slice(5, 7), 8
 _HEADER_BYTES = 64 * mmap.ALLOCATIONGRANULARITY
 
@@ -30,28 +30,28 @@ class Piece(NamedTuple):
 class Rows(NamedTuple):
     """A row of bytes for each slot of a KV pool."""
 
-    #: in the file
+    #: offset in the file
     begin: int
     slots: int
     row_bytes: int
 
     def array_in(self, piece: mmap.mmap, begin: int) -> np.ndarray:
-        """``begin``: where the piece begins in the file."""
+        """A view of the rows within ``piece``, which starts at file offset ``begin``."""
         size = self.slots * self.row_bytes
         return np.frombuffer(piece, np.uint8, size, self.begin - begin).reshape(self.slots, self.row_bytes)
 
 
 class Description(NamedTuple):
-    """What lies in the memory."""
+    """The layout of the memory."""
 
-    #: whose KV it is: which part of which model
+    #: identifies the model and the shard that the KV belongs to
     owner: str
-    #: in the order in which they lie there
+    #: in file order
     pieces: tuple[Piece, ...]
     kv: tuple[Rows, ...]
 
     def fits(self, other: Description) -> bool:
-        """Whether KV can be copied from one to the other, row by row. They may have different numbers of slots."""
+        """Whether KV can be copied row by row between the two pools. Their numbers of slots may differ."""
         mine, theirs = ([rows.row_bytes for rows in each.kv] for each in (self, other))
         return self.owner == other.owner and mine == theirs
 
@@ -60,7 +60,7 @@ class Description(NamedTuple):
 
     @classmethod
     def decoded(cls, text: bytes) -> Description | None:
-        """None if another version of this program has written it, whose pieces may have other contents."""
+        """Returns None for another `FORMAT`, whose pieces may have a different meaning."""
         version, owner, pieces, kv = json.loads(text)
         if version != FORMAT:
             return None
@@ -70,14 +70,14 @@ class Description(NamedTuple):
 class Counts(NamedTuple):
     """Tokens whose KV a rank did not compute."""
 
-    #: it was there when the rank started
+    #: restored when the rank started
     kept: int
-    #: it came from other groups since then
+    #: copied from other groups since then
     copied: int
 
 
 def read_counts(path: str) -> Counts | None:
-    """Of the rank that uses this memory. None if none does."""
+    """The counts of the rank that uses this memory, or None if no rank does."""
     try:
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -92,7 +92,7 @@ def read_counts(path: str) -> Counts | None:
 
 
 def is_owned(path: str) -> bool:
-    """Whether a rank has signed the memory, and nobody has called `disown` since."""
+    """Whether a rank has signed the memory, and `disown` has not been called since."""
     try:
         with open(path, "rb") as file:
             return any(file.read(_DIGEST_BYTES))
@@ -101,9 +101,9 @@ def is_owned(path: str) -> bool:
 
 
 def disown(path: str) -> None:
-    """Take the signature away, so that no rank finds the KV that is there now.
+    """Clear the signature, which invalidates the KV in the memory for all ranks.
 
-    A rank that is starting forgets that KV, and signs again (`HostPool.follow`).
+    A rank that is starting discards that KV and signs again (`HostPool.follow`).
     """
     try:
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -117,15 +117,17 @@ def disown(path: str) -> None:
 
 
 class PoolMemory:
-    """Pieces of one file, which each rank takes in the same order, so that it finds what the one before it has left.
+    """Allocates pieces of one file. Every rank requests them in the same order, and so finds its predecessor's data.
 
-    What is found there counts only if `recognise` says so. The file never becomes shorter, because other ranks may have
-    mapped it.
+    That data is valid only if `recognise` returns True. The file never shrinks, because other ranks may have mapped it.
     """
 
     def __init__(self, path: str, afresh: bool = False, in_use: bool = False) -> None:
-        """``afresh``: give back what an earlier rank has left. ``in_use``: that rank still runs, and nothing is changed
-        before `take_over`. Raises OSError."""
+        """Open the memory at ``path``. Raises OSError.
+
+        ``afresh`` discards the predecessor's data. ``in_use`` says that the predecessor is still running; nothing is
+        then modified before `take_over`.
+        """
         self.path = path
         self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._in_use = in_use
@@ -135,42 +137,44 @@ class PoolMemory:
         self._pieces: list[Piece] = []
         self._maps: list[mmap.mmap] = []
         self._kv: list[Rows] = []
-        #: what `add_kv` was told of: uint8 (slots, row bytes)
+        #: the buffers registered with `add_kv`: uint8 (slots, row bytes)
         self.kv: list[np.ndarray] = []
         self._header = np.frombuffer(self.take(_HEADER_BYTES, "header"), np.uint64)
         self._signature = np.zeros(2, np.uint64)
 
     def _forget_unproven(self, afresh: bool) -> None:
         if any(os.pread(self._file, 8, 8 * _UNPROVEN)):
-            logger.warning("The last rank took over KV and died before it had served. This one begins without.")
+            logger.warning(
+                "The previous rank crashed after restoring the KV cache, before serving; starting without it."
+            )
             afresh = True
         if afresh:
-            self._give_back(0)
+            self._free_from(0)
 
     def take_over(self, afresh: bool) -> None:
-        """The rank has ended that used the memory when this object was made. Nothing happens if there was none."""
+        """Take ownership once the predecessor has exited. Does nothing unless the memory was opened ``in_use``."""
         if self._in_use:
             self._in_use, budget = False, self.budget
             self._forget_unproven(afresh)
             self.budget = budget
 
     def close(self) -> None:
-        """No more pieces are taken. Those that were stay until nothing refers to them."""
+        """Close the file. Existing pieces stay mapped until nothing refers to them."""
         os.close(self._file)
 
     def take(self, size: int, what: str) -> mmap.mmap:
-        """The next piece. It is empty, or has what an earlier rank wrote there."""
-        room = _room(size)
-        if os.fstat(self._file).st_size < self._end + room:
-            os.ftruncate(self._file, self._end + room)
+        """Map the next piece, which is either zeroed or has the predecessor's data."""
+        space = _aligned(size)
+        if os.fstat(self._file).st_size < self._end + space:
+            os.ftruncate(self._file, self._end + space)
         piece = mmap.mmap(self._file, size, offset=self._end)
         self._pieces.append(Piece(what, size))
         self._maps.append(piece)
-        self._end += room
+        self._end += space
         return piece
 
     def add_kv(self, address: int, slots: int, row_bytes: int) -> None:
-        """There is KV at this address, within one of the pieces: a row for each slot."""
+        """Register a KV buffer with one row per slot. ``address`` must be within one of the pieces."""
         begin = 0
         for piece in self._maps:
             offset = address - np.frombuffer(piece, np.uint8).ctypes.data
@@ -179,11 +183,11 @@ class PoolMemory:
                 self._kv.append(rows)
                 self.kv.append(rows.array_in(piece, begin))
                 return
-            begin += _room(len(piece))
-        raise ValueError("a buffer of the KV pool is not in the memory that outlives this rank")
+            begin += _aligned(len(piece))
+        raise ValueError("a buffer of the KV pool is outside the persistent memory")
 
-    def _give_back(self, begin: int) -> None:
-        """Free the memory behind ``begin``, which is zero from then on."""
+    def _free_from(self, begin: int) -> None:
+        """Free the memory from offset ``begin`` on. It reads as zeros afterwards."""
         size = os.fstat(self._file).st_size - begin
         if size > 0:
             with mmap.mmap(self._file, size, offset=begin) as rest:
@@ -191,7 +195,7 @@ class PoolMemory:
 
     @property
     def budget(self) -> int:
-        """How many bytes of memory the last rank had for its pool; 0 if there was none."""
+        """The memory budget in bytes by which the predecessor sized its pool; 0 if there was no predecessor."""
         return int(self._header[_BUDGET])
 
     @budget.setter
@@ -200,9 +204,9 @@ class PoolMemory:
             self._header[_BUDGET] = size
 
     def recognise(self, owner: str) -> bool:
-        """Whether an earlier rank has signed the same pieces for the same ``owner``.
+        """Whether the predecessor signed the same layout for the same ``owner``.
 
-        If not, its signature is gone now, and the caller clears the pieces before it signs them.
+        If not, the signature is cleared, and the caller must clear the pieces before it calls `sign`.
         """
         self._signature = _digest(self.description(owner).encoded())
         if (self._header[_DIGEST] == self._signature).all():
@@ -214,22 +218,22 @@ class PoolMemory:
         return Description(owner, tuple(self._pieces), tuple(self._kv))
 
     def sign(self, owner: str) -> None:
-        """The pieces are those of ``owner`` from now on."""
-        self._give_back(self._end)
+        """Publish the layout and mark the content as valid for ``owner``."""
+        self._free_from(self._end)
         text = self.description(owner).encoded()
-        room = self._header.view(np.uint8)[8 * _WORDS :]
-        room[: len(text)] = np.frombuffer(text, np.uint8)
+        space = self._header.view(np.uint8)[8 * _WORDS :]
+        space[: len(text)] = np.frombuffer(text, np.uint8)
         self._header[_DESCRIBED] = len(text)
         self._signature = _digest(text)
         self.sign_again()
 
     @property
     def is_signed(self) -> bool:
-        """Whether nobody has called `disown` since this rank signed, or recognised, the pieces."""
+        """Whether the signature is intact: `disown` has not been called since `sign` or `recognise`."""
         return bool(self._header[_DIGEST].any())
 
     def disown(self) -> None:
-        """Whatever is found here does not count, until this rank signs."""
+        """Invalidate the content until this rank signs it."""
         self._header[_DIGEST] = 0
 
     def sign_again(self) -> None:
@@ -239,15 +243,15 @@ class PoolMemory:
         self._header[_COUNTS] = counts
 
     def prove(self, proven: bool) -> None:
-        """Whether this rank has served since it took KV over. If it dies before, the next one begins afresh."""
+        """Record whether the rank has served since its restore. If it crashes before, its successor starts empty."""
         self._header[_UNPROVEN] = not proven
 
 
 class PoolView:
-    """The memory of another rank's pool, to read. That rank may live or be dead, and others may take its place."""
+    """A read-only view of a peer rank's pool. The peer may be running, may have crashed, or may get replaced."""
 
     def __init__(self, path: str, own: Description | None) -> None:
-        """``own``: the pool that KV is to be copied to; None if any layout will do."""
+        """``own`` describes the pool that KV will be copied to; None accepts any layout."""
         self._path = path
         self._own = own
         self._file = -1
@@ -255,11 +259,11 @@ class PoolView:
         self._digest = b""
         #: as in `PoolMemory`
         self.kv: list[np.ndarray] = []
-        #: the pieces; none where nothing fits to our own
+        #: by name; empty if the peer's layout is incompatible
         self.pieces: dict[str, mmap.mmap] = {}
 
     def look(self) -> bool:
-        """Whether KV can be copied from there. The pieces are others if a rank has laid out its pool anew."""
+        """Refresh the view, and return whether KV can be copied. `pieces` is a new object after a layout change."""
         if self._header is None and not self._open():
             return False
         assert self._header is not None
@@ -273,7 +277,7 @@ class PoolView:
         try:
             self._file = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             header = mmap.mmap(self._file, _HEADER_BYTES, prot=mmap.PROT_READ)
-        except (OSError, ValueError):  # the launcher has ended, or no rank has come so far
+        except (OSError, ValueError):  # the launcher has exited, or no rank has written the header yet
             self.close()
             return False
         self._header = np.frombuffer(header, np.uint64)
@@ -290,7 +294,7 @@ class PoolView:
         assert self._header is not None
         text = self._header.view(np.uint8)[8 * _WORDS :][: int(self._header[_DESCRIBED])].tobytes()
         if _digest(text).tobytes() != digest:
-            return  # nothing is there yet, or is just being described
+            return  # the description is missing or is being written
         found = Description.decoded(text)
         if found is None or (self._own is not None and not found.fits(self._own)):
             return
@@ -301,15 +305,15 @@ class PoolView:
             try:
                 piece = pieces[what] = mmap.mmap(self._file, size, offset=begin, prot=mmap.PROT_READ)
             except OSError as error:
-                logger.warning("KV of other groups cannot be read: %s", error)
+                logger.warning("Cannot map another group's KV cache: %s", error)
                 return
-            end = begin + _room(size)
+            end = begin + _aligned(size)
             kv |= {rows: rows.array_in(piece, begin) for rows in found.kv if begin <= rows.begin < end}
             begin = end
         self.kv, self.pieces = [kv[rows] for rows in found.kv], pieces
 
 
-def _room(size: int) -> int:
+def _aligned(size: int) -> int:
     return -(-size // mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
 
 

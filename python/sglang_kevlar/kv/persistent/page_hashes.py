@@ -1,12 +1,11 @@
-"""The table of page hashes, which says what each page of a KV pool holds. It lies in the pool's own memory.
+"""The page hash table, which records the content of each page of a KV pool. It lives in the persistent memory.
 
-A page gets a hash when all of its KV is there. The hash is over the tokens of the page and the hash of the page before.
-So equal hashes mean equal KV, and hashes form a radix tree. `kv.replication.keys` makes the keys of blocks in the same
-way.
+A page gets a hash once all of its KV is written. The hash covers the page's tokens and the hash of the previous page,
+its parent. So equal hashes mean equal KV, and the hashes form a radix tree. `kv.replication.keys` derives block keys in
+the same way.
 
-The order of writes keeps a hash true whenever the rank dies. An allocation takes the hashes of its pages away, then a
-forward pass writes KV. When the pass has ended, the tokens and the hash of the page before are written, and the hash
-last.
+The order of writes keeps every hash valid whenever the rank crashes. An allocation clears the hashes of its pages, then
+a forward pass writes KV. After the pass, the tokens and the parent hash are written, and the page's hash last.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from sglang_kevlar.kv.replication.keys import KEY_BYTES, keys_behind
 
 HASH_BYTES = KEY_BYTES
 _HASH = np.dtype((np.void, HASH_BYTES))
-#: By so many bits of their hashes, a search leaves most pages out. With fewer bits it would leave out none when it
-#: looks for a hundred thousand hashes.
+#: A search first filters pages by this many bits of their hashes. With fewer bits, a search for 100,000 hashes would
+#: filter out nothing.
 _FEW_BITS = 22
-#: so many hashes are compared in one go
-_PART = 1 << 16
-#: a large odd number, whose multiples look drawn
+#: the filter handles this many pages at a time
+_FILTER_CHUNK_PAGES = 1 << 16
+#: a large odd number, whose multiples look random
 _MIXER = np.uint64(0x9E3779B97F4A7C15)
-#: ranks compare so many pages in one go
+#: ranks compare their tables by one checksum for this many pages
 _COMPARED = 1 << 12
 
 
 def rows_of(tokens: np.ndarray, page: int, ahead: int) -> np.ndarray:
-    """What the hash of each page covers: its own tokens, and the first ``ahead`` tokens behind them.
+    """The tokens that each page's hash covers: the page's own, and the next ``ahead`` tokens.
 
-    Returns int64 (pages, tokens), for as many pages as there are ``tokens`` for.
+    Returns int64 (pages, tokens), for as many complete pages as ``tokens`` fills.
     """
     width = page + ahead
     if len(tokens) < width:
@@ -45,47 +44,47 @@ def rows_of(tokens: np.ndarray, page: int, ahead: int) -> np.ndarray:
 
 
 def hashes_behind(before: bytes, tokens: np.ndarray) -> list[bytes]:
-    """The hashes of pages that follow the page ``before``. ``tokens``: as `rows_of` makes them."""
+    """The hashes of the pages that follow parent hash ``before``. ``tokens`` is in the format of `rows_of`."""
     return keys_behind(before, tokens.tobytes(), tokens.shape[1] * tokens.itemsize)
 
 
 class Written(NamedTuple):
-    """Pages of one sequence of which a forward pass has written the last KV."""
+    """Consecutive pages of one sequence that a forward pass has completed."""
 
-    #: hash of the page before the first one, or of the namespace
+    #: parent hash of the first page: that of the previous page, or of the namespace
     before: bytes
     pages: np.ndarray
-    #: as `rows_of` makes them
+    #: in the format of `rows_of`
     tokens: np.ndarray
-    #: where the page ``before`` is, if that is known
+    #: index of the page with the hash ``before``; 0 if unknown
     page_before: int = 0
 
     @property
     def pages_before(self) -> np.ndarray:
-        """For each page."""
+        """The index of each page's parent."""
         return np.append(self.page_before, self.pages[:-1])
 
 
 class PageHashTable:
     def __init__(self, take: Callable[[int, str], Any], pages: int, page_tokens: int, ahead: int = 0) -> None:
-        """``take`` gives memory: of so many bytes, for that purpose. ``ahead``: see `rows_of`."""
+        """``take(size, name)`` maps a piece of persistent memory. For ``ahead`` see `rows_of`."""
 
         def array(what: str, kind: type, *shape: int) -> np.ndarray:
             size = int(np.prod(shape)) * np.dtype(kind).itemsize
             return np.frombuffer(take(size, what), kind, int(np.prod(shape))).reshape(shape)
 
-        # The purposes are part of the format of this memory, and older than the words of this module.
+        # The piece names are part of the memory's format, so they must not be changed.
         #: two words of 64 bits each; the first one is 0 if the page has no hash
         self._hashes = array("names", np.uint64, pages, 2)
         self._before = array("names before", np.uint64, pages, 2)
         self._tokens = array("tokens", np.int64, pages, page_tokens + ahead)
-        #: Where the page before was when this one got its hash. That one may have been given out again since.
+        #: Index of the parent page when this page was hashed. The parent may have been reallocated since.
         self._page_before = array("pages before", np.int32, pages)
-        # The same again with one element for each page, which numpy finds in a third of the time.
+        # Views with one element per page, which numpy indexes in a third of the time.
         self._first, self._second = self._hashes.T
         self._whole_before, self._rows = map(_elements, (self._before, self._tokens))
         self._page_tokens = page_tokens
-        #: number of the allocation that gave the page out last
+        #: number of each page's latest allocation
         self._allocated = array("allocations", np.uint64, pages)
         self.allocations = int(self._allocated.max(initial=0))
 
@@ -100,23 +99,23 @@ class PageHashTable:
         self._hashes[pages, 0] = 0
 
     def allocate(self, pages: np.ndarray) -> None:
-        """These pages are given out, and will be written to."""
+        """Record a new allocation of these pages, and clear their hashes before they are overwritten."""
         self._first[pages] = 0
         self.allocations += 1
         self._allocated[pages] = self.allocations
 
     @property
     def given_out(self) -> np.ndarray:
-        """The number of the allocation that gave each page out last, as far as this table knows."""
+        """The number of each page's latest allocation, as far as this table knows."""
         return self._allocated
 
     def begin(self, pages: np.ndarray, allocations: np.ndarray) -> None:
-        """As `allocate`, when KV may have been written to the pages already."""
+        """Like `allocate`, for pages that a forward pass may have written to already."""
         self._first[pages] = 0
         self._allocated[pages] = allocations
 
     def compare(self, given_out: np.ndarray) -> None:
-        """Forget the hashes of pages that were given out again since: ``given_out`` is what stands beside them."""
+        """Clear the hashes of reallocated pages. ``given_out`` has each page's allocation stamp from the device."""
         self.forget(np.flatnonzero(self._allocated != given_out))
 
     def have_hashes(self, pages: np.ndarray) -> np.ndarray:
@@ -127,13 +126,15 @@ class PageHashTable:
         return None if self._hashes[page, 0] == 0 else self._hashes[page].tobytes()
 
     def keep(self, written: Written, allocations: int) -> None:
-        """The pass has ended that wrote this. It began after so many ``allocations``.
+        """Hash the pages of a completed forward pass, which began when the allocation count was ``allocations``.
 
-        Pages that were given out again since then get no hash, because a later pass writes to them.
+        Pages that were reallocated since then get no hash, because a later pass writes to them.
         """
         hashes = hashes_behind(written.before, written.tokens)
         before, tokens = _joined([written.before, *hashes[:-1]]), _elements(written.tokens)
-        self._keep_ours(allocations, written.pages, written.pages_before, tokens, before, _joined(hashes))
+        self._store_unless_reallocated(
+            allocations, written.pages, written.pages_before, tokens, before, _joined(hashes)
+        )
 
     def keep_next(
         self,
@@ -143,25 +144,25 @@ class PageHashTable:
         tokens: Sequence[bytes],
         allocations: int,
     ) -> list[bytes]:
-        """As `keep`, for one page behind each of ``pages_before``, which have the hashes ``before``.
+        """Like `keep`, for one new page after each of ``pages_before``, which have the hashes ``before``.
 
-        ``tokens``: int64, of each page. Returns the new hashes.
+        ``tokens`` has the int64 tokens of each page. Returns the new hashes.
         """
         hashes = [
-            blake2b(behind + own, digest_size=HASH_BYTES).digest() for behind, own in zip(before, tokens, strict=True)
+            blake2b(parent + own, digest_size=HASH_BYTES).digest() for parent, own in zip(before, tokens, strict=True)
         ]
         rows = np.frombuffer(b"".join(tokens), self._rows.dtype)
-        self._keep_ours(allocations, pages, pages_before, rows, _joined(before), _joined(hashes))
+        self._store_unless_reallocated(allocations, pages, pages_before, rows, _joined(before), _joined(hashes))
         return hashes
 
     def keep_copies(self, copies: Written, hashes: np.ndarray) -> None:
-        """These pages were copied, with all of their KV. ``hashes`` are those that they had there."""
+        """Record pages that were copied whole from a peer, with the ``hashes`` that they had there."""
         before = np.concatenate([words_of([copies.before]), hashes[:-1]])
         tokens, before, hashes = map(_elements, (copies.tokens, before, hashes))
         self._keep(copies.pages, copies.pages_before, tokens, before, hashes)
 
-    def _keep_ours(self, allocations: int, *written: np.ndarray) -> None:
-        """As `_keep`, but for those pages only that nobody was given since."""
+    def _store_unless_reallocated(self, allocations: int, *written: np.ndarray) -> None:
+        """Like `_keep`, but skips pages that were reallocated after allocation number ``allocations``."""
         ours = self._allocated[written[0]] <= allocations
         if np.count_nonzero(ours) < len(ours):
             written = tuple(each[ours] for each in written)
@@ -170,7 +171,7 @@ class PageHashTable:
     def _keep(
         self, pages: np.ndarray, pages_before: np.ndarray, tokens: np.ndarray, before: np.ndarray, hashes: np.ndarray
     ) -> None:
-        """Each with one element for each page."""
+        """Each argument has one element per page. The word that marks a hash as valid is written last."""
         self._page_before[pages] = pages_before
         self._rows[pages] = tokens
         self._whole_before[pages] = before
@@ -182,101 +183,101 @@ class PageHashTable:
         return bool((self._hashes[:, 0] == words_of([page_hash])[0, 0]).any())
 
     def find(self, hashes: np.ndarray, better: np.ndarray | None = None) -> np.ndarray:
-        """The pages with these hashes, up to the first one that no page has. `proof` says whether that is still so.
+        """The pages with these hashes, up to the first hash that is missing. Validate the result with `proof`.
 
-        Of several pages with one hash it is one that is ``better``.
+        Among pages with the same hash, one that is marked in ``better`` is preferred.
         """
         pages = self._search(hashes, better)
         missing = np.flatnonzero(pages < 0)
         return pages[: missing[0]] if len(missing) else pages
 
     def _search(self, hashes: np.ndarray, better: np.ndarray | None = None) -> np.ndarray:
-        """The page with each of these hashes, or -1. No hash may be there twice."""
+        """The page for each hash, or -1. ``hashes`` must have no duplicates."""
         order = np.argsort(hashes[:, 0])
         wanted = hashes[order, 0]
-        near = _near(self._hashes, hashes)
+        near = _candidates(self._hashes, hashes)
         there = self._hashes[near, 0]
         at = np.minimum(np.searchsorted(wanted, there), len(wanted) - 1)
         hits = np.flatnonzero(wanted[at] == there)
         if better is not None:
-            hits = hits[np.argsort(better[near[hits]], kind="stable")]  # the last one counts
+            hits = hits[np.argsort(better[near[hits]], kind="stable")]  # the last hit wins
         pages = np.full(len(hashes), -1)
         pages[order[at[hits]]] = near[hits]
         return pages
 
     def begun(self, hashes: Sequence[bytes]) -> np.ndarray:
-        """Which of these hashes are those before a page that has a hash."""
+        """For each hash, whether it is the parent of a hashed page."""
         words = words_of(hashes)
-        near = _near(self._before, words)
+        near = _candidates(self._before, words)
         return np.isin(words[:, 0], self._before[near[self._hashes[near, 0] != 0], 0])
 
     def proof(self, pages: np.ndarray) -> np.ndarray:
-        """If it is the same before and after these pages were read, nobody has written to them meanwhile.
+        """A version stamp, as in a seqlock: if it is equal before and after a read, the pages were not modified.
 
-        A page has its hash in the first two columns, and zero in the first of them if it has none.
+        Each row is a page's hash (two columns, the first zero if there is no hash) and its allocation number.
         """
-        # This number is read first: a hash that is seen after it was not there before that allocation.
+        # Read the allocation number first: a hash that is read after it cannot predate that allocation.
         allocated = self._allocated[pages]
         return np.column_stack([self._hashes[pages], allocated])
 
     def written(self, pages: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """For each of these pages the hash of the one before it, and its tokens.
+        """The parent hash and the tokens of each page.
 
-        They belong to the page's own hash if `proof` is the same before and after.
+        They match the page's hash if `proof` is the same before and after this call.
         """
         return self._before[pages], self._tokens[pages]
 
     def hashes_along(self, before: bytes, pages: np.ndarray, tokens: np.ndarray) -> np.ndarray:
-        """The hashes of these pages, as far as each holds its ``tokens`` and follows the one before it.
+        """The hashes of ``pages``, as far as they form a chain from parent hash ``before`` and hold ``tokens``.
 
-        ``before``: as in `Written`. ``tokens``: as `rows_of` makes them. Another rank may write to the pages meanwhile.
+        ``tokens`` is in the format of `rows_of`. The owning rank may write to the pages concurrently.
         """
         proof = self.proof(pages)
-        behind, held = self.written(pages)
-        right = (behind == np.concatenate([words_of([before]), proof[:-1, :2]])).all(axis=1)
+        parent, held = self.written(pages)
+        right = (parent == np.concatenate([words_of([before]), proof[:-1, :2]])).all(axis=1)
         right &= (proof[:, 0] != 0) & (held == tokens).all(axis=1) & (proof == self.proof(pages)).all(axis=1)
         wrong = np.flatnonzero(~right)
         return proof[: wrong[0] if len(wrong) else None, :2]
 
     def agree(self, least: Callable[[np.ndarray], np.ndarray]) -> None:
-        """Forget hashes that not all ranks have for the same page. ``least``: of int64 arrays, over all ranks."""
-        # Ranks differ in what their last passes have written. So nearly all pages are compared by a sum over many.
+        """Clear each hash on which the ranks disagree. ``least`` is an all-reduce (minimum) over int64 arrays."""
+        # Ranks differ only in what their last passes wrote, so most pages are compared by checksums over ranges.
         count = len(self._allocated)
         words = self._first ^ self._allocated * _MIXER ^ self._page_before.astype(np.uint64)
         words *= np.arange(1, 2 * count, 2, dtype=np.uint64)
         sums = np.add.reduceat(words, np.arange(0, count, _COMPARED))
         pages = np.flatnonzero(np.repeat(~same_everywhere(sums, least), _COMPARED)[:count])
         same = same_everywhere(self._hashes[pages], least).all(axis=1)
-        # What follows from these numbers has to be the same for all, such as the order of evictions.
+        # Decisions based on these numbers, such as the eviction order, must be the same on all ranks.
         allocated = least(self._allocated[pages].view(np.int64)).view(np.uint64)
         self.allocations = -int(least(np.array([-self.allocations]))[0])
         self._allocated[pages] = allocated
-        # A page may have got its hash twice, behind different pages with the same KV, and on one rank only once.
+        # A page may have been hashed twice, after different parents with the same KV, but only once on some rank.
         self._page_before[pages] = least(self._page_before[pages].astype(np.int64))
         self._hashes[pages[~same], 0] = 0
 
     def tokens_of(self, pages: np.ndarray) -> np.ndarray:
-        """Those of pages that follow each other, and those ahead of the last one."""
+        """The tokens of consecutive pages, plus the lookahead tokens of the last page."""
         rows = self._tokens[pages]
         own, ahead = rows[:, : self._page_tokens], rows[-1, self._page_tokens :]
         return np.append(own, ahead) if len(ahead) else own.reshape(-1)
 
     def age(self, page: int) -> tuple[int, int]:
-        """Pages that were given out earlier come first."""
+        """A sort key: pages that were allocated earlier come first."""
         return int(self._allocated[page]), page
 
     def paths(self, namespaces: Sequence[bytes], better: np.ndarray | None = None) -> PagePaths:
-        """All paths in the namespaces with these hashes. Pages whose predecessors are gone are in none.
+        """All paths in the namespaces with these hashes. Pages that have lost an ancestor are in no path.
 
-        KV that was computed twice is in two paths, or only in that with the ``better`` pages: see `find`.
+        KV that was computed twice is in two paths, or only in the one with the ``better`` pages (see `find`).
         """
         there, at = self._first != 0, self._page_before.copy()
         pages = np.flatnonzero(there)
         if better is not None:
-            pages = pages[np.argsort(~better[pages], kind="stable")]  # the first one counts
+            pages = pages[np.argsort(~better[pages], kind="stable")]  # the first page wins
             pages = np.sort(pages[np.unique(self._first[pages], return_index=True)[1]])
             there = np.isin(np.arange(len(there)), pages, kind="table")
-            at[~there[at]] = 0  # which has no hash
+            at[~there[at]] = 0  # page 0 has no hash
         # With "clip", numpy takes half as long.
         first, second = (self._hashes.take(at, axis=0, mode="clip") != self._before).T
         moved = np.flatnonzero(there & (first | second))
@@ -293,26 +294,25 @@ class PageHashTable:
 
 
 def same_everywhere(words: np.ndarray, least: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """Which of these numbers all ranks have. ``words``: of 64 bits. ``least``: as for `PageHashTable.agree`."""
+    """For each of the 64-bit ``words``, whether all ranks agree on it. ``least``: see `PageHashTable.agree`."""
     mine = words.view(np.int64)
-    # Of two ranks that differ, one does not have the least, and the other one does not have the most.
+    # If two ranks differ, one of them lacks the minimum and the other lacks the maximum.
     same: np.ndarray = (least(mine) == mine) & (least(~mine) == ~mine)
     return same
 
 
-def _near(table: np.ndarray, hashes: np.ndarray) -> np.ndarray:
-    """The rows of ``table`` that may be one of these hashes.
+def _candidates(table: np.ndarray, hashes: np.ndarray) -> np.ndarray:
+    """The rows of ``table`` that may match one of these hashes.
 
-    Nearly all pages of a large pool have other hashes. A few bits tell this in a small part of the time that a search
-    takes.
+    Almost no page of a large pool matches, and a filter on a few bits shows that much faster than a search.
     """
     possible = np.zeros(1 << _FEW_BITS, bool)
-    possible[_few_bits(hashes)] = True
-    # In parts that stay in the processor's cache.
+    possible[_filter_bits(hashes)] = True
+    # In chunks that fit into the CPU cache.
     return np.concatenate(
         [
-            begin + np.flatnonzero(possible.take(_few_bits(table[begin : begin + _PART]), mode="clip"))
-            for begin in range(0, len(table), _PART)
+            begin + np.flatnonzero(possible.take(_filter_bits(table[begin : begin + _FILTER_CHUNK_PAGES]), mode="clip"))
+            for begin in range(0, len(table), _FILTER_CHUNK_PAGES)
         ]
     )
 
@@ -327,11 +327,11 @@ def _joined(hashes: Sequence[bytes]) -> np.ndarray:
     return np.frombuffer(b"".join(hashes), _HASH)
 
 
-def _few_bits(hashes: np.ndarray) -> np.ndarray:
+def _filter_bits(hashes: np.ndarray) -> np.ndarray:
     """The first `_FEW_BITS` of each hash, as a number."""
     return hashes.view(np.uint32)[:, 0] & np.uint32((1 << _FEW_BITS) - 1)
 
 
 def words_of(hashes: Sequence[bytes]) -> np.ndarray:
-    """As the table has them: uint64 (hashes, 2)."""
+    """Convert hashes to the table's format, uint64 (hashes, 2)."""
     return np.frombuffer(b"".join(hashes), np.uint64).reshape(-1, 2)

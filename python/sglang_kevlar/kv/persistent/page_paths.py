@@ -1,4 +1,4 @@
-"""Pages that follow each other, as they lie in the table of a KV pool (`kv.persistent.page_hashes`)."""
+"""Reconstructs the paths of the radix tree from a pool's page hash table (`kv.persistent.page_hashes`)."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-#: a large odd number, whose multiples look drawn
+#: a large odd number, whose multiples look random
 _SCATTER = np.uint32(0x9E3779B1)
-#: so many pages has a run that was cut, on average
+#: average length of a run after cutting
 _RUN_PAGES = 128
 
 
 class Path(NamedTuple):
-    """Pages that follow each other, from the first one of a context on."""
+    """The consecutive pages of a context, from its first page on."""
 
-    #: its hash
+    #: hash of the namespace
     namespace: bytes
-    #: Many paths may begin with the same pages, so they are put together when they are needed.
+    #: Many paths may share a prefix, so the runs are concatenated only on demand.
     runs: list[np.ndarray]
 
     @property
@@ -27,10 +27,10 @@ class Path(NamedTuple):
 
 
 class PagePaths:
-    """A path to each leaf of the radix tree that the hashes make."""
+    """One path for each leaf of the radix tree that the page hashes form."""
 
     def __init__(self, runs: Runs, begins: Mapping[bytes, list[int]], tokens: np.ndarray) -> None:
-        """``begins``: for the hash of each namespace the runs that follow it. ``tokens``: of each page of the pool."""
+        """``begins`` maps each namespace hash to its root runs. ``tokens`` has the tokens of each page of the pool."""
         self._runs = runs
         self._begins = begins
         self._tokens = tokens
@@ -52,7 +52,7 @@ class PagePaths:
                 yield Path(namespace, [*path])
 
     def pages_behind(self, namespace: bytes) -> np.ndarray:
-        """All that follow it."""
+        """All pages in the namespace."""
         todo, runs = [*self._begins.get(namespace, [])], [np.empty(0, np.int64)]
         while todo:
             head = todo.pop()
@@ -61,7 +61,7 @@ class PagePaths:
         return np.concatenate(runs)
 
     def along(self, namespace: bytes, tokens: np.ndarray) -> np.ndarray:
-        """The pages that hold the longest beginning of these ``tokens`` (as `page_hashes.rows_of` makes them)."""
+        """The pages that hold the longest prefix of ``tokens`` (in the format of `page_hashes.rows_of`)."""
         longest, best = 0, [np.empty(0, np.int64)]
         todo: list[tuple[list[int], int, list[np.ndarray]]] = [(self._begins.get(namespace, []), 0, [])]
         while todo:
@@ -82,14 +82,14 @@ class PagePaths:
 
 
 class Runs:
-    """Pages that follow each other, in runs: each page of one but the last has a single successor.
+    """The tree of pages, split into runs: every page of a run except the last has exactly one child.
 
-    A pool has up to millions of pages and few places where contexts part. So what is done for each page is done by
-    numpy, for all runs at the same time. Long ones are cut at random, so that this takes few steps.
+    A pool has up to millions of pages but few branches. So per-page work is vectorized with numpy, over all runs at
+    once. Long runs are cut at pseudo-random pages, so that this takes few steps.
     """
 
     def __init__(self, pages: np.ndarray, before: np.ndarray) -> None:
-        """``before``: for each of ``pages`` the index of the one before it, or -1."""
+        """``before`` has, for each of ``pages``, the index of its parent in ``pages``, or -1."""
         count = len(before)
         followers = np.bincount(before[before >= 0], minlength=count)
         cut = np.arange(count, dtype=np.uint32) * _SCATTER < np.uint32((1 << 32) // _RUN_PAGES)
@@ -105,34 +105,34 @@ class Runs:
         while len(steps[-1][0]):
             at, run = steps[-1]
             at = after[at]
-            goes_on = at >= 0
-            steps.append((at[goes_on], run[goes_on]))
+            continues = at >= 0
+            steps.append((at[continues], run[continues]))
         at, run = map(np.concatenate, zip(*steps, strict=True))
         lengths = np.bincount(run, minlength=len(self.heads))
         ends = np.cumsum(lengths)
         begin = ends - lengths
         order = np.empty(count, np.int64)
         order[begin[run] + np.repeat(np.arange(len(steps)), [len(at) for at, _ in steps])] = at
-        #: those of one run behind those of the other
+        #: all pages, grouped by run
         self._pages = pages.take(order, mode="clip")
         heads = self.heads.tolist()
         self._spans = dict(zip(heads, zip(begin.tolist(), ends.tolist(), strict=True), strict=True))
         run_of = dict(zip(order[ends - 1].tolist(), heads, strict=True))  # by its last page
         self._after: dict[int, list[int]] = {}
-        parted = self.heads[before[self.heads] >= 0]
-        for follower, page in zip(parted.tolist(), before[parted].tolist(), strict=True):
+        branches = self.heads[before[self.heads] >= 0]
+        for follower, page in zip(branches.tolist(), before[branches].tolist(), strict=True):
             self._after.setdefault(run_of[page], []).append(follower)
 
     def pages(self, head: int) -> np.ndarray:
-        """Those of the run that begins with this one."""
+        """The pages of the run that starts at ``head``."""
         begin, end = self._spans[head]
         return self._pages[begin:end]
 
     def first_pages(self, heads: list[int]) -> np.ndarray:
-        """Those of these runs."""
+        """The first page of each of these runs."""
         first: np.ndarray = self._all[heads]
         return first
 
     def after(self, head: int) -> list[int]:
-        """The first pages of the runs behind this one."""
+        """The heads of this run's child runs."""
         return self._after.get(head, [])

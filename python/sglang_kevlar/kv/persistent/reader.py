@@ -1,4 +1,4 @@
-"""Reads the KV pool of another rank, which may live, and may write to any page at any moment."""
+"""Reads the KV pool of a peer rank, which may still be running and may overwrite any page at any moment."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ from sglang_kevlar.kv.persistent.memory import Description, PoolView
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable
 from sglang_kevlar.kv.persistent.request_table import PAGES, WORDS, RequestTable
 
-#: bytes that are copied from each piece of a pool in one go, so that they stay in the processor's cache
+#: bytes copied from each buffer of a pool at a time, so that they stay in the CPU cache
 _STEP_BYTES = 1 << 20
-#: so many pages that lie one behind the other in both pools are copied in one go
+#: runs of at least this many pages that are contiguous in both pools are copied as slices
 _RUN_PAGES = 16
-#: how many requests that may have a context are looked at
-_ALIKE = 8
+#: how many of the peer's requests are checked for a matching context
+_MAX_CANDIDATES = 8
 
 
 class PoolReader:
-    """The pool of one other rank."""
+    """A reader for the pool of one peer rank."""
 
     def __init__(self, path: str, own: Description | None, page: int, ahead: int) -> None:
-        """``own``: as for `PoolView`. ``page``, ``ahead``: as that rank hashes its pages."""
+        """For ``own`` see `PoolView`. ``page`` and ``ahead`` must match the peer's (`page_hashes.rows_of`)."""
         self.view = PoolView(path, own)
         self._page, self._ahead = page, ahead
         self._pieces: object = None
         self._hashes: PageHashTable | None = None
-        #: which pages the requests of that rank have
+        #: the pages of the peer's requests
         self.requests: RequestTable | None = None
-        #: a row of bytes for each page in each piece of the pool
+        #: for each buffer of the pool, one row of bytes per page
         self._kv: list[np.ndarray] = []
 
     def look(self) -> PageHashTable | None:
-        """The hashes of its pages. None if nothing can be copied from there now."""
+        """Refresh the view, and return the peer's page hash table. None if nothing can be copied now."""
         if not self.view.look():
-            self._pieces = self._hashes = self.requests = None  # their memory is to be given back
+            self._pieces = self._hashes = self.requests = None  # drop the references, so that the memory can be freed
             self._kv = []
         elif self._pieces is not self.view.pieces:
             pieces = self._pieces = self.view.pieces
@@ -51,24 +51,24 @@ class PoolReader:
         return hashes is not None and hashes.has(page_hash)
 
     def count(self, hashes: np.ndarray) -> int:
-        """How many of these pages, which follow each other, are there."""
+        """How many of these consecutive pages the peer has, counted from the first."""
         table = self.look()
         return 0 if table is None else len(table.find(hashes))
 
     def of_request(self, namespace: bytes, tokens: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The pages, with their hashes, that a request of that rank has or had for a context.
+        """Find a context's pages and their hashes through the peer's request table.
 
-        ``namespace``: its hash. ``tokens``: as `rows_of` makes them. No hash is computed or searched for here, which
-        would take most of the time until a request that was moved can go on.
+        ``namespace`` is a namespace hash, and ``tokens`` is in the format of `rows_of`. This fast path neither computes
+        nor searches hashes, which would take most of the time until a migrated request resumes.
         """
         table = self.look()
         none = np.empty(0, np.int64), np.empty((0, 2), np.uint64)
         if table is None or self.requests is None or not len(tokens):
             return none
         places, counts, last = self.requests.last_pages(len(tokens))
-        alike = np.flatnonzero((table.written(last)[1] == tokens[counts - 1]).all(axis=1))
+        candidates = np.flatnonzero((table.written(last)[1] == tokens[counts - 1]).all(axis=1))
         best = none
-        for at in alike[np.argsort(-counts[alike], kind="stable")][:_ALIKE].tolist():
+        for at in candidates[np.argsort(-counts[candidates], kind="stable")][:_MAX_CANDIDATES].tolist():
             count = int(counts[at])
             if count <= len(best[0]):
                 break
@@ -81,14 +81,12 @@ class PoolReader:
     def copy(
         self, hashes: np.ndarray, pool: Sequence[Any], pages: np.ndarray | None, there: np.ndarray | None = None
     ) -> int:
-        """Copy the KV of the pages with these hashes to our ``pages``, or None for the first ones that ``pool`` has.
+        """Copy the KV with these hashes into ``pages`` of ``pool``, or into its first pages if ``pages`` is None.
 
-        Returns how many of them are whole.
+        Returns how many leading pages were copied intact: the peer may reuse a page before or during the copy.
 
-        ``pool`` may lack the last pieces of our KV, which have no rows for these pages. ``there``: where the pages
-        probably are.
-
-        The other rank may be using them for something else by now, or begin to do that while they are copied.
+        ``pool`` may omit the last KV buffers, which have no rows for these pages. ``there`` is a hint for where the
+        pages are in the peer's pool.
         """
         table = self.look()
         if table is None:
@@ -101,24 +99,25 @@ class PoolReader:
         unchanged = self._copy_pages(pool, pages[: len(there)], there, proof)
         if self.look() is not table:
             return 0
-        right = unchanged & (proof[:, :2] == hashes[: len(there)]).all(axis=1)
-        right &= (proof == table.proof(there)).all(axis=1)
-        wrong = np.flatnonzero(~right)
+        valid = unchanged & (proof[:, :2] == hashes[: len(there)]).all(axis=1)
+        valid &= (proof == table.proof(there)).all(axis=1)
+        wrong = np.flatnonzero(~valid)
         return int(wrong[0]) if len(wrong) else len(there)
 
     def _copy_pages(
         self, pool: Sequence[Any], pages: np.ndarray, there: np.ndarray, proof: np.ndarray
     ) -> np.ndarray | bool:
-        """Copy the pages ``there`` to our ``pages``. ``proof``: that of the pages, from before.
+        """Copy the peer's pages ``there`` to the local ``pages``. ``proof`` is their stamp from before the copy.
 
-        Returns which of them had not been given out again by then, as far as the memory of the KV tells."""
+        Returns which pages were not reallocated by the end of the copy, as far as the KV memory itself shows.
+        """
         kv = list(zip(map(self._by_page, pool), self._kv[: len(pool)], strict=True))
-        most = max(1, _STEP_BYTES // max(to.shape[1] for to, _ in kv))
-        parts = _parts(pages, there, most)
+        max_pages = max(1, _STEP_BYTES // max(to.shape[1] for to, _ in kv))
+        parts = _copy_ranges(pages, there, max_pages)
         for to, source in kv:
             for here, other in parts:
                 if isinstance(here, slice) and not isinstance(other, slice):
-                    source.take(other, 0, to[here], "clip")  # indexing makes one copy more
+                    source.take(other, 0, to[here], "clip")  # fancy indexing would make an extra copy
                 else:
                     to[here] = source[other]
         return True
@@ -128,10 +127,13 @@ class PoolReader:
         return rows[: whole * self._page].reshape(whole, -1)
 
 
-def _parts(pages: np.ndarray, there: np.ndarray, most: int) -> list[tuple[slice | np.ndarray, slice | np.ndarray]]:
-    """What to copy in one go, as indices here and there: slices where pages lie one behind the other.
+def _copy_ranges(
+    pages: np.ndarray, there: np.ndarray, max_pages: int
+) -> list[tuple[slice | np.ndarray, slice | np.ndarray]]:
+    """Split a copy into pairs of local and remote indices, using slices where the pages are contiguous.
 
-    A slice is copied several times as fast as so many single pages. ``most``: single pages in one go.
+    A slice copies several times as fast as the same number of scattered pages. ``max_pages`` limits the scattered pages
+    in one pair.
     """
     ends = np.flatnonzero((np.diff(pages) != 1) | (np.diff(there) != 1)) + 1
     begins, ends = np.append(0, ends), np.append(ends, len(there))
@@ -141,8 +143,8 @@ def _parts(pages: np.ndarray, there: np.ndarray, most: int) -> list[tuple[slice 
         for begin, end in zip(begins[long].tolist(), ends[long].tolist(), strict=True)
     ]
     single = np.flatnonzero(~np.repeat(long, ends - begins))
-    for begin in range(0, len(single), most):
-        part = single[begin : begin + most]
+    for begin in range(0, len(single), max_pages):
+        part = single[begin : begin + max_pages]
         here = pages[part]
         in_a_row = here[-1] - here[0] == len(here) - 1 and (np.diff(here) == 1).all()
         parts.append((slice(here[0], here[-1] + 1) if in_a_row else here, there[part]))

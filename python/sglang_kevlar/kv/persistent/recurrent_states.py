@@ -1,8 +1,8 @@
-"""Models with recurrent states: KV alone is of no use to them, it needs the state at the same position.
+"""Persistence for models with recurrent states, whose KV is useless without the state at the same position.
 
-Each token overwrites the state of its request. So the rank copies it every few tokens into the memory that outlives the
-rank. A request has two copies, which take turns, so one is whole at any moment. A copy has the hash of the last page
-that its state has seen. It loses the hash before it is overwritten, and gets the new one after its pass.
+Each token overwrites its request's state, so the rank snapshots the state into persistent memory every few tokens. A
+request alternates between two snapshots, so one is always complete. A snapshot is labeled with the hash of the last
+page that the state has seen. The hash is cleared before the snapshot is overwritten, and set after the forward pass.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 
     from sglang_kevlar.kv.persistent.memory import PoolMemory
 
-#: A request's state is copied after so many tokens. That is how many it computes again at most.
+#: A request's state is snapshotted at this interval, which bounds the tokens to recompute.
 INTERVAL = 16
-#: purposes of the memory, which are part of its format
+#: piece names are part of the memory's format
 _HASHES = "names of states"
 
 
-class _Copy(NamedTuple):
-    """A copy that has no hash so far."""
+class _Snapshot(NamedTuple):
+    """A snapshot that has no hash yet."""
 
     row: int
-    #: the last one that the state has seen
+    #: the last page that the state has seen
     page: int
-    #: how many copies this row had before
+    #: the row's write count, which shows whether the row was overwritten since
     number: int
 
 
@@ -53,44 +53,44 @@ class RecurrentStates(AuxiliaryStates):
         #: each (layers, slots, ...)
         self._states = [state for state in (*cache.conv, cache.temporal) if state.numel()]
         rows = 2 * len(self._slots)
-        #: for each row its hash, and how many copies it has had
+        #: for each row: its hash (two words) and its write count
         self._hashes = np.frombuffer(memory.take(rows * 24, _HASHES), np.uint64).reshape(rows, 3)
         self._copies = [
             np.frombuffer(memory.take(rows * state[:, 0].nbytes, _piece(number)), np.uint8).reshape(rows, -1)
             for number, state in enumerate(self._states)
         ]
-        #: for each row of `_slots`: the request, the position of its last copy, and which of the two that was
+        #: for each row of `_slots`: the request, the position of its last snapshot, and which of the two that was
         self._last: dict[int, tuple[str, int, int]] = {}
-        self._left: dict[bytes, int] = {}
+        self._restored_rows: dict[bytes, int] = {}
 
     def clear(self) -> None:
         self._hashes[:, 0] = 0
 
     # -- while the rank serves
 
-    def begin_pass(self, batch: ScheduleBatch) -> list[_Copy]:
-        """Copy states as the passes before this one have left them."""
+    def begin_pass(self, batch: ScheduleBatch) -> list[_Snapshot]:
+        """Snapshot the states that are due, as the previous passes left them."""
         if not batch.forward_mode.is_decode():
             return []
         copies = []
         for req, length in zip(batch.reqs, batch.seq_lens_cpu.tolist(), strict=True):
             row, seen = req.kv.req_pool_idx, length - 1
-            request, last, turn = self._last.get(row, ("", 0, 1))
+            request, last, side = self._last.get(row, ("", 0, 1))
             if seen % self.page or (request == req.rid and seen - last < INTERVAL):
                 continue
-            self._last[row] = req.rid, seen, 1 - turn
+            self._last[row] = req.rid, seen, 1 - side
             page = int(self._slots[row, seen - 1]) // self.page
-            copies.append(self._copy(2 * row + 1 - turn, int(req.kv.mamba_pool_idx), page))
+            copies.append(self._copy(2 * row + 1 - side, int(req.kv.mamba_pool_idx), page))
         return copies
 
-    def _copy(self, row: int, slot: int, page: int) -> _Copy:
+    def _copy(self, row: int, slot: int, page: int) -> _Snapshot:
         self._hashes[row, 0] = 0
         self._hashes[row, 2] += 1
         for copies, state in zip(self._copies, self._states, strict=True):
             copies[row] = state[:, slot].contiguous().view(-1).view(torch.uint8).numpy()
-        return _Copy(row, page, int(self._hashes[row, 2]))
+        return _Snapshot(row, page, int(self._hashes[row, 2]))
 
-    def end_pass(self, begun: list[_Copy], hash_of: Callable[[int], bytes | None]) -> None:
+    def end_pass(self, begun: list[_Snapshot], hash_of: Callable[[int], bytes | None]) -> None:
         for copy in begun:
             page_hash = hash_of(copy.page)
             if page_hash is not None and self._hashes[copy.row, 2] == copy.number:
@@ -98,15 +98,15 @@ class RecurrentStates(AuxiliaryStates):
                 self._hashes[copy.row, 1] = second
                 self._hashes[copy.row, 0] = first
 
-    # -- when it takes over what an earlier one has left
+    # -- when the rank restores its predecessor's pool
 
     def begin_takeover(self, least: Least) -> None:
         self._hashes[~same_everywhere(self._hashes[:, :2], least).all(axis=1), 0] = 0
-        self._left = dict(_with_hash(self._hashes))
+        self._restored_rows = dict(_with_hash(self._hashes))
 
     def insert(self, pages: np.ndarray, had: int, insert: Insert) -> int:
         for index, page_hash in enumerate(self._page_hashes(pages)):
-            row = self._left.get(page_hash.tobytes())
+            row = self._restored_rows.get(page_hash.tobytes())
             if row is None or index < had:
                 continue
             slot = self._allocator.alloc(1)
@@ -123,7 +123,7 @@ class RecurrentStates(AuxiliaryStates):
             value = torch.from_numpy(copy.copy()).view(state.dtype)
             state[:, int(slot)] = value.view(state[:, 0].shape)
 
-    # -- when it copies from another group
+    # -- when the rank copies from a peer's pool
 
     def usable(self, source: Source) -> int:
         theirs = {page_hash for page_hash, _ in _with_hash(_hashes_in(source))}
@@ -143,7 +143,7 @@ class RecurrentStates(AuxiliaryStates):
         pieces = source.view.pieces
         copies = [np.frombuffer(pieces[_piece(number)], np.uint8) for number in range(len(self._states))]
         copied = [copy.reshape(len(hashes), -1)[row].copy() for copy in copies]
-        # The other rank may have begun to overwrite it.
+        # The peer may have begun to overwrite the snapshot.
         if (hashes[row] != before).any() or before[:2].tobytes() != wanted:
             return None
         slot = self._allocator.alloc(1)

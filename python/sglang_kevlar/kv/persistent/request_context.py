@@ -1,4 +1,4 @@
-"""What a request says of its KV."""
+"""The tokens and the namespace that identify a request's KV."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 def context_of(message: Any) -> tuple[Origin, array[int]] | None:
-    """What a message that has just arrived needs KV for. None if it has no tokens that say what its KV is."""
+    """The origin and tokens that identify the KV of an incoming request. None if tokens do not determine its KV."""
     if not isinstance(message, TokenizedGenerateReqInput) or message.input_ids is None:
         return None
     if message.input_embeds is not None or message.positional_embed_overrides is not None:
         return None
     tokens = array("q", message.input_ids)
     if message.mm_inputs is not None:
-        # In the place of each image are values made from it, as in the radix tree.
+        # Each image is replaced by pad values derived from its content, as in the radix tree.
         named = message.mm_inputs.build_padded_input_ids(tokens, message.mm_inputs.mm_items)
         if named is None:
             return None
@@ -37,12 +37,12 @@ def context_of(message: Any) -> tuple[Origin, array[int]] | None:
 
 
 def is_moved(message: Any) -> bool:
-    """Whether another group has begun the request."""
+    """Whether the request has migrated here from another group."""
     return isinstance(message, ResumedGenerateReqInput) and message.resume is not None
 
 
 def is_found_by_tokens(req: Req) -> bool:
-    """Whether tokens say what the request's KV is, and the client lets it be found outside of this process."""
+    """Whether tokens alone determine the request's KV, and the client allows sharing it outside this process."""
     if req.input_embeds is not None or req.positional_embed_overrides is not None:
         return False
     if req.beam_group is not None or req.skip_radix_cache_insert or req.session is not None:

@@ -1,8 +1,8 @@
-"""The table of requests, which says which pages each of them has. It lies in the pool's own memory.
+"""The request table, which lists the pages of each request. It lives in the persistent memory.
 
-The process that copies KV to another host reads it, and so do groups that take over a request. The table has the
-present state, so a reader may come late, be slow, or begin anew. It is a hint: whoever reads pages looks at their
-hashes.
+Its readers are the copier process of KV cache replication, and groups that take over a request. The table holds current
+state rather than events, so a reader may start late, be slow, or restart. The table is only a hint: readers validate
+pages by their hashes.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-#: requests that have ended and still have a place
-KEPT = 256
-# The purposes of the memory, which are part of its format.
+#: finished requests that keep their entry
+FINISHED_ENTRIES = 256
+# Piece names, which are part of the memory's format.
 WORDS, PAGES = "requests", "pages of requests"
-#: One word says of a request: its number, how many pages it has, and whether it runs.
-_NUMBER, _COUNT = 28, 1
-_COUNT_BITS = np.uint64((1 << _NUMBER) - (1 << _COUNT))
+#: One word per request packs its number, its page count, and whether it is running.
+_NUMBER_SHIFT, _COUNT_SHIFT = 28, 1
+_COUNT_BITS = np.uint64((1 << _NUMBER_SHIFT) - (1 << _COUNT_SHIFT))
 
 
 class Request(NamedTuple):
-    #: a request that began later has a greater one
+    #: increases with each new request
     number: int
     pages: int
     runs: bool
 
 
 def request_of(word: int) -> Request:
-    return Request(word >> _NUMBER, (word & (1 << _NUMBER) - 1) >> _COUNT, bool(word & 1))
+    return Request(word >> _NUMBER_SHIFT, (word & (1 << _NUMBER_SHIFT) - 1) >> _COUNT_SHIFT, bool(word & 1))
 
 
 class RequestTable:
-    """For readers. Each request has a place, which another one gets some time after its end."""
+    """The reader's side. Each request has an entry, which is reused some time after the request finishes."""
 
     def __init__(self, words: Any, pages: Any) -> None:
-        """The memory of `WORDS` and `PAGES`."""
-        #: how often all was forgotten, and then the word of each place; 0 if there was no request
+        """``words`` and ``pages`` are the memory of the pieces `WORDS` and `PAGES`."""
+        #: how often the table was cleared, followed by the word of each entry (0 if unused)
         self._words = np.frombuffer(words, np.uint64)
         self._pages = np.frombuffer(pages, np.uint32).reshape(len(self._words) - 1, -1)
 
@@ -47,99 +47,106 @@ class RequestTable:
         return int(self._words[0])
 
     def words(self) -> np.ndarray:
-        """A copy, for `request_of`."""
+        """A snapshot of all entries' words; decode them with `request_of`."""
         return self._words[1:].copy()
 
     def steps(self, words: np.ndarray, pages: int) -> np.ndarray:
-        """The same ``words`` with each number of pages rounded down to a multiple of ``pages``.
+        """``words`` with each page count rounded down to a multiple of ``pages``.
 
-        They change once in so many decode steps.
+        The result changes only when a request has gained that many pages, not with every decode step.
         """
-        counts = (words & _COUNT_BITS) >> np.uint64(_COUNT)
-        return words - (counts % np.uint64(pages) << np.uint64(_COUNT))
+        counts = (words & _COUNT_BITS) >> np.uint64(_COUNT_SHIFT)
+        return words - (counts % np.uint64(pages) << np.uint64(_COUNT_SHIFT))
 
-    def pages(self, place: int, first: int, last: int) -> np.ndarray:
-        return self._pages[place, first:last].astype(np.int64)
+    def pages(self, entry: int, first: int, last: int) -> np.ndarray:
+        return self._pages[entry, first:last].astype(np.int64)
 
     def last_pages(self, most: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """The places of all requests, how many pages each has, ``most`` at most, and the last one of these."""
+        """For all requests with pages: the entry, the page count capped at ``most``, and the last counted page."""
         words = self.words()
-        places = np.flatnonzero(words)
-        counts = np.minimum((words[places] & np.uint64((1 << _NUMBER) - 1)) >> np.uint64(_COUNT), most).astype(np.int64)
-        places, counts = places[counts > 0], counts[counts > 0]
-        return places, counts, self._pages[places, counts - 1].astype(np.int64)
+        entries = np.flatnonzero(words)
+        counts = np.minimum(
+            (words[entries] & np.uint64((1 << _NUMBER_SHIFT) - 1)) >> np.uint64(_COUNT_SHIFT), most
+        ).astype(np.int64)
+        entries, counts = entries[counts > 0], counts[counts > 0]
+        return entries, counts, self._pages[entries, counts - 1].astype(np.int64)
 
 
 class RequestTableWriter(RequestTable):
-    """For the rank that runs the requests."""
+    """The writer's side, used by the rank that runs the requests."""
 
     def __init__(self, take: Callable[[int, str], Any], running: int, pages: int, page: int) -> None:
-        """``take`` gives memory: of so many bytes, for that purpose. ``running``: the most requests at once.
-        ``pages``: the most of one. ``page``: tokens of a page."""
-        places = running + KEPT
-        super().__init__(take(8 * (1 + places), WORDS), take(4 * places * pages, PAGES))
+        """``take(size, name)`` maps a piece of persistent memory.
+
+        ``running`` is the maximum number of running requests, ``pages`` the maximum pages per request, and ``page`` the
+        page size in tokens.
+        """
+        entries = running + FINISHED_ENTRIES
+        super().__init__(take(8 * (1 + entries), WORDS), take(4 * entries * pages, PAGES))
         self._page = page
         self._places: dict[str, int] = {}
-        #: places of requests whose pages may have given way to others since they were noted
+        #: entries whose pages the radix tree may have replaced with duplicates since they were recorded
         self._moving: set[int] = set()
-        self._words[1:] &= ~np.uint64(1)  # an earlier rank may have left them, of which none runs
-        self._find_places()
+        self._words[1:] &= ~np.uint64(1)  # requests that a predecessor left are not running
+        self._scan_entries()
 
-    def _find_places(self) -> None:
-        used = [place for place in np.argsort(self._words[1:]).tolist() if self._words[1 + place]]
+    def _scan_entries(self) -> None:
+        used = [entry for entry in np.argsort(self._words[1:]).tolist() if self._words[1 + entry]]
         self._ended = deque(used)
-        # Of these, the last one is taken first, so that no more memory is written to than is needed.
+        # Popped from the end, lowest entry first, so that no more memory is touched than needed.
         self._unused = sorted(set(range(len(self._pages))) - set(used), reverse=True)
         self._last = request_of(int(self._words[1:].max())).number
 
     def clear(self) -> None:
-        """No page has a hash any more."""
+        """Drop all entries, because the page hashes were cleared."""
         self._words[1:] = 0
         self._words[0] += 1
         self._places.clear()
         self._moving.clear()
-        self._find_places()
+        self._scan_entries()
 
     def note(self, request: str, slots: np.ndarray, pages: int, moving: bool) -> None:
-        """So many pages of the request have hashes now. ``slots``: of all its tokens.
+        """Record that the request's first ``pages`` pages are hashed. ``slots`` are those of all its tokens.
 
-        ``moving``: pages may give way to equal ones that another request has, once this pass has been processed.
+        ``moving``: once this pass is processed, the radix tree may replace pages with another request's equal pages.
         """
-        place = self._places.get(request)
-        if place is None:
-            place = self._places[request] = self._ended.popleft() if len(self._ended) >= KEPT else self._unused.pop()
-            self._words[1 + place] = 0
+        entry = self._places.get(request)
+        if entry is None:
+            entry = self._places[request] = (
+                self._ended.popleft() if len(self._ended) >= FINISHED_ENTRIES else self._unused.pop()
+            )
+            self._words[1 + entry] = 0
             self._last += 1
             number, noted = self._last, 0
         else:
-            number, noted, _ = request_of(self._words.item(1 + place))
-        if place in self._moving:
-            self._moving.discard(place)
+            number, noted, _ = request_of(self._words.item(1 + entry))
+        if entry in self._moving:
+            self._moving.discard(entry)
             noted = 0
         if moving:
-            self._moving.add(place)
-        self._pages[place, noted:pages] = slots[noted * self._page : pages * self._page : self._page] // self._page
-        self._words[1 + place] = number << _NUMBER | pages << _COUNT | 1
+            self._moving.add(entry)
+        self._pages[entry, noted:pages] = slots[noted * self._page : pages * self._page : self._page] // self._page
+        self._words[1 + entry] = number << _NUMBER_SHIFT | pages << _COUNT_SHIFT | 1
 
     def note_next(self, requests: Sequence[str], pages: np.ndarray, counts: np.ndarray) -> list[int]:
-        """Each of these requests has one more page with a hash now, which makes so many.
+        """Append one hashed page to each request, which then has ``counts`` pages.
 
-        Returns which of them were not noted, because pages before that one are missing. They need `note`.
+        Returns the indices of the requests that were skipped because earlier pages are missing. They need `note`.
         """
-        places = np.array([self._places.get(request, -1) for request in requests])
-        words = self._words[1 + places]
-        known = (places >= 0) & ((words & _COUNT_BITS) == (counts - 1 << _COUNT).astype(np.uint64))
+        entries = np.array([self._places.get(request, -1) for request in requests])
+        words = self._words[1 + entries]
+        known = (entries >= 0) & ((words & _COUNT_BITS) == (counts - 1 << _COUNT_SHIFT).astype(np.uint64))
         if self._moving:
-            known &= np.array([place not in self._moving for place in places.tolist()])
-        places = places[known]
-        self._pages[places, counts[known] - 1] = pages[known]
-        self._words[1 + places] = words[known] + np.uint64(1 << _COUNT)
+            known &= np.array([entry not in self._moving for entry in entries.tolist()])
+        entries = entries[known]
+        self._pages[entries, counts[known] - 1] = pages[known]
+        self._words[1 + entries] = words[known] + np.uint64(1 << _COUNT_SHIFT)
         return (~known).nonzero()[0].tolist()
 
     def end(self, request: str) -> None:
-        """It runs no more, or not for now."""
-        place = self._places.pop(request, None)
-        if place is not None:
-            self._moving.discard(place)
-            self._words[1 + place] &= ~np.uint64(1)
-            self._ended.append(place)
+        """Mark the request as not running: it has finished or was retracted."""
+        entry = self._places.pop(request, None)
+        if entry is not None:
+            self._moving.discard(entry)
+            self._words[1 + entry] &= ~np.uint64(1)
+            self._ended.append(entry)

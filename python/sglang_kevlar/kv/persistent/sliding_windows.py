@@ -1,11 +1,11 @@
-"""Models with sliding windows: their layers with a window have a pool of their own, where old tokens lose their slots.
+"""Persistence for sliding-window attention (SWA), whose layers have a separate pool where old tokens lose slots.
 
-Upstream has a table that says which slot there belongs to a slot of the other pool. Here it lies in the memory that
-outlives the rank. A page keeps its hash when its window is gone. The order of upstream's writes keeps the table true: a
-slot leaves it before somebody else gets that slot, and a page loses its hash before the table says something new of it.
+SGLang has a table that maps slots of the full-attention pool to SWA slots. Here that table lives in persistent memory.
+A page keeps its hash when its SWA slots are freed. SGLang's order of writes keeps the table valid: an SWA slot is
+unmapped before it is reused, and a page loses its hash before its mapping changes.
 
-A new rank leaves the table as it is until its first pass, or until it has taken over what is there. Meanwhile other
-groups read it, for the requests of the dead rank.
+A restarted rank leaves the table untouched until its first forward pass or the end of its restore. Meanwhile other
+groups read the table to resume the crashed rank's requests.
 """
 
 from __future__ import annotations
@@ -39,51 +39,51 @@ class SlidingWindows(AuxiliaryStates):
         self._both = both
         self.allocator, self._allocator = both.full_attn_allocator, both.swa_attn_allocator
         self.kv, self._kv = pool.full_kv_pool, pool.swa_kv_pool
-        #: pages that have to be there before the end of a prefix
+        #: how many pages at the end of a prefix need their SWA slots
         self._needed = -(-int(scheduler.tree_cache.sliding_window_size) // self.page)
         self._memory = memory
         table = both.full_to_swa_index_mapping
         self._table = torch.frombuffer(memory.take(table.nbytes, _PIECE), dtype=table.dtype)
-        #: what an earlier rank had there: for each page, that of its window; 0 if there was none
-        self._left = _pages_of(self._table.numpy(), self.page)
+        #: the predecessor's mapping: for each page its SWA page, or 0 if it had none
+        self._restored_windows = _pages_of(self._table.numpy(), self.page)
         self._used = np.zeros(0, bool)
 
     def _use_table(self) -> None:
-        """From now on upstream writes to the table in the memory that outlives this rank."""
+        """Make SGLang write to the persistent table from now on."""
         if self._both.full_to_swa_index_mapping is not self._table:
             self._table.copy_(self._both.full_to_swa_index_mapping)
             self._both.full_to_swa_index_mapping = self._table
             self._both.get_kvcache().register_mapping(self._table)
-            self._left[:] = 0
+            self._restored_windows[:] = 0
 
     def more_kv(self) -> list[torch.Tensor]:
         return [*self._kv.k_buffer, *self._kv.v_buffer]
 
     def clear(self) -> None:
-        self._left[:] = 0
+        self._restored_windows[:] = 0
 
     def begin_pass(self, batch: ScheduleBatch) -> None:
-        # Before the pass writes to slots that the table still gives to pages of an earlier rank.
+        # Must happen before the pass writes to slots that the table still maps to the predecessor's pages.
         self._use_table()
 
     def begin_takeover(self, least: Least) -> None:
-        self._left[~same_everywhere(self._left, least)] = 0
+        self._restored_windows[~same_everywhere(self._restored_windows, least)] = 0
         self._used = np.zeros(int(self._allocator.size) // self.page + 1, bool)
         self._used[0] = True
         every_slot = self._allocator.alloc((len(self._used) - 1) * self.page)
-        assert every_slot is not None, "nothing has run so far"
+        assert every_slot is not None, "no request has run yet"
 
     def better_pages(self, view: PoolView | None = None) -> np.ndarray:
-        windows = self._left if view is None else _pages_of(_table_in(view), self.page)
+        windows = self._restored_windows if view is None else _pages_of(_table_in(view), self.page)
         better: np.ndarray = windows > 0
         return better
 
     def insert(self, pages: np.ndarray, had: int, insert: Insert) -> int:
-        windows = self._left[pages]
+        windows = self._restored_windows[pages]
         runs = _runs(windows > 0)
         ends = np.flatnonzero((runs > 0) & (np.append(runs[1:], 0) == 0)) + 1
-        usable = ends[_enough(runs[ends - 1], ends, self._needed)].max(initial=0)
-        # Shorter runs before that one may be part of the window of a path that branches off there.
+        usable = ends[_covers_window(runs[ends - 1], ends, self._needed)].max(initial=0)
+        # Shorter runs before the last usable one may be part of the window of a path that branches off there.
         for end in ends[(ends > had) & (ends <= usable)].tolist():
             begin = end - int(runs[end - 1])
             new = slice(max(begin, had), end)
@@ -98,11 +98,11 @@ class SlidingWindows(AuxiliaryStates):
         self._allocator.free(self.slots_of(np.flatnonzero(~self._used)))
 
     def usable(self, source: Source) -> int:
-        runs = _runs(self._theirs(source) > 0)
-        ends = np.flatnonzero(_enough(runs, np.arange(1, len(runs) + 1), self._needed)) + 1
+        runs = _runs(self._peer_windows(source) > 0)
+        ends = np.flatnonzero(_covers_window(runs, np.arange(1, len(runs) + 1), self._needed)) + 1
         return int(ends[-1]) if len(ends) else 0
 
-    def _theirs(self, source: Source) -> np.ndarray:
+    def _peer_windows(self, source: Source) -> np.ndarray:
         result: np.ndarray = _table_in(source.view)[source.pages * self.page] // self.page
         return result
 
@@ -119,15 +119,15 @@ class SlidingWindows(AuxiliaryStates):
             return None
         self._both.set_full_to_swa_mapping(slots[(begin - have) * self.page :], windows)
         last = source._replace(pages=source.pages[begin:], hashes=source.hashes[begin:])
-        theirs, proof = self._theirs(last), source.table.proof(last.pages)
+        theirs, proof = self._peer_windows(last), source.table.proof(last.pages)
         ours = windows.numpy()[:: self.page] // self.page
         count = len(self.more_kv())
         for to, other in zip(self._memory.kv[-count:], source.view.kv[-count:], strict=True):
             to_pages, other_pages = (rows[: len(rows) // self.page * self.page] for rows in (to, other))
             width = self.page * to.shape[1]
             to_pages.reshape(-1, width)[ours] = other_pages.reshape(-1, width)[theirs]
-        # Another page may have got the slots while they were copied.
-        same = (theirs > 0).all() and (self._theirs(last) == theirs).all() and (proof[:, :2] == last.hashes).all()
+        # The peer may have reused the slots during the copy.
+        same = (theirs > 0).all() and (self._peer_windows(last) == theirs).all() and (proof[:, :2] == last.hashes).all()
         if not same or (source.table.proof(last.pages) != proof).any():
             return None
         return {"component_evicted_seqlens": {ComponentType.SWA: begin * self.page}}
@@ -141,19 +141,19 @@ def _table_in(view: PoolView) -> np.ndarray:
 
 
 def _pages_of(table: np.ndarray, page: int) -> np.ndarray:
-    """The last entry of upstream's table stands for no slot."""
+    """Convert the slot mapping to a page mapping. The last entry of SGLang's table is a sentinel, not a slot."""
     whole = (len(table) - 1) // page * page
     pages: np.ndarray = table[:whole:page] // page
     return pages
 
 
 def _runs(live: np.ndarray) -> np.ndarray:
-    """For each page: how many pages up to this one have a window, without a gap."""
+    """For each page, the number of consecutive pages ending there that have SWA slots."""
     at = np.arange(len(live))
     runs: np.ndarray = at - np.maximum.accumulate(np.where(live, -1, at)) if len(live) else at
     return runs
 
 
-def _enough(run: Any, end: Any, needed: int) -> Any:
-    """Whether a prefix of ``end`` pages can be used, of which the last ``run`` have a window."""
+def _covers_window(run: Any, end: Any, needed: int) -> Any:
+    """Whether a prefix of ``end`` pages is usable if its last ``run`` pages have SWA slots."""
     return run >= np.minimum(end, needed)

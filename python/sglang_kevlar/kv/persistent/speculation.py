@@ -1,7 +1,7 @@
-"""What speculative decoding changes for KV that outlives its rank.
+"""Speculative decoding with the persistent KV cache.
 
-A verification writes KV of all drafts, and only that of the accepted ones stays. The draft model's own KV has the same
-slots, so it is kept and copied with them, and drafts are as good after a move as before.
+A verification pass writes KV for all draft tokens, and only that of the accepted tokens is kept. The draft model's KV
+uses the same slots, so it is persisted and copied with them, and drafts are as good after a migration as before.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.server_args import ServerArgs
 
-#: Of other algorithms it is not known what their passes write.
+#: The algorithms for which it is known what KV their passes write.
 _KNOWN = ("EAGLE", "EAGLE3", "NEXTN", "STANDALONE", "NGRAM")
 
 
@@ -35,7 +35,7 @@ def buffers(scheduler: Scheduler, buffers_of: Callable[[Any], Iterable[torch.Ten
 
 
 def accepted(result: Any, extended: bool) -> list[list[int]]:
-    """The new tokens of each request of a pass: accepted drafts, and the one that the model has said behind them."""
+    """Each request's new tokens in a pass: the accepted draft tokens, and the target model's bonus token."""
     tokens: list[int] = result.next_token_ids.tolist()
     if extended:
         return [[token] for token in tokens]

@@ -1,1 +1,1 @@
-"""KV cache replication (the shadow): each worker group keeps a copy of another group's KV."""
+"""KV cache replication, called the shadow in flags and metrics: each worker group holds a copy of another's KV."""

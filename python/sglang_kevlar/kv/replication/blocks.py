@@ -1,6 +1,6 @@
-"""How a block lies in a store and on its way there.
+"""The byte layout of a KV block, in a shadow store and in transit.
 
-A block is its tokens' rows of the first buffer of the pool, one behind the other, then those of the second, and so on.
+A block is its tokens' rows from the pool's first buffer, followed by those from the second buffer, and so on.
 """
 
 from __future__ import annotations
@@ -13,19 +13,20 @@ import numpy as np
 
 
 class Rows(Protocol):
-    """KV that is to be sent, or on its way to memory where it can be read."""
+    """KV that is queued for sending. It may still be in transit to host memory."""
 
     def read(self, first: int, tokens: int) -> Sequence[np.ndarray] | None:
-        """The rows of so many tokens, as `by_width` has them.
+        """The rows of ``tokens`` tokens from index ``first`` on, in the format of `by_width`.
 
-        None if the KV is no longer there. Not to be called on the scheduler's thread.
+        Returns None if the KV is gone. Must not be called on the scheduler thread.
         """
 
 
 def by_width(memory: np.ndarray, row_bytes: Sequence[int]) -> list[np.ndarray]:
-    """``memory`` as uint8 (buffers, tokens, row bytes), for each run of buffers whose rows are of one size.
+    """View ``memory`` as uint8 (buffers, tokens, row bytes), once for each run of buffers with equal row size.
 
-    ``row_bytes``: of a token, by buffer. A model has dozens of buffers, and to copy each by itself takes twice as long.
+    ``row_bytes`` has the bytes per token of each buffer. A model has dozens of buffers, and copying each one separately
+    takes twice as long.
     """
     tokens = len(memory) // sum(row_bytes)
     runs, at = [], 0

@@ -1,7 +1,6 @@
-"""Which blocks of a shadow all ranks of a group have, each in its own store.
+"""Finds the replicated blocks that all ranks of a group have in their shadow stores.
 
-Where all tensor-parallel ranks have the same KV, one of them keeps the shadow for all. The others read it in the memory
-of that rank.
+Where all tensor-parallel ranks have the same KV (MLA), one rank owns the store and the others map its memory.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ if TYPE_CHECKING:
     from sglang_kevlar.kv.persistent.allocation import Least
     from sglang_kevlar.kv.replication.store import ShadowStore
 
-#: greater than what any rank says
-_MOST = np.iinfo(np.int64).max
+#: the neutral element of the all-reduce (minimum)
+_NO_VALUE = np.iinfo(np.int64).max
 
 
 def check() -> None:
-    """Raises ValueError where a process may not open the files of others of its user: no store can be shared then."""
+    """Raises ValueError if a process cannot open the descriptors of its user's other processes to share a store."""
     try:
         os.listdir(f"/proc/{os.getppid()}/fd")
     except OSError as error:
@@ -30,14 +29,14 @@ def check() -> None:
 
 
 class CommonBlocks:
-    """Each rank has one, and calls `held` in the same step as all others."""
+    """One per rank. `held` is a collective call: all ranks make it in the same step."""
 
     def __init__(
         self, store: ShadowStore | None, block_bytes: int, shared: bool, stage: int, stages: int, least: Least
     ) -> None:
-        """``store``: None if the first rank of this pipeline ``stage`` keeps it, which ``shared`` says.
+        """With ``shared``, the first rank of each pipeline ``stage`` owns the store, and ``store`` is None on others.
 
-        ``least``: the least of each number, over all ranks.
+        ``least`` is an all-reduce (minimum) over all ranks.
         """
         self._store = store
         self._block_bytes = block_bytes
@@ -48,12 +47,12 @@ class CommonBlocks:
 
     @contextmanager
     def held(self, keys: Sequence[bytes]) -> Iterator[list[int]]:
-        """Where as many of these blocks lie as every store has intact. They stay there meanwhile."""
+        """Pin the longest prefix of ``keys`` that is intact in every store, and yield its slots."""
         own = [] if self._store is None else self._store.pin(keys)
         try:
             if self._shared:
-                yield self._told(own, len(keys))
-                self._least(np.zeros(1, np.int64))  # the others have read, too
+                yield self._exchange_slots(own, len(keys))
+                self._least(np.zeros(1, np.int64))  # barrier: all ranks have finished reading
             else:
                 yield own[: int(self._least(np.array([len(own)]))[0])]
         finally:
@@ -65,14 +64,14 @@ class CommonBlocks:
         assert self._memory is not None
         return np.asarray(self._memory[slots])
 
-    def _told(self, own: list[int], most: int) -> list[int]:
-        """Each stage's keeper says how many blocks it has, and where."""
-        said = np.full((self._stages, 3 + most), _MOST)
+    def _exchange_slots(self, own: list[int], max_blocks: int) -> list[int]:
+        """Share the block count and the slots of each stage's store with the other ranks."""
+        local = np.full((self._stages, 3 + max_blocks), _NO_VALUE)
         if self._store is not None:
-            said[self._stage, : 3 + len(own)] = [len(own), os.getpid(), self._store.descriptor, *own]
-        told = self._least(said)
-        _, process, descriptor, *slots = told[self._stage].tolist()
+            local[self._stage, : 3 + len(own)] = [len(own), os.getpid(), self._store.descriptor, *own]
+        reduced = self._least(local)
+        _, process, descriptor, *slots = reduced[self._stage].tolist()
         if self._memory is None:
             flat = np.memmap(f"/proc/{process}/fd/{descriptor}", dtype=np.uint8, mode="r")
             self._memory = flat.reshape(-1, self._block_bytes)
-        return slots[: int(told[:, 0].min())]
+        return slots[: int(reduced[:, 0].min())]

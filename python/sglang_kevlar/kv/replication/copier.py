@@ -1,8 +1,7 @@
-"""``python -m sglang_kevlar.kv.replication.copier``: copies the KV of one rank to another group, without work of the
-rank.
+"""``python -m sglang_kevlar.kv.replication.copier``: replicates one rank's KV from a separate process.
 
-It reads the rank's pool in the memory where that lies (`pool_memory`). The rank writes there which pages each request
-has (`kv.persistent.request_table`). It may die at any moment, and another one begins.
+The copier reads the rank's persistent pool directly (`kv.persistent`), so the rank does no work for it besides listing
+each request's pages (`kv.persistent.request_table`). The copier may crash at any moment, and is then restarted.
 """
 
 from __future__ import annotations
@@ -32,27 +31,27 @@ from sglang_kevlar.kv.replication.protocol import CopyOrder, Layout, ShadowCount
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.sockets import Network
 
-#: seconds between two looks at the pool, and while something waits for room
-INTERVAL, BEHIND = 0.1, 0.01
+#: The second interval applies while KV is waiting for space in the window.
+POLL_INTERVAL_S, BACKLOG_POLL_INTERVAL_S = 0.1, 0.01
 
 
 class _Sequence(SentSequence):
-    """A request as far as it was read."""
+    """The part of a request that the copier has read so far."""
 
     def __init__(self, number: int, namespace: Namespace, block: int) -> None:
         super().__init__(str(number).encode(), namespace.content, (namespace.extra_key, namespace.cache_salt), block)
         self.number = number
-        #: of its pages, one behind the other
+        #: the concatenated hashes of its pages
         self.hashes = bytearray()
 
 
 class _Pages:
-    """KV that is read when it is sent."""
+    """KV that is read from the pool only when it is sent."""
 
     def __init__(
         self, reader: PoolReader, layout: Layout, hashes: bytearray, pages: np.ndarray, memory: np.ndarray
     ) -> None:
-        """``memory``: to read into, for as many tokens as are read in one go."""
+        """``memory`` is the read buffer, large enough for the largest single read."""
         self._reader = reader
         self._memory = memory
         self._layout = layout
@@ -63,8 +62,8 @@ class _Pages:
         part = slice(first // self._layout.page_size, (first + tokens) // self._layout.page_size)
         runs = by_width(self._memory[: tokens * self._layout.token_bytes], self._layout.rows)
         rows = [buffer for run in runs for buffer in run]
-        whole = self._reader.copy(self._hashes[part], rows, None, self._pages[part])
-        return runs if whole == len(self._pages[part]) else None
+        intact = self._reader.copy(self._hashes[part], rows, None, self._pages[part])
+        return runs if intact == len(self._pages[part]) else None
 
 
 class Copier:
@@ -75,32 +74,32 @@ class Copier:
         self._reader = reader
         self._sender = sender
         self._layout = layout
-        self._least_pages = -(-max(min_context, layout.block_tokens) // layout.page_size)
+        self._min_pages = -(-max(min_context, layout.block_tokens) // layout.page_size)
         self._counters = counters
         #: pages of a block
         self._width = layout.block_tokens // layout.page_size
-        #: the tables of the rank, as each turn finds them
+        #: the rank's tables, refreshed by each `turn`
         self._hashes: PageHashTable
         self._requests: RequestTable
-        #: how often the rank had forgotten all
+        #: the request table's clear count at the last poll
         self._cleared: int | None = None
         self._namespaces: NamespaceTable | None = None
         self._link: ShadowLink | None = None
-        #: the word of each request when nothing of it was missing at the target
+        #: for each entry of the request table, its word when the target last had all of the request
         self._done = np.zeros(0, np.uint64)
         self._sequences: dict[int, _Sequence] = {}
-        #: The sender reads KV into this. New memory for each parcel would cost more than the copy.
+        #: The sender's read buffer. Allocating one for each parcel would cost more than the copy.
         self._memory = np.empty(sender.window_bytes, np.uint8)
 
     def turn(self, content: str) -> bool:
-        """Send what the target lacks, as far as there is room. Returns whether something waits for room.
+        """Poll the pool once, and queue what the target lacks. Returns whether KV is waiting for window space.
 
-        ``content``: name of the weights. KV of others is not sent.
+        ``content`` names the current weights; KV of other weights is not sent.
         """
         hashes, requests = self._reader.look(), self._reader.requests
         if hashes is None or requests is None:
             return False
-        if self._namespaces is None or requests is not self._requests:  # a rank has laid out its pool anew
+        if self._namespaces is None or requests is not self._requests:  # the pool has a new layout
             self._namespaces = NamespaceTable(self._reader.view.pieces["roots"])
         self._hashes, self._requests = hashes, requests
         if self._cleared not in (None, requests.cleared):
@@ -115,33 +114,33 @@ class Copier:
         changed = np.flatnonzero(words != self._done)
         steps = dict(zip(changed.tolist(), requests.steps(words[changed], self._width).tolist(), strict=True))
         todo = [(request_of(int(words[place])), place) for place, step in steps.items() if step != self._done[place]]
-        # On a slow line not all of them are covered. Those that began last are, because they run for the longest time.
+        # A slow link cannot cover all requests. The newest go first, because they have the longest left to run.
         todo.sort(key=lambda each: (each[0].runs, each[0].number), reverse=True)
-        lag, waits = 0, False
+        lag, is_window_full = 0, False
         for request, place in todo:
-            sent = None if waits else self._send(request, place, link, content)
+            sent = None if is_window_full else self._send(request, place, link, content)
             if sent:
                 self._done[place] = steps[place]
                 continue
-            waits = waits or sent is False
+            is_window_full = is_window_full or sent is False
             if request.runs:
                 sequence = self._sequences.get(place)
                 lag += request.pages * self._layout.page_size
                 lag -= sequence.sent * self._layout.block_tokens if sequence and sequence.link is link else 0
         self._counters.lag_tokens = lag + self._sender.waiting_tokens
-        return waits
+        return is_window_full
 
     def _send(self, request: Request, place: int, link: ShadowLink, content: str) -> bool | None:
-        """Returns whether there was room for all that the target lacks of it. None: it cannot be read now."""
+        """Queue what the target lacks of a request. Returns whether all of it fit, or None if it is unreadable now."""
         if (known := self._sequences.get(place)) is not None and known.number != request.number:
             self._end(place)
-        if request.pages >= self._least_pages:
+        if request.pages >= self._min_pages:
             if self._sender.room() < self._sender.least_room:
                 return False
             blocks = request.pages // self._width
             sequence = self._read(request.number, place, blocks)
             if sequence is None:
-                # Pages of a request that runs may just be changing. Those of another one are gone.
+                # The pages of a running request may just be changing. Those of a finished request are gone.
                 self._end(place)
                 self._counters.dropped_tokens += 0 if request.runs else blocks * self._layout.block_tokens
                 return None if request.runs else True
@@ -157,7 +156,7 @@ class Copier:
             self._sender.ended(sequence.request)
 
     def _read(self, number: int, place: int, blocks: int) -> _Sequence | None:
-        """The request with all hashes and tokens of so many blocks. None if they are not there."""
+        """Read the hashes and tokens of the request's first ``blocks`` blocks. None if they are not available."""
         sequence = self._sequences.get(place)
         first = 0 if sequence is None else len(sequence.chain.keys) * self._width
         pages = self._requests.pages(place, first, blocks * self._width)
@@ -166,7 +165,7 @@ class Copier:
         before, tokens = self._hashes.written(pages)
         hashes = self._hashes.hashes_along(before[0].tobytes(), pages, tokens)
         if len(hashes) < len(pages):
-            return None  # the rank has given the pages to another request, or is doing that now
+            return None  # the rank has reallocated the pages, or is doing so now
         if sequence is None:
             if (namespace := self._namespace(before[0].tobytes())) is None:
                 return None
@@ -178,15 +177,15 @@ class Copier:
         sequence.chain.grow_to(sequence.tokens)
         return sequence
 
-    def _namespace(self, its_hash: bytes) -> Namespace | None:
+    def _namespace(self, namespace_hash: bytes) -> Namespace | None:
         assert self._namespaces is not None
         try:
-            return self._namespaces.read().get(its_hash)
+            return self._namespaces.read().get(namespace_hash)
         except ValueError:
-            return None  # it is just being written
+            return None  # the table is being rewritten
 
     def _offer(self, sequence: _Sequence, place: int, link: ShadowLink) -> bool:
-        """Whether the target has all of it, or will get it, or cannot keep it."""
+        """Queue the missing blocks. Returns False if some must wait; True if all are covered or the target is full."""
         sequence.follow(link)
         if not sequence.is_whole_at_target():
             return True
@@ -213,17 +212,17 @@ def main() -> None:
     order = read_json(paths.copy_order(*at), CopyOrder)
     args, counters = plan.kevlar, ShadowCounters(ranks=order.ranks)
     report = CountersFile(paths.copier_counters(*at), counters)
-    lines = Links(args, Network(keys.load(args.cluster_key_file)))
-    sender = ShadowSender(plan.launch_id, at, order.layout, args.shadow_bandwidth * 1e6, lines, counters)
+    links = Links(args, Network(keys.load(args.cluster_key_file)))
+    sender = ShadowSender(plan.launch_id, at, order.layout, args.shadow_bandwidth * 1e6, links, counters)
     reader = PoolReader(order.pool, None, order.layout.page_size, 0)
     copier = Copier(reader, sender, order.layout, args.shadow_min_context, counters)
     sender.start()
     while True:
         order = read_json(paths.copy_order(*at), CopyOrder)
         sender.retarget(order.store)
-        waits = copier.turn(order.content)
+        is_window_full = copier.turn(order.content)
         report.write()
-        time.sleep(BEHIND if waits else INTERVAL)
+        time.sleep(BACKLOG_POLL_INTERVAL_S if is_window_full else POLL_INTERVAL_S)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Lets other processes read what this one has counted."""
+"""Publishes a process's replication counters in a file, for other processes to read."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 logger = logging.getLogger(__name__)
 
-INTERVAL = 0.5
+WRITE_INTERVAL_S = 0.5
 
 
 class CountersFile:
@@ -23,10 +23,10 @@ class CountersFile:
         self._next = 0.0
 
     def write(self) -> None:
-        """Write the counters if it is time, and they have changed."""
+        """Write the counters if the interval has passed and they have changed."""
         if time.monotonic() < self._next:
             return
-        self._next = time.monotonic() + INTERVAL
+        self._next = time.monotonic() + WRITE_INTERVAL_S
         data = msgspec.json.encode(self._counters)
         if data == self._written:
             return
@@ -34,4 +34,4 @@ class CountersFile:
         try:
             write_whole(self.path, data)
         except OSError as error:
-            logger.warning("the shadow's counters cannot be written: %s", error)
+            logger.warning("Cannot write the KV replication counters: %s", error)

@@ -1,9 +1,9 @@
-"""Knows what a shadow store holds: a radix tree of blocks, of bounded size.
+"""The index of a shadow store: a radix tree of blocks with a fixed capacity.
 
-A block has a slot, which is a number; the store puts the KV there. A block stays at least as long as its children, so a
-lookup never finds a gap. When room is needed, blocks without children go first that no running request needs, those
-used longest ago before others. After those, and only for a running request, blocks of other running requests go. There
-the shortest context goes first, because the longest cost most to compute. Pinned blocks never go.
+Each block has a slot number, where the store puts its KV. A block outlives its children, so a lookup never finds a gap.
+Eviction first takes leaves that no running request needs, least recently used first. After those, and only for a
+running request, it takes blocks of other running requests: from the shortest context, because the longest cost most to
+recompute. Pinned blocks are never evicted.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class Block:
     parent: bytes | None
     depth: int
     checksum: int
-    #: the tokens of this block; whoever takes the KV into a radix tree needs them, as it does ``origin``
+    #: the block's tokens; like ``origin``, they are needed to insert the KV into a radix tree
     tokens: bytes
     origin: Origin
     children: int = 0
-    #: how many running requests of the source end with this block; those before it stay for their children
+    #: number of running source requests that end with this block; its ancestors are held by their children
     live: int = 0
     pins: int = 0
-    #: when this block, or one behind it, was used last, as a number that grows
+    #: logical time of the last use of this block or of a descendant
     used: int = 0
 
     @property
@@ -47,7 +47,7 @@ class StoreIndex:
         self.capacity = capacity
         self._blocks: dict[bytes, Block] = {}
         self._free = list(range(capacity - 1, -1, -1))
-        #: Heap of blocks that may go, ordered by their last use. Entries may be out of date (`_in_force`).
+        #: LRU heap of evictable blocks. Entries may be stale (`_is_current`).
         self._idle: list[tuple[int, bytes]] = []
         self._uses = 0
         #: the last block of each running request
@@ -70,29 +70,28 @@ class StoreIndex:
     def add(
         self, key: bytes, parent: bytes | None, checksum: int, tokens: bytes, origin: Origin, live: bool
     ) -> tuple[int | None, list[bytes]]:
-        """Find a slot for a new block. Returns the slot, and the keys of the blocks that had to go for it.
+        """Allocate a slot for a new block. Returns the slot, and the keys of the blocks evicted for it.
 
-        ``live``: a running request needs the block. The slot is None if the parent is missing, or if no other block may
-        go.
+        ``live``: a running request needs the block. The slot is None if the parent is missing or nothing is evictable.
         """
         assert key not in self._blocks
-        holder = None
+        parent_block = None
         if parent is not None:
-            holder = self._blocks.get(parent)
-            if holder is None:
+            parent_block = self._blocks.get(parent)
+            if parent_block is None:
                 return None, []
-            holder.pins += 1  # keep the parent while we make room for its child
+            parent_block.pins += 1  # the parent must not be evicted for its own child
         evicted = self._make_room(live)
-        if holder is not None:
-            holder.pins -= 1
+        if parent_block is not None:
+            parent_block.pins -= 1
         if not self._free:
-            self._park(parent)
+            self._mark_evictable(parent)
             return None, evicted
         slot = self._free.pop()
         depth = 0
-        if holder is not None:
-            holder.children += 1
-            depth = holder.depth + 1
+        if parent_block is not None:
+            parent_block.children += 1
+            depth = parent_block.depth + 1
         self._blocks[key] = Block(slot, parent, depth, checksum, tokens, origin)
         self._use([key])
         return slot, evicted
@@ -129,12 +128,12 @@ class StoreIndex:
         return keys[::-1]
 
     def end_all_live(self, source: bytes = b"") -> None:
-        """No request runs any more whose id begins with ``source``."""
+        """Mark all requests whose id starts with ``source`` as finished."""
         for request in [request for request in self._leaves if request.startswith(source)]:
             self.end_live(request)
 
     def longest(self, keys: Sequence[bytes]) -> int:
-        """How many of ``keys``, which follow each other, the store holds without a gap."""
+        """The length of the longest prefix of ``keys`` that the store holds."""
         for count, key in enumerate(keys):
             if key not in self._blocks:
                 return count
@@ -153,24 +152,24 @@ class StoreIndex:
         self._use(keys)
 
     def remove(self, key: bytes) -> list[bytes]:
-        """Remove a damaged block and all blocks behind it, unless one is pinned. Returns the keys that were removed."""
-        behind = {key}
+        """Remove a damaged block and its descendants, unless one is pinned. Returns the removed keys."""
+        subtree = {key}
         # Children are added after their parents, so one pass finds all of them.
         for other, block in self._blocks.items():
-            if block.parent in behind:
-                behind.add(other)
-        if any(self._blocks[other].pins for other in behind):
+            if block.parent in subtree:
+                subtree.add(other)
+        if any(self._blocks[other].pins for other in subtree):
             return []
         for request, leaf in list(self._leaves.items()):
-            if leaf in behind:
+            if leaf in subtree:
                 self.end_live(request)
-        dropped = sorted(behind, key=lambda other: self._blocks[other].depth, reverse=True)
+        dropped = sorted(subtree, key=lambda other: self._blocks[other].depth, reverse=True)
         for other in dropped:
             self._drop(other)
         return dropped
 
     def clear(self) -> None:
-        """Remove all blocks except those that are pinned, and the blocks before them."""
+        """Remove all blocks except the pinned ones and their ancestors."""
         self.end_all_live()
         while (key := self._oldest_idle()) is not None:
             self._drop(key)
@@ -211,24 +210,24 @@ class StoreIndex:
         self._uses += 1
         for key in keys:
             self._blocks[key].used = self._uses
-            self._park(key)
+            self._mark_evictable(key)
 
-    def _park(self, key: bytes | None) -> None:
-        """Note that a block may go, if nothing holds it any more."""
+    def _mark_evictable(self, key: bytes | None) -> None:
+        """Add a block to the LRU heap if it is idle."""
         if key is None or not self._blocks[key].idle:
             return
         if len(self._idle) > 2 * self.capacity:
-            self._idle = [entry for entry in set(self._idle) if self._in_force(entry)]
+            self._idle = [entry for entry in set(self._idle) if self._is_current(entry)]
             heapq.heapify(self._idle)
         heapq.heappush(self._idle, (self._blocks[key].used, key))
 
-    def _in_force(self, entry: tuple[int, bytes]) -> bool:
+    def _is_current(self, entry: tuple[int, bytes]) -> bool:
         used, key = entry
         block = self._blocks.get(key)
         return block is not None and block.idle and block.used == used
 
     def _oldest_idle(self) -> bytes | None:
-        while self._idle and not self._in_force(self._idle[0]):
+        while self._idle and not self._is_current(self._idle[0]):
             heapq.heappop(self._idle)
         return self._idle[0][1] if self._idle else None
 
@@ -238,4 +237,4 @@ class StoreIndex:
         self._free.append(block.slot)
         if block.parent is not None:
             self._blocks[block.parent].children -= 1
-            self._park(block.parent)
+            self._mark_evictable(block.parent)

@@ -1,11 +1,11 @@
-"""Names blocks of KV by everything that their content depends on.
+"""Content-addressed keys for KV blocks.
 
-The KV of a token depends on all tokens before it, on the weights and on the LoRA adapter, and it may be shared within
-one tenant only. The key of a block is a hash over all of that. So equal keys mean equal KV, and requests with a common
-prefix have common keys. KV of other weights or tenants is never found, and need not be deleted for that. The hashes of
-pages (`kv.persistent.page_hashes`) are made in the same way.
+The KV of a token depends on all earlier tokens, the weights and the LoRA adapter, and may be shared only within one
+tenant. A block's key is a hash over all of that. So equal keys mean equal KV, and requests with a common prefix share
+keys. KV of other weights or tenants never matches, so it need not be deleted. Page hashes (`kv.persistent.page_hashes`)
+are derived in the same way.
 
-Each key is made from the key of the block before, so the keys form a radix tree.
+Each key is chained to the previous block's key, so the keys form a radix tree.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 KEY_BYTES = 16
-#: least number of tokens in a block; larger pages make larger blocks
+#: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
 
 
@@ -25,11 +25,13 @@ def block_tokens(page_size: int) -> int:
 
 
 def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> bytes:
-    """The key before the first block. ``content`` names the weights.
-    Upstream has a radix tree for each pair of the others."""
+    """The parent key of a sequence's first block.
+
+    ``content`` names the weights. SGLang has a separate radix tree for each ``extra_key`` and ``cache_salt``.
+    """
     digest = blake2b(digest_size=KEY_BYTES)
     for part in (content, extra_key, cache_salt):
-        # Upstream makes no difference between a missing part and an empty one.
+        # SGLang treats a missing value and an empty one alike.
         data = (part or "").encode("utf-8", "surrogatepass")
         digest.update(len(data).to_bytes(8, "little"))
         digest.update(data)
@@ -37,7 +39,7 @@ def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> byt
 
 
 def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
-    """The keys of blocks that follow the one with this ``key``, with ``width`` bytes of ``tokens`` each."""
+    """The keys of the blocks that follow block ``key``. Each block covers ``width`` bytes of ``tokens``."""
     keys = []
     for start in range(0, len(tokens), width):
         key = blake2b(key + tokens[start : start + width], digest_size=KEY_BYTES).digest()
@@ -46,9 +48,9 @@ def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
 
 
 def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
-    """Whether ``keys`` belong to ``tokens`` (int64, the same number for each key), behind the block ``parent``.
+    """Whether ``keys`` are the keys of ``tokens`` (int64, equally many per key) after the block ``parent``.
 
-    For the first block of a sequence, which has no parent here, this cannot be checked.
+    The first block of a sequence has no parent here, so its key cannot be checked.
     """
     width = len(tokens) // len(keys)
     if parent is None:
@@ -57,7 +59,7 @@ def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
 
 
 class KeyChain:
-    """The keys of one sequence of tokens, computed as far as they were needed."""
+    """The block keys of one token sequence, computed incrementally."""
 
     __slots__ = ("_block", "keys", "root")
 

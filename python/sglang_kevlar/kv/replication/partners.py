@@ -1,4 +1,4 @@
-"""Decides which group keeps the shadow of which: a copy of its KV."""
+"""Assigns each worker group a partner: the group that its KV is replicated to."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from sglang_kevlar.core.group_source import Place
 
 
 def partners(up: Mapping[int, Place], draining: Collection[int], before: Mapping[int, int]) -> dict[int, int]:
-    """For each group that is ``up``, the group that keeps its shadow. ``before``: the plan until now.
+    """Map each group that is ``up`` to its replication target. ``before`` is the previous assignment.
 
-    A group that drains will go soon, so it is chosen only if there is no other. Among the rest, groups on another host
-    come first, because a host may be lost as a whole. Among those, groups that go on with answers come first, because a
-    request goes there from a group that computes prompts, and when its group is lost. Then standbys come first, because
-    they have room; but not for a group that computes prompts, whose requests go to a group that serves. The groups that
-    remain are equally good, and share the shadows evenly. Few shadows move for that.
+    A draining group will leave soon, so it is the last resort. Among the rest, groups on another host come first,
+    because a whole host may fail. Among those, decode groups come first, because handoffs and failovers go there. Then
+    standbys come first, because they have free capacity; but not for a prefill group, whose requests go to a serving
+    group. The remaining candidates share the load evenly, with few changes to ``before``.
     """
     choices = _choices(up, draining)
     targets = {
@@ -24,39 +23,39 @@ def partners(up: Mapping[int, Place], draining: Collection[int], before: Mapping
         for source, possible in choices.items()
         if before.get(source) != source and before.get(source) in possible
     }
-    #: how many shadows each group keeps
-    kept = dict.fromkeys(up, 0) | Counter(targets.values())
+    #: how many shadows each group holds
+    load = dict.fromkeys(up, 0) | Counter(targets.values())
 
-    def emptiest(source: int) -> int:
-        """The group that keeps the fewest shadows, and of several the next one in the ring."""
+    def least_loaded(source: int) -> int:
+        """The candidate that holds the fewest shadows; ties go to the next group in the ring."""
         others = [target for target in choices[source] if target != source]
-        fewest = min(map(kept.__getitem__, others))
+        fewest = min(map(load.__getitem__, others))
         return min(
-            (target for target in others if kept[target] == fewest), key=lambda target: (target < source, target)
+            (target for target in others if load[target] == fewest), key=lambda target: (target < source, target)
         )
 
     for source, possible in choices.items():
         if possible and source not in targets:
-            targets[source] = emptiest(source)
-            kept[targets[source]] += 1
-    # A group that has just come keeps no shadow yet, and takes some from those that keep many.
+            targets[source] = least_loaded(source)
+            load[targets[source]] += 1
+    # Rebalance: a group that has just joined holds no shadow yet, and takes some from the most loaded groups.
     moved = True
     while moved:
         moved = False
         for source, target in targets.items():
-            if kept[target] > 1 and kept[other := emptiest(source)] < kept[target] - 1:
-                kept[target] -= 1
-                kept[other] += 1
+            if load[target] > 1 and load[other := least_loaded(source)] < load[target] - 1:
+                load[target] -= 1
+                load[other] += 1
                 targets[source], moved = other, True
     return targets
 
 
 def _choices(up: Mapping[int, Place], draining: Collection[int]) -> dict[int, list[int]]:
-    """For each group the best ones for its shadow, all equally good; none if it can reach no group.
+    """For each group, its best replication targets, all equally good; empty if it can reach no group.
 
-    Groups that are alike share one list, so a group may be in its own list, but never alone.
+    Groups of the same kind share one list, so a group may be in its own list, but never alone.
     """
-    # A server may have hundreds of groups. So they are sorted once, and not for each of them.
+    # A server may have hundreds of groups, so they are classified once rather than for each source.
     alike: dict[tuple[str, bool], dict[tuple[bool, bool, bool], list[int]]] = {}
     for target, there in sorted(up.items()):
         for from_local in (True, False):
@@ -76,7 +75,7 @@ def _choices(up: Mapping[int, Place], draining: Collection[int]) -> dict[int, li
 def _ranked(
     here: Place, up: Mapping[int, Place], kinds: Mapping[tuple[bool, bool, bool], list[int]]
 ) -> Iterator[list[int]]:
-    """The groups that a group at this place can reach, the best ones first."""
+    """The groups that are reachable from ``here``, in tiers, best first."""
     for drains, same_host, for_prompts, wrong_standby in product((False, True), repeat=4):
         standby = here.for_prompts if wrong_standby else not here.for_prompts
         groups = kinds.get((drains, for_prompts, standby), ())

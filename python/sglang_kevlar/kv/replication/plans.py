@@ -1,4 +1,4 @@
-"""Tells each worker group which other group keeps its shadow."""
+"""Tells each worker group its KV replication target."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 
 class ShadowPlans:
-    """Works out which group keeps the shadow of which other, as messages to the groups. Only changed plans are sent.
+    """Computes the replication plan of each group. Only changed plans are sent.
 
-    A plan names the group's target and its weights completely, and does not build on earlier plans.
+    A plan is self-contained: it names the group's target and weights, and does not build on earlier plans.
     """
 
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
         self._ranks = plan.tp_size * plan.pp_size
-        self._through_files = plan.kevlar.shadow_transport != "tcp"
+        self._uses_ipc = plan.kevlar.shadow_transport != "tcp"
         self._paths = paths
-        self._told: dict[tuple[int, int], ShadowPlanReq] = {}
-        #: From the last plan: each group, and the group that keeps its shadow.
+        self._sent: dict[tuple[int, int], ShadowPlanReq] = {}
+        #: each group's replication target in the latest plan
         self.targets: dict[int, int] = {}
         #: whether the groups are being flushed
         self.flushing = False
@@ -36,8 +36,8 @@ class ShadowPlans:
         ``channels`` are those of up-to-date groups.
         """
         up = {channel.group: channel for channel in channels}
-        # KV can only be used with the same weights and the same version of this software, so groups that differ in
-        # either are not partners. `partners` compares the field `version`, into which both are put here.
+        # KV is only valid with the same weights and the same SGLang-Kevlar version, so groups that differ in either
+        # cannot be partners. Both go into the field `version`, which `partners` compares.
         names = {
             group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
         }
@@ -50,26 +50,30 @@ class ShadowPlans:
                 continue  # another frontend sends plans to this group
             target = up.get(self.targets.get(group, -1))
             named = names[group] if channel.lifecycle.weights else ""
-            keeper = target and self._target(channel, target)
-            plan = ShadowPlanReq(content=named, target=keeper, flushing=self.flushing)
+            shadow_target = target and self._target(channel, target)
+            plan = ShadowPlanReq(content=named, target=shadow_target, flushing=self.flushing)
             wanted[channel.group, channel.epoch] = plan
-            before = self._told.get((channel.group, channel.epoch))
-            if before is None or (before.content, before.target, before.flushing) != (named, keeper, self.flushing):
+            before = self._sent.get((channel.group, channel.epoch))
+            if before is None or (before.content, before.target, before.flushing) != (
+                named,
+                shadow_target,
+                self.flushing,
+            ):
                 news.append((channel, plan))
-        self._told = wanted
+        self._sent = wanted
         return news
 
     def _target(self, source: Channel, target: Channel) -> ShadowTarget:
         endpoints = list(target.place.endpoints)
         same_launch = source.place.local and target.place.local
-        if self._through_files and same_launch:
+        if self._uses_ipc and same_launch:
             shadow = [f"shadow{rank}" for rank in range(self._ranks)]
             endpoints = [self._paths.channel(target.group, target.epoch, name) for name in shadow]
         return ShadowTarget(target.place.name, target.epoch, endpoints, same_launch)
 
 
 class ReplicationHooks(RequestHooks):
-    """Sends the plans, and steers the requests of a lost group to the group that keeps its shadow."""
+    """Sends the plans, and steers the requests of a lost group to the group that holds its shadow."""
 
     def __init__(self, groups: ConnectedGroups, plan: LaunchPlan, paths: Paths) -> None:
         self._groups = groups

@@ -1,4 +1,4 @@
-"""The KV pool of a rank as rows of bytes: reading rows of given slots, and writing them."""
+"""Reads and writes the slots of a rank's KV pool as rows of bytes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ logger = logging.getLogger(__name__)
 
 
 class Staged:
-    """KV rows on the host, or on their way there: those of the first buffer of the pool, then those of the second."""
+    """KV rows in host memory, or in transit to it, ordered by buffer of the pool."""
 
     def __init__(self, rows: torch.Tensor, row_bytes: Sequence[int], arrived: Any = None) -> None:
-        """``rows``: uint8, all of them. ``row_bytes``: of a token, by buffer. ``arrived``: an event of CUDA."""
+        """``rows`` is flat uint8, ``row_bytes`` the bytes per token of each buffer, and ``arrived`` a CUDA event."""
         self._rows = rows
         self._row_bytes = row_bytes
         self._arrived = arrived
 
     def read(self, first: int, tokens: int) -> list[np.ndarray]:
-        """As `blocks.Rows`. Waits until they are there."""
+        """Implements `blocks.Rows`. Blocks until the device-to-host copy has completed."""
         if self._arrived is not None:
-            # A thread begins on the first device of all, where CUDA would make a context for it to wait in.
+            # A new thread defaults to device 0, where CUDA would create a context just for this wait.
             torch.cuda.set_device(self._arrived.device)
             self._arrived.synchronize()
             self._arrived = None
@@ -37,14 +37,14 @@ class Staged:
 
 
 class PoolRows:
-    """Raises ValueError with the reason for a pool whose KV cannot be shadowed."""
+    """Byte-level access to a KV pool. Raises ValueError with the reason if the pool cannot be replicated."""
 
     def __init__(self, pool: Any, stream: Any = None) -> None:
         """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
         #: whether all tensor-parallel ranks have the same KV
         self.replicated = type(pool) is memory_pool.MLATokenToKVPool
         if not is_plain_pool(pool):
-            # Recurrent states, sliding windows, sparse indices, scales: what they hold besides rows of slots is lost.
+            # Recurrent states, sliding windows, sparse indices, scales: anything but per-slot rows would be lost.
             raise ValueError(f"KV in a {type(pool).__name__} is not supported")
         if not self.replicated and pool.kv_cache_layout != "nhd":
             raise ValueError(f"the KV layout {pool.kv_cache_layout!r} is not supported")
@@ -54,7 +54,7 @@ class PoolRows:
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
         self.capacity_tokens = int(pool.size)
-        self._kind: torch.dtype = pool.dtype  # the buffers of fp8 pools are of bytes
+        self._dtype: torch.dtype = pool.dtype  # the buffers of fp8 pools are of bytes
         self.dtype = str(pool.dtype).removeprefix("torch.")
         self.row_bytes = [buffer[0].numel() * buffer.element_size() for buffer in self._buffers]
 
@@ -63,16 +63,16 @@ class PoolRows:
         return sum(self.row_bytes)
 
     def read(self, slots: torch.Tensor) -> Staged | None:
-        """Copy the rows of ``slots`` (n,). Ordered behind the forward passes already launched and before the next.
+        """Copy the rows of ``slots`` (n,), after the forward passes already launched and before the next one.
 
-        None: there is no memory for that, on the device or pinned on the host.
+        Returns None if device memory or pinned host memory has run out.
         """
         try:
             return self._read(slots)
         except RuntimeError as error:
             if "out of memory" not in str(error):
                 raise
-            logger.warning("no memory to copy %d tokens of KV for the shadow: %s", len(slots), error)
+            logger.warning("Out of memory while copying %d tokens of KV for replication: %s", len(slots), error)
             return None
 
     def _read(self, slots: torch.Tensor) -> Staged:
@@ -92,7 +92,7 @@ class PoolRows:
         with torch.cuda.stream(self._to_host):
             host = torch.empty(len(rows), dtype=torch.uint8, pin_memory=True)
             host.copy_(rows, non_blocking=True)
-            arrived = torch.cuda.Event(blocking=True)  # who waits for it sleeps
+            arrived = torch.cuda.Event(blocking=True)  # the waiting thread sleeps instead of spinning
             arrived.record()
         return Staged(host, self.row_bytes, arrived)
 
@@ -112,21 +112,21 @@ class PoolRows:
                 buffer.index_copy_(0, slots, part.view(buffer.dtype).view(len(part), *buffer.shape[1:]))
                 column += width
         if self._stream is not None:
-            # What else may use these slots, in the scheduler's own stream, finds them written.
+            # Later work on the scheduler's stream must see these slots written.
             torch.cuda.current_stream().wait_stream(self._stream)
 
     def distance(self, one: np.ndarray, other: np.ndarray) -> float:
-        """How far two blocks (uint8) are apart, as a share of the first's norm. NaN where a value is not a number."""
-        first, second = (torch.from_numpy(block).view(self._kind).float() for block in (one, other))
+        """The distance of two blocks (uint8), relative to the norm of the first. NaN if any value is NaN."""
+        first, second = (torch.from_numpy(block).view(self._dtype).float() for block in (one, other))
         norm = torch.linalg.vector_norm(first)
         return float(torch.linalg.vector_norm(first - second) / norm.clamp_min(1e-30))
 
     def _in_forward_order(self, slots: torch.Tensor) -> AbstractContextManager[Any]:
-        # In the forward passes' own stream: a slot that one of them still writes, for a request that ended meanwhile,
-        # is not used by us before it has, and what we read is not overwritten by the next.
+        # Use the stream of the forward passes. A pass may still be writing a slot for a request that has finished, and
+        # must complete first; and the next pass must not overwrite rows that are being read.
         if self._stream is None:
             return nullcontext()
         self._stream.wait_stream(torch.cuda.current_stream())
-        # They are the scheduler's stream's, which would use their memory again before this one has come to them.
+        # ``slots`` belongs to the scheduler's stream, which could reuse its memory before this stream has read it.
         slots.record_stream(self._stream)
         return torch.cuda.stream(self._stream)

@@ -1,14 +1,16 @@
-"""Messages between ranks that copy KV to each other (msgpack over ZMQ).
+"""The KV replication protocol between ranks (msgpack over ZMQ).
 
-The KV itself goes through the window beside the socket, or in a second frame behind the `ParcelMessage` that names it
-(see `transport`). The source is the rank that sends KV; it has a DEALER. The store is the same rank of another group,
-the target; it has a ROUTER. A session begins with `HelloMessage`, which the store answers with `AcceptMessage` or
-`RefuseMessage`. Then the source sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `StillMessage`, numbered in
-one order. The store answers with `AckMessage`, or with `ResyncMessage` when something did not arrive as it was sent, or
-when the store was emptied. Every message names its session, so messages of an older one are dropped.
+The source is the rank that sends KV; it has a DEALER socket. The store belongs to the same rank of another group, the
+target; it has a ROUTER socket. The KV itself travels through a window beside the socket, or in a second frame after its
+`ParcelMessage` (see `kv.transport`).
 
-If all tensor-parallel ranks have the same KV (MLA), only the first rank of each pipeline stage sends and keeps it, and
-the others read it there.
+A session begins with `HelloMessage`, and the store replies with `AcceptMessage` or `RefuseMessage`. Then the source
+sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `StillMessage`, with consecutive sequence numbers. The store
+replies with `AckMessage`, or with `ResyncMessage` if a message was lost or damaged, or the store was cleared. Every
+message names its session, so messages of an older session are dropped.
+
+If all tensor-parallel ranks have the same KV (MLA), only the first rank of each pipeline stage sends and stores it, and
+the other ranks read that store.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShadowTarget(msgspec.Struct, frozen=True):
-    """The epoch of a group that keeps the shadow of another one, and where its ranks are."""
+    """The group, in a given epoch, that another group's KV is replicated to, and the addresses of its ranks."""
 
     #: name of the group
     name: str
@@ -64,16 +66,16 @@ class StoreAddress(msgspec.Struct, frozen=True):
 
 
 class CopyOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """What a rank tells the process that copies its KV (`kv.replication.copier`), in a file."""
+    """A rank's instructions to its copier process (`kv.replication.copier`), passed in a file."""
 
     #: file with the memory of the rank's pool
     pool: str
     layout: Layout
     #: how many ranks have the same KV
     ranks: int
-    #: name of the weights; empty while they change
+    #: name of the weights; empty during a weight update
     content: str = ""
-    #: where the KV is to go, if anywhere
+    #: the replication target, if any
     store: StoreAddress | None = None
 
 
@@ -84,15 +86,15 @@ class HelloMessage(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     group: str
     epoch: int
     layout: Layout
-    #: how the KV will travel (`transport.Transport.name`)
+    #: how the KV will travel (`kv.transport.Transport.name`)
     transport: str
-    #: the source's description of the window (`transport.Outgoing`)
+    #: the source's description of the window (`kv.transport.Outgoing`)
     window: str
     window_bytes: int
 
 
 class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
-    """Blocks of one sequence that follow each other. Their KV lies at ``offset`` in the window, without gaps."""
+    """Consecutive blocks of one sequence. Their KV is contiguous in the window, starting at ``offset``."""
 
     session: str
     sequence: int
@@ -100,20 +102,20 @@ class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
     #: key of the block before these; None if they begin the sequence
     parent: bytes | None
     keys: list[bytes]
-    #: of each block (`transport.checksum`)
+    #: of each block (`kv.transport.checksum`)
     checksums: list[int]
-    #: Tokens of all blocks, as int64. With them, whoever keeps the KV can put it into a radix tree.
+    #: Tokens of all blocks, as int64. The target needs them to insert the KV into its radix tree.
     tokens: bytes
     #: ``extra_key`` (LoRA adapter) and ``cache_salt`` of the sequence
     origin: tuple[str | None, str | None]
     #: the running request that the blocks belong to; None if the request has ended
     request: bytes | None = None
-    #: cryptographic digest of each block (`transport.digest`); empty if the transport needs none
+    #: cryptographic digest of each block (`kv.transport.digest`); empty if the transport needs none
     digests: list[bytes] = []
 
 
 class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
-    """A running request has ended, so its blocks are kept no longer than others."""
+    """A request has finished, so its blocks lose their protection from eviction."""
 
     session: str
     sequence: int
@@ -128,7 +130,7 @@ class ForgetMessage(msgspec.Struct, frozen=True, kw_only=True, tag="forget"):
 
 
 class StillMessage(msgspec.Struct, frozen=True, kw_only=True, tag="still"):
-    """Nothing is new. The store answers this, too, and so tells a source with nothing to send that the link works."""
+    """A heartbeat. The store acknowledges it, which tells an idle source that the link works."""
 
     session: str
     sequence: int
@@ -140,7 +142,7 @@ class AcceptMessage(msgspec.Struct, frozen=True, kw_only=True, tag="accept"):
 
     session: str
     held: list[bytes]
-    #: the store's description of the window (`transport.Incoming`)
+    #: the store's description of the window (`kv.transport.Incoming`)
     window: str
 
 
@@ -161,7 +163,7 @@ class AckMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ack"):
 
 
 class ResyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="resync"):
-    """Something did not arrive as it was sent, or is no longer held. The source begins a new session."""
+    """A message was lost or damaged, or the store was cleared. The source must open a new session."""
 
     session: str
     reason: str
@@ -174,15 +176,15 @@ FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
 class ShadowCounters(msgspec.Struct, kw_only=True):
     """Counters of one rank, as source and as store. The rank writes them to a file about twice a second."""
 
-    #: for how many ranks these counters are; ranks with the same KV keep one shadow together
+    #: number of ranks that these counters cover; ranks with the same KV share one shadow
     ranks: int = 1
-    #: name and epoch of the group that keeps this rank's shadow
+    #: name and epoch of the group that this rank replicates to
     to: tuple[str, int] | None = None
     #: whether that group has accepted
     linked: bool = False
     #: tokens of running requests whose KV the other group has not acknowledged
     lag_tokens: int = 0
-    #: age of the oldest of them that has been copied
+    #: age of the oldest copied KV that is not acknowledged
     lag_ms: float = 0.0
     token_bytes: int = 0
     sent_tokens: int = 0
@@ -191,7 +193,7 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     shadowed_tokens: int = 0
     #: tokens that were not sent because the other group had them already
     saved_tokens: int = 0
-    #: tokens that were no longer cached here when it was their turn to be sent
+    #: tokens that were evicted here before they could be sent
     dropped_tokens: int = 0
     resyncs: int = 0
     #: from here on: counters of this rank as a store

@@ -1,7 +1,6 @@
-"""The thread that carries a rank's KV to its shadow: from the copies that the scheduler made, into the window.
+"""The thread that sends a rank's KV to its replication target: from the scheduler's staged copies into the window.
 
-The scheduler never waits for it. It asks whether there is room for another copy, and when there is not, the shadow
-lags until there is.
+The scheduler never blocks on this thread. It asks whether another copy fits; if not, replication lags until one does.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from sglang_kevlar.kv.replication.protocol import (
     StillMessage,
     StoreAddress,
 )
-from sglang_kevlar.kv.replication.sockets import UNREAD
+from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES
 from sglang_kevlar.kv.transport import Outgoing, Transport, TransportError, checksum, digest
 
 logger = logging.getLogger(__name__)
@@ -49,29 +48,29 @@ logger = logging.getLogger(__name__)
 WINDOW_BYTES = 32 << 20
 #: the window holds at least this many blocks
 WINDOW_BLOCKS = 8
-#: seconds after which a target that acknowledges nothing is begun with anew
+#: the session restarts if the target acknowledges nothing for this long
 SILENCE = 10.0
-#: seconds after which a target is told that there is nothing to tell, so that it answers
-STILL = 5.0
-#: milliseconds between two looks at the clock while nothing happens
-TICK = 500
-#: seconds without parcels when two sessions went wrong shortly one after the other: the next may, too, and each costs
-#: copies of everything
-PAUSE = 1.0
-#: seconds before a target that refused or cannot be reached, or for which there was no window, is tried again
+#: an idle source sends a heartbeat at this interval, which the target acknowledges
+HEARTBEAT_INTERVAL_S = 5.0
+#: how often an idle sender checks its timers
+IDLE_POLL_MS = 500
+#: No parcels are sent for this long after two sessions failed in quick succession. The next session may fail too, and
+#: each one copies all KV again.
+RESYNC_BACKOFF_S = 1.0
+#: delay before retrying a target that refused or was unreachable, or for which no window could be allocated
 RETRY = 30.0
-_ANSWERS = msgspec.msgpack.Decoder(FromStore)
+_REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
 @dataclass(frozen=True)
 class _Piece:
-    """Blocks of one sequence that follow each other: what one parcel carries."""
+    """Consecutive blocks of one sequence: the content of one parcel."""
 
     sequence: SentSequence
     start: int
     end: int
     rows: Rows
-    #: token of the rows at which they begin
+    #: index in ``rows`` of the first token
     first: int
     #: whether the request was running
     runs: bool
@@ -80,7 +79,7 @@ class _Piece:
 
 
 class FaultInjector(Protocol):
-    """Damages what is sent, where a test wants that (`chaos.fault_injection`)."""
+    """Corrupts outgoing data for chaos tests (`chaos.fault_injection`)."""
 
     def flip(self, data: np.ndarray) -> None: ...
 
@@ -88,7 +87,7 @@ class FaultInjector(Protocol):
 
 
 class ShadowSender:
-    """Methods without an underscore are called by the scheduler's thread."""
+    """Sends KV to one target at a time. The scheduler thread calls the public methods."""
 
     def __init__(
         self,
@@ -100,7 +99,10 @@ class ShadowSender:
         counters: ShadowCounters,
         harm: FaultInjector | None = None,
     ) -> None:
-        """``at``: group, epoch and rank. ``bandwidth``: bytes a second, 0 for no limit."""
+        """``at`` is the source's group, epoch and rank. ``bandwidth`` is in bytes per second; 0 means no limit.
+
+        ``lines`` provides sockets and transports. ``harm`` injects faults in chaos tests.
+        """
         self._launch, self._at = launch, at
         #: number of the last window. Another process may have sent for this rank before.
         self._last_window = os.getpid() << 32
@@ -109,16 +111,16 @@ class ShadowSender:
         self._counters = counters
         counters.token_bytes = layout.token_bytes
         self.window_bytes = max(WINDOW_BYTES, WINDOW_BLOCKS * layout.block_bytes)
-        #: blocks: the least room worth a copy before its time, or one of what has ended
+        #: free blocks needed to justify an early copy, or a copy of a finished request
         self.least_room = self.window_bytes // layout.block_bytes // 4
-        #: most blocks of a parcel
+        #: maximum blocks per parcel
         self._parcel_blocks = 1
-        #: every parcel that the window has room for, and as many other messages as there may ever be
-        self._unread = self.window_bytes // layout.block_bytes + UNREAD
-        #: what the target has. None while there is no session; another object when nothing is known any more, and
-        #: everything has to be sent (again)
+        #: ZMQ's send limit: every parcel that fits into the window, plus an allowance for all other messages
+        self._high_water_mark = self.window_bytes // layout.block_bytes + SEND_QUEUE_MESSAGES
+        #: What the target holds. None without a session. A new session has a new object, which tells callers to send
+        #: everything (again).
         self.link: ShadowLink | None = None
-        #: parcels, and other messages that lack their session and number
+        #: parcels, and factories for other messages, which get their session and number when they are sent
         self._queue: deque[tuple[ShadowLink, _Piece | Callable[..., EndedMessage | ForgetMessage]]] = deque()
         #: bytes of copies that are not in the window yet
         self._staged = 0
@@ -126,25 +128,25 @@ class ShadowSender:
         self._wanted: StoreAddress | None = None
         self._wake = os.eventfd(0, os.EFD_NONBLOCK)
         weakref.finalize(self, os.close, self._wake).atexit = False
-        self._lines = lines
-        self._harm = harm
+        self._links = lines
+        self._fault_injector = harm
         self._socket: zmq.Socket[bytes] | None = None
         self._session = ""
         self._window: Outgoing | None = None
         self._target: StoreAddress | None = None
-        #: how KV goes there
+        #: the transport to the current target
         self._transport: Transport
-        #: when it last answered, or began to owe an answer
+        #: when the target last replied, or when a reply became due
         self._progress_at = 0.0
-        self._wrong_at = -2 * PAUSE
+        self._resynced_at = -2 * RESYNC_BACKOFF_S
         self._sent_sequence = 0
-        #: all before this number is acknowledged
-        self._answered = 0
-        #: when the last one was sent
-        self._said_at = 0.0
-        #: acknowledgements of this session that have come
+        #: all messages before this sequence number are acknowledged
+        self._acked_sequence = 0
+        #: when the last message was sent
+        self._last_sent_at = 0.0
+        #: acknowledgements received in this session
         self._acknowledgements = 0
-        #: when the next parcel may go
+        #: earliest time for the next parcel
         self._not_before = 0.0
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-sender", daemon=True)
@@ -165,7 +167,7 @@ class ShadowSender:
             self._notify()
 
     def room(self) -> int:
-        """Blocks that may be copied now."""
+        """How many more blocks may be queued now."""
         if self.link is None:
             return 0
         return max(0, (self.window_bytes - self._staged) // self._layout.block_bytes)
@@ -173,7 +175,7 @@ class ShadowSender:
     def queue(self, sequence: SentSequence, last: int, rows: Rows, first: int = 0) -> None:
         """Send the next blocks of ``sequence``, up to ``last``, whose KV begins at token ``first`` of ``rows``.
 
-        They are dropped if the link that the sequence follows is over by then.
+        The blocks are dropped if the sequence's session has ended before they are sent.
         """
         link, width, now = sequence.link, self._layout.block_tokens, time.monotonic()
         assert link is not None
@@ -190,14 +192,14 @@ class ShadowSender:
         self._notify()
 
     def ended(self, request: bytes) -> None:
-        """The request runs no more. The target is told if it believes that it does."""
+        """Tell the target that a request has finished, if the target considers it running."""
         if (link := self.link) is not None and request in link.running:
             link.running.remove(request)
             self._queue.append((link, partial(EndedMessage, request=request)))
             self._notify()
 
     def flushed(self) -> None:
-        """The cache was flushed here: the target drops what it has of us."""
+        """Tell the target to drop this rank's KV, because the local cache was flushed."""
         if (link := self.link) is not None:
             link.known.clear()
             self._queue.append((link, ForgetMessage))
@@ -222,30 +224,30 @@ class ShadowSender:
         self._disconnect()
 
     def _guarded(self, act: Callable[[], None]) -> bool:
-        """False: something that nobody thought of went wrong, and everything begins anew."""
+        """Run ``act``. On an unexpected exception, disconnect and return False."""
         try:
             act()
         except Exception:
-            logger.exception("shadow sender: starting over")
+            logger.exception("Shadow sender failed unexpectedly; reconnecting")
             self._disconnect()
             return False
         return True
 
     def _wait(self) -> None:
-        """Until there may be something to do."""
+        """Block until there may be work: a reply, queued KV, or a timer."""
         poller = zmq.Poller()
         poller.register(self._wake, zmq.POLLIN)
         if self._socket is not None:
             poller.register(self._socket, zmq.POLLIN)
         pause = self._not_before - time.monotonic()
-        poller.poll(min(TICK, int(pause * 1000) + 1) if pause > 0 else TICK)
+        poller.poll(min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS)
         try:
             os.eventfd_read(self._wake)
         except BlockingIOError:
             pass
 
     def _step(self) -> None:
-        """Whatever can be done without waiting."""
+        """Do all work that is possible without blocking."""
         now = time.monotonic()
         wanted = self._wanted
         if wanted != self._target:
@@ -256,35 +258,35 @@ class ShadowSender:
             self._connect(self._target)
         try:
             self._receive()
-            self._work()
-            if self.link is not None and now - self._said_at > STILL:
-                self._say(StillMessage(session=self._session, sequence=self._next_sequence()))
-            waiting = self._socket is not None and (self.link is None or self._answered < self._sent_sequence)
+            self._drain_queue()
+            if self.link is not None and now - self._last_sent_at > HEARTBEAT_INTERVAL_S:
+                self._send(StillMessage(session=self._session, sequence=self._next_sequence()))
+            waiting = self._socket is not None and (self.link is None or self._acked_sequence < self._sent_sequence)
             if waiting and now - self._progress_at > SILENCE:
-                raise TransportError(f"no answer for {SILENCE:g} s")
+                raise TransportError(f"no reply for {SILENCE:g} s")
         except zmq.Again:
-            self._start_over("it does not read")
+            self._resync("the target is not reading its messages")
         except TransportError as error:
-            self._start_over(str(error))
+            self._resync(str(error))
 
     def _connect(self, target: StoreAddress) -> None:
         group, epoch, _ = self._at
         self._last_window += 1
         name = window_name(self._launch, *self._at, self._last_window)
         self._target = target
-        self._transport = transport = self._lines.transport_to(target.endpoint)
+        self._transport = transport = self._links.transport_to(target.endpoint)
         self._progress_at = time.monotonic()
         try:
             self._window = transport.offer(name, self.window_bytes)
-            self._socket = self._lines.dial(target.endpoint, self._unread)
+            self._socket = self._links.dial(target.endpoint, self._high_water_mark)
         except TransportError as error:
-            logger.error("no window for a shadow, or no way to it: %s", error)
+            logger.error("Cannot allocate a window for KV replication, or reach its target: %s", error)
             self._close_socket()
             return
         self._session = name
-        most = min(self.window_bytes // 4, transport.push_bytes)
-        self._parcel_blocks = max(1, most // self._layout.block_bytes)
-        self._say(
+        max_bytes = min(self.window_bytes // 4, transport.push_bytes)
+        self._parcel_blocks = max(1, max_bytes // self._layout.block_bytes)
+        self._send(
             HelloMessage(
                 session=name,
                 launch=self._launch,
@@ -298,7 +300,7 @@ class ShadowSender:
         )
 
     def _disconnect(self) -> None:
-        """Forget the target. What was to be sent to it is dropped; the scheduler copies it again for the next."""
+        """Forget the target and drop the KV queued for it. The scheduler copies that KV again for the next target."""
         self._target = None
         self._close_socket()
 
@@ -312,40 +314,40 @@ class ShadowSender:
             self._window.close()
             self._window = None
 
-    def _start_over(self, reason: str) -> None:
+    def _resync(self, reason: str) -> None:
         target = self._target
         assert target is not None
-        logger.warning("shadow at worker group %s (epoch %d): starting over: %s", target.name, target.epoch, reason)
+        logger.warning("Restarting KV replication to worker group %s (epoch %d): %s", target.name, target.epoch, reason)
         self._counters.resyncs += 1
         now = time.monotonic()
-        if now - self._wrong_at < 2 * PAUSE:
-            self._not_before = max(self._not_before, now + PAUSE)
-        self._wrong_at = now
+        if now - self._resynced_at < 2 * RESYNC_BACKOFF_S:
+            self._not_before = max(self._not_before, now + RESYNC_BACKOFF_S)
+        self._resynced_at = now
         self._close_socket()
         self._connect(target)
 
-    def _say(
+    def _send(
         self,
         message: HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | StillMessage,
-        along: np.ndarray | None = None,
+        payload: np.ndarray | None = None,
     ) -> None:
-        """Raises zmq.Again when too much waits to be sent already: the target does not read."""
+        """Raises zmq.Again if the send queue is full, which means that the target is not reading."""
         assert self._socket is not None
         parts: list[bytes | memoryview] = [msgspec.msgpack.encode(message)]
-        if along is not None:
-            parts.append(along.data)
-        for each in [parts] if self._harm is None else self._harm.frames(parts):
+        if payload is not None:
+            parts.append(payload.data)
+        for each in [parts] if self._fault_injector is None else self._fault_injector.frames(parts):
             self._socket.send_multipart(each, zmq.NOBLOCK, copy=False)
 
     def _receive(self) -> None:
-        """Raises TransportError with the reason to start over."""
+        """Handle pending replies. Raises TransportError with the reason if the session must restart."""
         while self._socket is not None:
             try:
-                message = _ANSWERS.decode(self._socket.recv(zmq.NOBLOCK))
+                message = _REPLY_DECODER.decode(self._socket.recv(zmq.NOBLOCK))
             except zmq.Again:
                 return
             except msgspec.DecodeError as error:
-                raise TransportError(f"an answer of it cannot be read: {error}") from None
+                raise TransportError(f"cannot decode the target's reply: {error}") from None
             self._progress_at = time.monotonic()
             target = self._target
             assert target is not None
@@ -354,30 +356,30 @@ class ShadowSender:
                 try:
                     self._window.accepted(message.window)
                 except TransportError as error:
-                    logger.error("worker group %s cannot be sent our KV: %s", target.name, error)
+                    logger.error("Cannot replicate KV to worker group %s: %s", target.name, error)
                     self._counters.resyncs += 1
                     self._close_socket()
                     continue
-                self._sent_sequence = self._acknowledgements = self._answered = 0
-                self._said_at = time.monotonic()
+                self._sent_sequence = self._acknowledgements = self._acked_sequence = 0
+                self._last_sent_at = time.monotonic()
                 self.link = ShadowLink(self.window_bytes, message.held)
                 self._counters.to, self._counters.linked = (target.name, target.epoch), True
                 how = self._transport.name
-                logger.info("KV is shadowed to worker group %s (epoch %d) by %s", target.name, target.epoch, how)
+                logger.info("Replicating KV to worker group %s (epoch %d) over %s", target.name, target.epoch, how)
             elif isinstance(message, RefuseMessage) and message.session == self._session:
-                logger.error("worker group %s refused to keep our KV: %s", target.name, message.reason)
+                logger.error("Worker group %s refused KV replication from this rank: %s", target.name, message.reason)
                 self._close_socket()
             elif isinstance(message, ResyncMessage) and message.session == self._session:
                 raise TransportError(message.reason)
             elif isinstance(message, AckMessage) and message.session == self._session and self.link is not None:
                 if message.number != self._acknowledgements:
-                    # ZMQ drops answers to a peer that reads too slowly, and with one what it says is gone.
+                    # ZMQ drops replies to a slow reader, and a dropped reply may have listed evicted keys.
                     raise TransportError("an acknowledgement is missing")
                 self._acknowledgements += 1
-                self._answered = message.sequence + 1
+                self._acked_sequence = message.sequence + 1
                 self._counters.shadowed_tokens += self.link.acknowledge(message.sequence, message.gone)
 
-    def _work(self) -> None:
+    def _drain_queue(self) -> None:
         while self._queue:
             link, item = self._queue[0]
             if isinstance(item, _Piece):
@@ -386,46 +388,46 @@ class ShadowSender:
                 with self._staged_lock:
                     self._staged -= (item.end - item.start) * self._layout.block_bytes
             elif link is self.link:
-                self._say(item(session=self._session, sequence=self._next_sequence()))
+                self._send(item(session=self._session, sequence=self._next_sequence()))
             self._queue.popleft()
 
     def _send_piece(self, piece: _Piece) -> bool:
-        """False while the window has no room (an acknowledgement wakes us), or the bandwidth is used up."""
+        """Returns False while the window is full (an acknowledgement wakes the thread) or the bandwidth is used up."""
         assert self.link is not None and self._window is not None and self._target is not None
         if time.monotonic() < self._not_before:
             return False
-        of, width = piece.sequence, self._layout.block_tokens
-        keys = of.chain.keys[piece.start : piece.end]
-        tokens = of.tokens[piece.start * width : piece.end * width]
+        sequence_state, width = piece.sequence, self._layout.block_tokens
+        keys = sequence_state.chain.keys[piece.start : piece.end]
+        tokens = sequence_state.tokens[piece.start * width : piece.end * width]
         size = len(keys) * self._layout.block_bytes
         if (room := self.link.send(size, len(tokens), self._sent_sequence, piece.at)) is None:
             return False
         if (rows := piece.rows.read(piece.first, len(tokens))) is None:
-            # This message is to give the room back, and the piece counts as missing again.
-            self._say(StillMessage(session=self._session, sequence=self._next_sequence()))
+            # The KV is gone. This message's acknowledgement frees the window space, and the blocks count as missing.
+            self._send(StillMessage(session=self._session, sequence=self._next_sequence()))
             self.link.known.difference_update(keys)
             return True
         out = self._window.bytes[room : room + size].reshape(len(keys), -1)
         pack(rows, width, out)
         checksums = [checksum(block.data) for block in out]
         digests = [] if self._transport.authentic else [digest(block.data) for block in out]
-        if self._harm is not None:
-            self._harm.flip(out)
-        along = self._window.push(room, size)
-        self._say(
+        if self._fault_injector is not None:
+            self._fault_injector.flip(out)
+        payload = self._window.push(room, size)
+        self._send(
             ParcelMessage(
                 session=self._session,
                 sequence=self._next_sequence(),
                 offset=room,
-                parent=of.chain.parent_of(piece.start),
+                parent=sequence_state.chain.parent_of(piece.start),
                 keys=keys,
                 checksums=checksums,
                 tokens=tokens.tobytes(),
-                origin=of.origin,
-                request=of.request if piece.runs else None,
+                origin=sequence_state.origin,
+                request=sequence_state.request if piece.runs else None,
                 digests=digests,
             ),
-            along,
+            payload,
         )
         self._counters.sent_tokens += len(tokens)
         self._counters.sent_bytes += size
@@ -440,8 +442,8 @@ class ShadowSender:
         return round((time.monotonic() - min(pending)) * 1e3, 1) if pending else 0.0
 
     def _next_sequence(self) -> int:
-        self._said_at = time.monotonic()
-        if self._answered == self._sent_sequence:
-            self._progress_at = self._said_at  # nothing was to be answered until now
+        self._last_sent_at = time.monotonic()
+        if self._acked_sequence == self._sent_sequence:
+            self._progress_at = self._last_sent_at  # no reply was due until now
         self._sent_sequence += 1
         return self._sent_sequence - 1

@@ -1,7 +1,7 @@
-"""The thread that fills a rank's shadow store.
+"""The thread that receives replicated KV into a rank's shadow store.
 
-Whatever arrives is checked against what it claims to be; what does not fit is dropped and counted, and its source told
-to begin again. Nothing of it is ever found by a lookup.
+Every message is validated. An invalid message is dropped and counted, and its source is told to resync. A lookup never
+finds invalid data.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from sglang_kevlar.kv.transport import Incoming, Transport, TransportError
 
 logger = logging.getLogger(__name__)
 
-#: keys that a new source is told of, 16 bytes each; what it is not told of, it sends again
-HELD_KEYS = 1 << 17
-#: frames taken in before anything else is looked at
-BURST = 256
-#: sources at once; the oldest is dropped for one more
+#: keys (16 bytes each) reported to a new source; the source resends blocks that are not reported
+MAX_REPORTED_KEYS = 1 << 17
+#: messages received from one port before other work is done
+MAX_BURST_MESSAGES = 256
+#: concurrent sources; a new session beyond this replaces the oldest
 MAX_SESSIONS = 64
-#: milliseconds between two looks at whether to stop, and at the time
-STOP_POLL = 200
-#: seconds after which the session of a source that says nothing is over
-SILENCE = 60.0
+#: how often the thread checks its timers and whether to stop
+POLL_INTERVAL_MS = 200
+#: a session is closed if its source is silent for this long
+SESSION_TIMEOUT_S = 60.0
 
 
 @dataclass
@@ -56,9 +56,9 @@ class _Session:
     hello: HelloMessage
     window: Incoming
     transport: Transport
-    #: what the store had forgotten before: of this, the source knows
+    #: the store's clear count, as far as the source knows
     clears: int
-    heard_at: float
+    last_message_at: float
     next_sequence: int = 0
     acknowledge: bool = False
     acknowledgements: int = 0
@@ -66,24 +66,24 @@ class _Session:
 
     @property
     def name(self) -> bytes:
-        """Ids of its requests begin with this, because two sources may use the same."""
+        """The prefix for this session's request ids, because two sources may use the same id."""
         return f"{self.hello.session} ".encode()
 
 
 @dataclass(frozen=True)
 class Port:
-    """Where a store is reached, and how KV may come in there."""
+    """A listening socket of the store, and the transports that it accepts."""
 
     socket: zmq.Socket[bytes]
     transports: Collection[Transport]
 
 
-#: number of the port, and routing id there
+#: index of the port, and ZMQ routing id on that port
 _Peer = tuple[int, bytes]
 
 
 class ShadowServer:
-    """``start`` runs it in a thread of its own until ``stop``."""
+    """Serves a shadow store on its own thread, from `start` until `stop`."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class ShadowServer:
         counters: ShadowCounters,
         report: CountersFile,
     ) -> None:
-        """``report``: where the counters are written to."""
+        """``layout`` is what sources must match. ``report`` is the file to which ``counters`` are written."""
         self._ports = ports
         self._layout = layout
         self._store = store
@@ -101,7 +101,7 @@ class ShadowServer:
         self._report = report
         self._decoder = msgspec.msgpack.Decoder(ToStore)
         self._sessions: dict[_Peer, _Session] = {}
-        self._looked_at = 0.0
+        self._timers_run_at = 0.0
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-store", daemon=True)
 
@@ -117,7 +117,7 @@ class ShadowServer:
         for port in self._ports:
             poller.register(port.socket, zmq.POLLIN)
         while not self._stopping:
-            poller.poll(STOP_POLL)
+            poller.poll(POLL_INTERVAL_MS)
             self._step()
         for session in self._sessions.values():
             session.window.close()
@@ -125,30 +125,30 @@ class ShadowServer:
             port.socket.close()
 
     def _step(self) -> None:
-        """Whatever can be done without waiting."""
+        """Do all work that is possible without blocking."""
         for number, port in enumerate(self._ports):
-            for _ in range(BURST):
+            for _ in range(MAX_BURST_MESSAGES):
                 try:
-                    # KV is copied once only, to where it is kept.
+                    # Zero-copy, so that KV is copied only once: into the store.
                     name, *frames = port.socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     break
                 try:
                     self._on_frames((number, name.bytes), frames)
                 except Exception:
-                    # The store must not end with one message that nobody thought of.
+                    # An unexpected error in one message must not kill the store's thread.
                     logger.exception("shadow store: a message could not be handled")
                     self._counters.rejected_frames += 1
-                # What came along with it is not to be kept until the next one comes.
+                # Free the payload now rather than when the next message arrives.
                 del frames
         self._acknowledge()
-        self._look_at_the_time()
+        self._run_timers()
 
     def _on_frames(self, sender: _Peer, frames: list[zmq.Frame]) -> None:
         try:
             message = self._message(frames)
         except ValueError as error:
-            self._resync(sender, f"not one of ours: {error}")
+            self._resync(sender, f"invalid message: {error}")
             return
         if isinstance(message, HelloMessage):
             self._open(sender, message)
@@ -159,12 +159,12 @@ class ShadowServer:
                 self._resync(sender, str(reason))
 
     def _message(self, frames: list[zmq.Frame]) -> ToStore:
-        """Raises ValueError for what does not come from one of our ranks."""
+        """Decode a message. Raises ValueError if it does not follow the protocol."""
         if len(frames) not in (1, 2):
             raise ValueError(f"{len(frames)} frames")
         message = self._decoder.decode(frames[0].buffer)
         if len(frames) > 1 and not isinstance(message, ParcelMessage):
-            raise ValueError("bytes along with it")
+            raise ValueError("a payload on a message that is not a parcel")
         return message
 
     # -- sessions
@@ -181,32 +181,32 @@ class ShadowServer:
             self._reject(f"session of worker group {hello.group} (epoch {hello.epoch}) refused: {reason}")
             self._send(sender, RefuseMessage(session=hello.session, reason=str(reason)))
             return
-        # One rank of a group has one shadow here: what an earlier incarnation left open is over.
+        # A source rank has one session here, so close any that an earlier epoch or connection left open.
         for other, session in list(self._sessions.items()):
             if _source(session.hello) == _source(hello) or other == sender:
                 self._close(other)
         if len(self._sessions) >= MAX_SESSIONS:
             self._close(next(iter(self._sessions)))
         self._sessions[sender] = _Session(hello, opened, transport, self._store.clears, time.monotonic())
-        # After the session has noted how often the store was emptied: if it is now, the session begins again.
-        held = self._store.newest(HELD_KEYS)
+        # Read after the session has recorded the clear count: if the store is cleared now, the session resyncs.
+        held = self._store.newest(MAX_REPORTED_KEYS)
         self._send(sender, AcceptMessage(session=hello.session, held=held, window=opened.descriptor))
 
     def _transport(self, sender: _Peer, name: str) -> Transport:
         for transport in self._ports[sender[0]].transports:
             if transport.name == name:
                 return transport
-        raise TransportError(f"the source sends by {name[:20]}, which is not taken here")
+        raise TransportError(f"the source uses transport {name[:20]}, which this port does not accept")
 
     def _check(self, hello: HelloMessage) -> None:
-        """Raises TransportError with the reason why KV of this source means nothing here."""
+        """Raises TransportError with the reason if this source is stale or its KV is incompatible."""
         ours, theirs = msgspec.structs.asdict(self._layout), msgspec.structs.asdict(hello.layout)
         different = [f"{name} is {theirs[name]}, here {ours[name]}" for name in ours if ours[name] != theirs[name]]
         if hello.layout.version != SHADOW_VERSION:
-            raise TransportError(f"it speaks version {hello.layout.version}, not {SHADOW_VERSION}")
+            raise TransportError(f"the source uses protocol version {hello.layout.version}, not {SHADOW_VERSION}")
         for other in [session.hello for session in self._sessions.values()]:
             if _source(other) == _source(hello) and other.epoch > hello.epoch:
-                raise TransportError(f"epoch {other.epoch} of this group is here")
+                raise TransportError(f"the newer epoch {other.epoch} of this group is connected")
         if different:
             raise TransportError("; ".join(different))
 
@@ -219,40 +219,40 @@ class ShadowServer:
         self,
         sender: _Peer,
         message: ParcelMessage | EndedMessage | ForgetMessage | StillMessage,
-        along: memoryview | None,
+        payload: memoryview | None,
     ) -> None:
-        """Raises TransportError with the reason why the session has to begin again."""
+        """Handle a message of a session. Raises TransportError with the reason if the session must restart."""
         session = self._sessions.get(sender)
         if session is None or session.hello.session != message.session:
-            self._reject("of no session")
-            # Its connection broke and is another now: what was on its way is lost. Of an older session it is no news.
+            self._reject("message for an unknown session")
+            # The source has reconnected, and messages in flight are lost. It ignores this reply for an older session.
             self._send(sender, ResyncMessage(session=message.session, reason="there is no such session"))
             return
         if message.sequence != session.next_sequence:
-            raise TransportError(f"frame {message.sequence} came where {session.next_sequence} was due")
+            raise TransportError(f"received frame {message.sequence}, expected {session.next_sequence}")
         session.next_sequence += 1
-        session.heard_at = time.monotonic()
+        session.last_message_at = time.monotonic()
         session.acknowledge = True
         if isinstance(message, ParcelMessage):
-            self._take(session, message, along)
+            self._take(session, message, payload)
         elif isinstance(message, EndedMessage):
             self._store.end(session.name + message.request)
         elif isinstance(message, ForgetMessage):
             self._store.clear()
             session.clears += 1
 
-    def _take(self, session: _Session, parcel: ParcelMessage, along: memoryview | None) -> None:
+    def _take(self, session: _Session, parcel: ParcelMessage, payload: memoryview | None) -> None:
         blocks = len(parcel.keys)
         size = blocks * self._layout.block_bytes
         inside = parcel.offset >= 0 and parcel.offset + size <= session.hello.window_bytes
         digests = 0 if session.transport.authentic else blocks
         if not blocks or len(parcel.checksums) != blocks or len(parcel.digests) != digests or not inside:
-            raise TransportError(f"parcel {parcel.sequence} contradicts itself")
+            raise TransportError(f"parcel {parcel.sequence} is inconsistent")
         token_bytes = size // self._layout.token_bytes * array("q").itemsize
         if len(parcel.tokens) != token_bytes or not belong(parcel.keys, parcel.parent, parcel.tokens):
-            raise TransportError(f"parcel {parcel.sequence} has other tokens than its keys")
+            raise TransportError(f"the tokens of parcel {parcel.sequence} do not match its keys")
         try:
-            data = session.window.read(parcel.offset, size, along).reshape(blocks, -1)
+            data = session.window.read(parcel.offset, size, payload).reshape(blocks, -1)
         except TransportError as reason:
             raise TransportError(f"parcel {parcel.sequence}: {reason}") from None
         session.gone += self._store.put(parcel, data, None if parcel.request is None else session.name + parcel.request)
@@ -262,9 +262,9 @@ class ShadowServer:
             self._reject(reason)
             return
         self._reject(f"session of worker group {session.hello.group} (epoch {session.hello.epoch}) ended: {reason}")
-        self._begin_again(sender, reason)
+        self._request_resync(sender, reason)
 
-    def _begin_again(self, sender: _Peer, reason: str) -> None:
+    def _request_resync(self, sender: _Peer, reason: str) -> None:
         session = self._sessions[sender]
         self._close(sender)
         self._send(sender, ResyncMessage(session=session.hello.session, reason=reason))
@@ -273,10 +273,10 @@ class ShadowServer:
         dropped = self._store.take_dropped()
         for sender, session in list(self._sessions.items()):
             if session.clears != self._store.clears:
-                # It believes that we hold what we do not, and would never send it again.
-                self._begin_again(sender, "the store was emptied")
+                # The source assumes that the store still holds its blocks, and would never resend them.
+                self._request_resync(sender, "the store was emptied")
                 continue
-            # Whoever sent it, others may count on it too.
+            # Report dropped blocks to all sources, because any of them may rely on a block that another one sent.
             session.gone += dropped
             if session.acknowledge or session.gone:
                 session.acknowledge = False
@@ -292,15 +292,15 @@ class ShadowServer:
         self._counters.store_tokens = len(self._store) * self._layout.block_tokens
         self._counters.evicted_tokens = self._store.evicted * self._layout.block_tokens
 
-    def _look_at_the_time(self) -> None:
+    def _run_timers(self) -> None:
         now = time.monotonic()
-        if now - self._looked_at < STOP_POLL / 1000:
+        if now - self._timers_run_at < POLL_INTERVAL_MS / 1000:
             return
-        self._looked_at = now
+        self._timers_run_at = now
         self._report.write()
         for sender, session in list(self._sessions.items()):
-            if now - session.heard_at > SILENCE:
-                # It died, or sends to another. One that was only slow is told so, and begins again.
+            if now - session.last_message_at > SESSION_TIMEOUT_S:
+                # The source has crashed or changed its target. If it was only slow, its next message triggers a resync.
                 self._close(sender)
 
     def _send(self, receiver: _Peer, message: FromStore) -> None:
@@ -308,7 +308,7 @@ class ShadowServer:
         try:
             self._ports[number].socket.send_multipart([name, msgspec.msgpack.encode(message)], zmq.NOBLOCK)
         except zmq.ZMQError:
-            pass  # a source that does not read, or is gone: it begins again when it misses the answer
+            pass  # the source is not reading or is gone; it resyncs when it misses the reply
 
     def _reject(self, why: str) -> None:
         self._counters.rejected_frames += 1

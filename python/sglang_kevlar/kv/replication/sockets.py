@@ -1,7 +1,7 @@
-"""Sockets between ranks that shadow each other.
+"""ZMQ sockets for KV replication between ranks.
 
-Between ranks of one launch they are files that only its user reaches. Between hosts they use TCP, where both ends have
-to hold the cluster's key.
+Ranks of one launch use Unix sockets that only the launch's user can access. Ranks on different hosts use TCP, and both
+ends must have the cluster key.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from sglang_kevlar.config.keys import ClusterKey, admit_only, limit_frames, secu
 from sglang_kevlar.kv.transport import TransportError
 
 MAX_FRAME_BYTES = 16 << 20
-#: messages that may wait for a store which does not read, where nothing else is said
-UNREAD = 1000
+#: default limit of messages queued for a store that is not reading (ZMQ's high-water mark)
+SEND_QUEUE_MESSAGES = 1000
 
 
 def listen(endpoint: str, largest: int = 0) -> zmq.Socket[bytes]:
-    """Of the store of this rank, for those of its launch. ``largest``: as in `Network.listen`."""
+    """Bind the store's socket for ranks of the same launch. For ``largest`` see `Network.listen`."""
     socket = _router(zmq.Context.instance(), largest, None)
     socket.bind(endpoint)
     return socket
@@ -32,14 +32,14 @@ class Network:
 
     def __init__(self, key: ClusterKey | None) -> None:
         self._key = key
-        # Of its own: upstream's sockets are not to be asked whom they let in.
+        # A separate context, so that the authentication handler does not apply to SGLang's sockets.
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._admission = admit_only(self._context, key)
 
     def listen(self, host: str, largest: int) -> tuple[zmq.Socket[bytes], str]:
-        """Of the store of this rank, and where it is reached. ``largest``: bytes that come along with a message.
+        """Bind the store's TCP socket, and return it with its endpoint. Raises TransportError.
 
-        Raises TransportError.
+        ``largest`` is the largest payload of a message, in bytes.
         """
         self._check(host)
         socket = _router(self._context, largest, self._key)
@@ -54,16 +54,16 @@ class Network:
             raise TransportError(f"cannot listen on {host}: {error}") from None
         return socket, f"tcp://{where}:{port}"
 
-    def dial(self, endpoint: str, unread: int = UNREAD) -> zmq.Socket[bytes]:
-        """To the store of a rank, which need not be there yet. ``unread``: messages that may wait for it.
+    def dial(self, endpoint: str, unread: int = SEND_QUEUE_MESSAGES) -> zmq.Socket[bytes]:
+        """Connect to a rank's store, which need not be listening yet. Raises TransportError.
 
-        Raises TransportError.
+        ``unread`` is the maximum number of queued messages.
         """
-        far = is_network(endpoint)
-        socket: zmq.Socket[bytes] = (self._context if far else zmq.Context.instance()).socket(zmq.DEALER)
+        is_remote = is_network(endpoint)
+        socket: zmq.Socket[bytes] = (self._context if is_remote else zmq.Context.instance()).socket(zmq.DEALER)
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.SNDHWM, unread)
-        if far:
+        if is_remote:
             host = urlsplit(endpoint).hostname or ""
             self._check(host)
             socket.setsockopt(zmq.IPV6, ":" in host)
@@ -72,7 +72,7 @@ class Network:
         return socket
 
     def close(self) -> None:
-        """Its sockets are closed."""
+        """Terminate the context. All its sockets must be closed first."""
         if self._admission is not None:
             self._admission.stop()
         self._context.term()

@@ -1,4 +1,4 @@
-"""What the ranks report about their shadows, for /kevlar/status and for the metrics."""
+"""Aggregates the ranks' KV replication counters, for /kevlar/status and for the metrics."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ShadowReader:
         for rank in range(self._ranks):
             if (counters := _read(self._paths.shadow_counters(group, epoch, rank))) is not None:
                 sent = _read(self._paths.copier_counters(group, epoch, rank))
-                found[rank] = counters if sent is None else _together(counters, sent)
+                found[rank] = counters if sent is None else _merged(counters, sent)
         return found
 
     def status(self, group: int, epoch: int) -> dict[str, Any] | None:
@@ -41,8 +41,8 @@ def _read(path: str) -> ShadowCounters | None:
         return None
 
 
-def _together(rank: ShadowCounters, copier: ShadowCounters) -> ShadowCounters:
-    """Each of the two leaves at zero what only the other one counts."""
+def _merged(rank: ShadowCounters, copier: ShadowCounters) -> ShadowCounters:
+    """Merge the counters of a rank and its copier. Each leaves at zero what only the other counts."""
     counted = {name: getattr(copier, name) or getattr(rank, name) for name in ShadowCounters.__struct_fields__}
     return ShadowCounters(**counted)
 
@@ -56,7 +56,7 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
         return None
     linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
     return {
-        "to": _shown(ranks[0].to) if linked else None,
+        "to": _target_label(ranks[0].to) if linked else None,
         "lag_tokens": max(rank.lag_tokens for rank in ranks),
         "lag_ms": max(rank.lag_ms for rank in ranks),
         "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in ranks),
@@ -82,6 +82,6 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
     }
 
 
-def _shown(to: tuple[str, int] | None) -> int | str | None:
+def _target_label(to: tuple[str, int] | None) -> int | str | None:
     """A group of this launch is shown by its number, any other by its name."""
     return None if to is None else int(to[0]) if to[0].isdecimal() else to[0]

@@ -1,7 +1,7 @@
-"""The shadow store of a rank: blocks of KV of other groups' requests, in host memory, found by key.
+"""A rank's shadow store: KV blocks replicated from other groups, in host memory, indexed by key.
 
-Filled by the server's thread (`kv.replication.server`), read by the scheduler's. What is pinned is neither evicted nor
-moved, so its bytes are read without the lock.
+The server thread (`kv.replication.server`) writes the store, and the scheduler thread reads it. Pinned blocks are
+neither evicted nor moved, so their bytes are read without the lock.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from sglang_kevlar.kv.transport import TransportError, checksum, digest
 
 
 def take_large_pages(size: int) -> mmap.mmap | None:
-    """So many bytes for this process alone, in pages of 2 MiB. Linux gives each page when it is first written to.
+    """Map ``size`` private bytes in 2 MiB huge pages, which Linux allocates on first write.
 
-    On virtual machines, the first write to pages of 4 KiB takes eight times as long. None if the kernel has no large
-    pages, or does not promise memory that it may not have.
+    On virtual machines, the first write to 4 KiB pages takes eight times as long. Returns None if the kernel has no
+    huge pages or refuses to overcommit.
     """
     try:
         memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         memory.madvise(mmap.MADV_HUGEPAGE)
-        memory.madvise(mmap.MADV_DONTFORK)  # with a child, each write here would copy a page
+        memory.madvise(mmap.MADV_DONTFORK)  # after a fork, each write would copy a page
     except OSError:
         return None
     return memory
@@ -40,12 +40,12 @@ class DamagedBlockError(TransportError):
 
 class ShadowStore:
     def __init__(self, capacity: int, block_bytes: int, shared: bool = False) -> None:
-        """``capacity`` in blocks. The memory is only taken as it is first written to.
+        """``capacity`` is in blocks; memory is allocated on first write.
 
-        ``shared``: other ranks of this host map it into theirs.
+        With ``shared``, other ranks of this host can map the store through `descriptor`.
         """
         self._index = StoreIndex(capacity)
-        #: for those ranks, or -1. The memory has no name, so nothing can be left behind.
+        #: The memfd that other ranks map, or -1. The memory has no name, so a crash cannot leak it.
         self.descriptor = -1
         memory = None if shared else take_large_pages(capacity * block_bytes)
         if memory is None:
@@ -55,13 +55,13 @@ class ShadowStore:
         #: uint8 (blocks, block bytes)
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)
         self._lock = threading.Lock()
-        #: evicted or damaged, for the sources to know
+        #: keys of evicted or damaged blocks, not yet reported to the sources
         self._dropped: list[bytes] = []
-        #: how often everything was forgotten
+        #: how often the store was cleared
         self.clears = 0
 
     def close(self) -> None:
-        """Nobody uses it any more."""
+        """Close the descriptor. The store must not be in use any more."""
         if self.descriptor != -1:
             os.close(self.descriptor)
 
@@ -77,41 +77,45 @@ class ShadowStore:
         return key in self._index
 
     def put(self, parcel: ParcelMessage, data: np.ndarray, request: bytes | None) -> list[bytes]:
-        """Keep the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
+        """Store the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
 
-        ``request``: the running one that they are for. Returns the keys of those that there was no room for, or no
-        block before. Raises DamagedBlockError; what came before it is kept.
+        ``request`` is the running request that the blocks belong to. Returns the keys that were not stored, for lack of
+        capacity or of a parent block. Raises DamagedBlockError; blocks before the damaged one stay.
         """
         width = len(parcel.tokens) // len(parcel.keys)
         parent = parcel.parent
-        for position, (key, sum_sent) in enumerate(zip(parcel.keys, parcel.checksums, strict=True)):
+        for position, (key, sent_checksum) in enumerate(zip(parcel.keys, parcel.checksums, strict=True)):
             with self._lock:
                 if key not in self._index:
                     tokens = parcel.tokens[position * width : (position + 1) * width]
-                    slot, evicted = self._index.add(key, parent, sum_sent, tokens, parcel.origin, request is not None)
+                    slot, evicted = self._index.add(
+                        key, parent, sent_checksum, tokens, parcel.origin, request is not None
+                    )
                     self._dropped += evicted
                     if slot is None:
-                        # The source believes the block before to be here.
+                        # The source assumes that the parent block is here.
                         lost = [parent] if parent is not None and parent not in self._index else []
                         return [*lost, *parcel.keys[position:]]
                     self.memory[slot] = data[position]
-                    # After copying: what the source does to the window later changes nothing.
+                    # Verify the copy rather than the window, which the source could still modify.
                     block = self.memory[slot].data
-                    if checksum(block) != sum_sent or (parcel.digests and digest(block) != parcel.digests[position]):
+                    if checksum(block) != sent_checksum or (
+                        parcel.digests and digest(block) != parcel.digests[position]
+                    ):
                         self._index.remove(key)
-                        raise DamagedBlockError(f"a block of parcel {parcel.sequence} has another checksum or digest")
+                        raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
                 if request is not None:
                     self._index.extend_live(request, key)
             parent = key
         return []
 
     def newest(self, count: int) -> list[bytes]:
-        """Keys of at most ``count`` blocks, those that came last."""
+        """Keys of the ``count`` most recently added blocks, or of all if there are fewer."""
         with self._lock:
             return self._index.newest(count)
 
     def running(self) -> list[tuple[bytes, bytes, int]]:
-        """The sources' running requests, each with its last block and how many it has, the longest first."""
+        """The sources' running requests as (id, last block, block count), the longest first."""
         with self._lock:
             return self._index.running()
 
@@ -125,7 +129,7 @@ class ShadowStore:
         return keys, array("q", b"".join(block.tokens for block in blocks)), blocks[-1].origin
 
     def take_dropped(self) -> list[bytes]:
-        """Keys that were held and are not any more, since this was last asked; less what was forgotten by `clear`."""
+        """Keys of the blocks dropped since the last call, not counting those removed by `clear`."""
         with self._lock:
             dropped, self._dropped = self._dropped, []
         return dropped
@@ -135,7 +139,7 @@ class ShadowStore:
             self._index.end_live(request)
 
     def end_all(self, source: bytes) -> None:
-        """No request runs any more whose id begins with ``source``."""
+        """Mark all requests whose id starts with ``source`` as finished."""
         with self._lock:
             self._index.end_all_live(source)
 
@@ -145,15 +149,12 @@ class ShadowStore:
             self.clears += 1
 
     def count(self, keys: Sequence[bytes]) -> int:
-        """How many of ``keys``, which follow each other, are held."""
+        """The length of the longest prefix of ``keys`` that the store holds."""
         with self._lock:
             return self._index.longest(keys)
 
     def pin(self, keys: Sequence[bytes]) -> list[int]:
-        """Where in the memory as many of ``keys``, which follow each other, lie as are held intact.
-
-        They stay there until `unpin`.
-        """
+        """Pin the longest intact prefix of ``keys`` until `unpin`, and return its slots."""
         with self._lock:
             keys = keys[: self._index.longest(keys)]
             self._index.pin(keys)
@@ -170,6 +171,6 @@ class ShadowStore:
             self._index.unpin(keys)
 
     def _intact(self, blocks: Sequence[Block]) -> int:
-        """How many of them, from the first on, have the bytes that they came with."""
+        """The number of leading blocks that still match their checksums."""
         intact = (checksum(self.memory[block.slot].data) == block.checksum for block in blocks)
         return next((i for i, good in enumerate(intact) if not good), len(blocks))

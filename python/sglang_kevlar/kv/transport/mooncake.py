@@ -1,16 +1,16 @@
-"""Windows between processes anywhere: Mooncake Transfer Engine writes what the source has into the target's memory.
+"""The ``mooncake`` transport: Mooncake Transfer Engine writes directly into the target's memory, on any host.
 
-Over RDMA or NVLink where it finds them, otherwise over TCP. Facts about it (0.3.13) that shaped this:
+Mooncake uses RDMA or NVLink where available, otherwise TCP. These properties of Mooncake 0.3.13 shape this module:
 
-* A write that has begun goes on after the target has unregistered the memory, and over whatever lies there by then. So
-  a window is registered once and never given back to the process, only to the next session; what a late write does to
-  that one, its checksums tell. Memory that a source packs is never used as a window, and the other way round.
-* It remembers for good what it once learnt of a name, which is a host and a port. A process that comes back under the
-  name of another cannot be written to; a new engine can.
-* It waits a minute, whatever is set, for the first answer of a process that it can connect to.
+* A write in progress continues after the target has unregistered the memory, and overwrites whatever is there by then.
+  So a window is registered once and never freed, only reused by the next session, whose checksums detect a late write.
+  Send buffers are never used as receive windows, nor the reverse.
+* An engine caches the metadata of a peer name (host and port) forever. It cannot write to a new process that reuses a
+  name; a new engine can.
+* It waits a minute for the first reply of a peer that accepts the connection, regardless of any setting.
 * It reaches either IPv4 or IPv6 addresses, and decides which when its library is loaded.
-* Its synchronous calls wait by spinning. Those of the engine's beginning and end hold the interpreter's lock, the end
-  for up to seconds: so there is one for the life of a process.
+* Its synchronous calls spin. Creating and destroying an engine hold the GIL, the latter for up to seconds, so an engine
+  lasts as long as its process.
 """
 
 from __future__ import annotations
@@ -26,38 +26,38 @@ from typing import Any
 
 import numpy as np
 
-from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
+from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
-#: seconds without progress after which a write has failed
-STALL = 5
-#: seconds after which it is given up whatever it does
-TIMEOUT = 15.0
-#: bytes of all windows of a process together: what a source asks for is bounded
-MAX_WINDOWS = 4 << 30
-#: bytes a second at which a write is first looked after
-_GUESS = 4e9
-#: seconds between two looks at a write, least and most; between them, a tenth of what it has taken so far
-_LOOK = (5e-5, 5e-3)
+#: a write fails after this long without progress
+STALL_TIMEOUT_S = 5
+#: a write is abandoned after this long, even if it makes progress
+WRITE_TIMEOUT_S = 15.0
+#: total size of a process's windows, which bounds what sources can request
+MAX_WINDOWS_BYTES = 4 << 30
+#: determines when a write is first polled
+_ASSUMED_BYTES_PER_S = 4e9
+#: minimum and maximum; within them, the interval is a tenth of the time that the write has taken so far
+_POLL_INTERVAL_RANGE_S = (5e-5, 5e-3)
 
 _ENVIRONMENT = {
     "MC_LOG_LEVEL": "ERROR",
-    "MC_TCP_PROGRESS_TIMEOUT_SEC": str(STALL),
-    "MC_TCP_STATUS_TIMEOUT_SEC": str(STALL),
-    "MC_SLICE_TIMEOUT": str(STALL),
+    "MC_TCP_PROGRESS_TIMEOUT_SEC": str(STALL_TIMEOUT_S),
+    "MC_TCP_STATUS_TIMEOUT_SEC": str(STALL_TIMEOUT_S),
+    "MC_SLICE_TIMEOUT": str(STALL_TIMEOUT_S),
 }
-#: Mooncake takes any value for a yes
+#: Mooncake treats any value as true
 _IPV6 = {"MC_USE_IPV6": "1"}
-#: what `transfer_submit_write` returns instead of a number to ask about
+#: what `transfer_submit_write` returns instead of a batch id
 _NOT_SUBMITTED = (0, -1, 2**64 - 1)
-#: first and last port at which it listens, and what it accepts for each of them
-_PORTS = (15_000, 17_000)
-_ACCEPTED = (range(1024, 32_768), range(61_000, 65_536))
+#: Mooncake's default range of listening ports, and the values that it accepts for either end
+_DEFAULT_PORTS = (15_000, 17_000)
+_VALID_PORTS = (range(1024, 32_768), range(61_000, 65_536))
 
 
 def load(host: str = "") -> Any:
-    """Its Python module. Raises TransportError with what is missing.
+    """Import and return Mooncake's engine module. Raises TransportError, naming what is missing.
 
-    ``host``: where other processes reach this one. The first call in a process decides for IPv4 or IPv6.
+    ``host`` is the address at which peers reach this process. The first call in a process selects IPv4 or IPv6.
     """
     _check_ports()
     for name, value in {**_ENVIRONMENT, **(_IPV6 if _only_ipv6(host) else {})}.items():
@@ -78,42 +78,42 @@ def load(host: str = "") -> Any:
 
 
 def _check_ports() -> None:
-    """Mooncake ignores ports that it does not like. Operators would then close others than those that it opens."""
+    """Reject port settings that Mooncake would ignore, because operators would then firewall the wrong ports."""
     ports = []
-    for end, default in zip(("MIN", "MAX"), _PORTS, strict=True):
-        names = [f"MC_{end}_RPC_PORT", f"MC_{end}_PRC_PORT"]  # it reads the second if there is no first
+    for end, default in zip(("MIN", "MAX"), _DEFAULT_PORTS, strict=True):
+        names = [f"MC_{end}_RPC_PORT", f"MC_{end}_PRC_PORT"]  # Mooncake falls back to the second name
         ports.append(next((os.environ[name] for name in names if name in os.environ), str(default)))
     first, last = (int(port) if port.isdecimal() else 0 for port in ports)
-    if first > last or not all(any(port in accepted for accepted in _ACCEPTED) for port in (first, last)):
+    if first > last or not all(any(port in accepted for accepted in _VALID_PORTS) for port in (first, last)):
         raise TransportError(
             f"MC_MIN_RPC_PORT {ports[0]}, MC_MAX_RPC_PORT {ports[1]}: Mooncake ignores these ports, and listens at "
-            f"{_PORTS[0]} to {_PORTS[1]}. Each must be 1024 to 32767 or 61000 to 65535, the first not above the second"
+            f"{_DEFAULT_PORTS[0]} to {_DEFAULT_PORTS[1]}. Each must be 1024 to 32767 or 61000 to 65535, the first not above the second"
         )
 
 
 def _only_ipv6(host: str) -> bool:
-    """Whether ``host`` is an IPv6 address, or a name that has no other."""
+    """Whether ``host`` is an IPv6 address, or a name that resolves to IPv6 only."""
     try:
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM) if host else []
     except OSError:
-        return False  # Mooncake says what it lacks
+        return False  # Mooncake will report the error
     return {family for family, *_ in found} == {socket.AF_INET6}
 
 
 class Mooncake:
     name = "mooncake"
-    #: whoever reaches its ports can write
+    #: any host that reaches Mooncake's ports can write
     authentic = False
     push_bytes = 8 << 20
 
     def __init__(self, host: str) -> None:
         self._host = host
         self._engine = self._sending = _Engine(host)
-        #: of this process, whatever its name was before
+        #: distinguishes this process from an earlier one with the same name
         self._identity = secrets.token_hex(8)
-        #: kept: the end of an engine takes seconds and frees memory that a late write may still go to
+        #: never destroyed: that takes seconds, and frees memory that a late write may still target
         self._replaced: list[_Engine] = []
-        #: by name: the process that had it when we first wrote there
+        #: for each peer name, the identity of the process that had the name at the first write
         self._known: dict[str, str] = {}
 
     def offer(self, name: str, size: int) -> OutgoingWindow:
@@ -125,7 +125,7 @@ class Mooncake:
         return IncomingWindow(self._engine, self._identity, self._engine.incoming.take(size))
 
     def check_name(self, name: str, identity: str) -> None:
-        """Raises TransportError for a name that was another's; the next window can be used with it."""
+        """Raises TransportError if another process had this name before. The next window uses a new engine."""
         if self._known.setdefault(name, identity) != identity:
             self._known = {}
             self._replaced.append(self._sending)
@@ -136,22 +136,22 @@ class Mooncake:
 class _Engine:
     def __init__(self, host: str) -> None:
         self.calls = load(host).TransferEngine()
-        # It finds out by itself what there is besides TCP.
+        # Mooncake detects by itself which transports exist besides TCP.
         if self.calls.initialize(host, "P2PHANDSHAKE", "rdma", "") != 0:
-            raise TransportError("Mooncake Transfer Engine does not start; its message is above")
+            raise TransportError("Mooncake Transfer Engine failed to start; see its message above")
         self.name = f"{host}:{self.calls.get_rpc_port()}"
         self.outgoing = _Memory(self)
         self.incoming = _Memory(self)
 
 
 class _Memory:
-    """Buffers of an engine in one role, registered when they are first needed, and kept."""
+    """An engine's send or receive buffers, registered on first use and never freed."""
 
     def __init__(self, engine: _Engine) -> None:
         self._engine = engine
-        #: all of them: none goes away because its window was not closed
+        #: all buffers, so that none is garbage collected if its window is not closed
         self._buffers: list[np.ndarray] = []
-        #: those that no window uses
+        #: buffers that no window uses
         self.free: list[np.ndarray] = []
 
     def take(self, size: int) -> np.ndarray:
@@ -160,13 +160,13 @@ class _Memory:
             if len(buffer) == size:
                 return self.free.pop(position)
         total = sum(map(len, self._buffers))
-        if not 0 < size <= MAX_WINDOWS - total:
-            raise TransportError(f"no window of {size} bytes: {total} of {MAX_WINDOWS} are taken")
+        if not 0 < size <= MAX_WINDOWS_BYTES - total:
+            raise TransportError(f"no window of {size} bytes: {total} of {MAX_WINDOWS_BYTES} are taken")
         try:
             buffer = np.frombuffer(mmap.mmap(-1, size), dtype=np.uint8)
         except OSError as error:
             raise TransportError(f"no window of {size} bytes: {error}") from None
-        # The call for a single one would hold the interpreter's lock.
+        # The call that registers a single buffer would hold the GIL.
         if self._engine.calls.batch_register_memory([buffer.ctypes.data], [size]) != 0:
             raise TransportError(f"Mooncake cannot register {size} bytes of memory; its message is above")
         self._buffers.append(buffer)
@@ -188,10 +188,10 @@ class OutgoingWindow(Outgoing):
             self._target, address, identity = descriptor.split()
             self._address = int(address, 16)
         except ValueError:
-            raise TransportError(f"{descriptor[:100]!r} is no window of Mooncake's") from None
+            raise TransportError(f"{descriptor[:100]!r} is not a Mooncake window") from None
         self._transport.check_name(self._target, identity)
-        # The first contact waits for up to a minute for a target that has stopped. This one has just answered. And
-        # where nothing arrives, nothing is packed.
+        # Make the first contact now, while the target is known to respond: with a stopped target it would block for up
+        # to a minute. This also avoids packing KV for an unreachable target.
         self.push(0, 1)
 
     def push(self, offset: int, size: int) -> None:
@@ -200,14 +200,14 @@ class OutgoingWindow(Outgoing):
         source = self.bytes.ctypes.data + offset
         number = calls.transfer_submit_write(self._target, source, self._address + offset, size)
         if number in _NOT_SUBMITTED:
-            raise TransportError(f"Mooncake does not reach {self._target}")
-        pause = size / _GUESS
+            raise TransportError(f"Mooncake cannot reach {self._target}")
+        pause = size / _ASSUMED_BYTES_PER_S
         while (status := calls.transfer_check_status(number)) == 0:
             time.sleep(pause)
-            taken = time.monotonic() - started
-            if taken > TIMEOUT:
-                raise TransportError(f"Mooncake's write to {self._target} does not end")
-            pause = min(max(taken / 10, _LOOK[0]), _LOOK[1])
+            elapsed = time.monotonic() - started
+            if elapsed > WRITE_TIMEOUT_S:
+                raise TransportError(f"Mooncake's write to {self._target} timed out")
+            pause = min(max(elapsed / 10, _POLL_INTERVAL_RANGE_S[0]), _POLL_INTERVAL_RANGE_S[1])
         if status != 1:
             raise TransportError(f"Mooncake's write to {self._target} failed")
 

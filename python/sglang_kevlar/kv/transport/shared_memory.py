@@ -1,7 +1,7 @@
-"""Windows between processes of one host: shared memory that the source writes and the target reads.
+"""The ``shm`` transport: a shared memory window between two processes of one host.
 
-Its file has a name only until the target has opened it, so that whatever dies later, nothing is left behind; what dies
-before is swept by the name (`config.plan.window_name`).
+The file is unlinked as soon as the target has opened it, so a later crash leaks nothing. Files from an earlier crash
+are cleaned up by name (`config.plan.window_name`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 
 import numpy as np
 
-from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
+from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
 DIRECTORY = "/dev/shm"
 _NAME = re.compile(r"kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+")
@@ -27,9 +27,9 @@ class SharedMemory:
         return OutgoingWindow(name, size)
 
     def take(self, descriptor: str, size: int) -> Incoming:
-        """Refuses a name that is not one of ours, and a file that is not there or too short."""
+        """Rejects a name that is not a window name, and a file that is missing or too short."""
         if _NAME.fullmatch(descriptor) is None:
-            raise TransportError(f"{descriptor[:100]!r} is no name of a window")
+            raise TransportError(f"{descriptor[:100]!r} is not a window name")
         try:
             file = os.open(f"{DIRECTORY}/{descriptor}", os.O_RDONLY | os.O_NOFOLLOW)
         except OSError as error:
@@ -53,8 +53,7 @@ class OutgoingWindow(Outgoing):
         except OSError as error:
             raise TransportError(f"{path}: {error}") from None
         try:
-            # Takes the memory now: if there is too little (a container has 64 MiB by default), writing would end the
-            # rank.
+            # Allocate now: if /dev/shm is too small (64 MiB in a container by default), a write would crash the rank.
             os.posix_fallocate(descriptor, 0, size)
             super().__init__(np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8))
         except OSError as error:

@@ -1,21 +1,21 @@
-"""No memory in common: bytes go with the messages about them, over the connection that these have.
+"""The ``tcp`` transport: no shared memory; the bytes are attached to the control messages.
 
-So they are as authentic and as secret as these, and need nothing but TCP. The window is the source's alone; its size
-bounds what is on its way, as ZMQ, which counts messages, does not.
+So the bytes are authenticated and encrypted like the messages, and need nothing but TCP. Only the source has a window.
+Its size bounds the bytes in flight, which ZMQ cannot do because it counts messages.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
+from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
 
 class Tcp:
     name = "tcp"
     authentic = True
-    #: Small: a link is given up when nothing was acknowledged for a while, and a slow one has to get a whole message
-    #: through in that time. What is more important waits for no more than the window anyway.
+    #: Small, because a session times out without acknowledgements, and a slow link must deliver a whole message within
+    #: that timeout. More urgent KV waits for at most one window anyway.
     push_bytes = 1 << 20
 
     def offer(self, name: str, size: int) -> Outgoing:
@@ -27,16 +27,14 @@ class Tcp:
 
 class OutgoingWindow(Outgoing):
     def push(self, offset: int, size: int) -> np.ndarray:
-        # ZMQ reads it when it sends it. By the time that it is acknowledged, and written over, it has.
+        # Zero-copy is safe: ZMQ has sent the bytes by the time they are acknowledged and can be overwritten.
         return self.bytes[offset : offset + size]
 
 
 class IncomingWindow(Incoming):
-    """Has no memory: what came along is enough."""
+    """Needs no memory, because the bytes arrive as the message's payload."""
 
     def read(self, offset: int, size: int, along: memoryview | None) -> np.ndarray:
         if along is None or len(along) != size:
-            raise TransportError(
-                f"{size} bytes were to come with the message, not {0 if along is None else len(along)}"
-            )
+            raise TransportError(f"expected a payload of {size} bytes, got {0 if along is None else len(along)}")
         return np.frombuffer(along, dtype=np.uint8)

@@ -1,5 +1,6 @@
-"""Copies the weights of a running group into a group that starts, rank by rank (`weights.peer_copy`).
+"""A rank's side of weight handling: persistence across restarts, and copies from a peer group (`weights.peer_copy`).
 
-Start reading in `rank`, which the scheduler calls. `source` sends weights, `target` fetches them, `memory` finds them
-in a model, and `sockets` connects the two ranks.
+For peer copies, start reading at `transfer`, which the scheduler calls. `source` sends weights, `target` fetches them,
+`memory` finds them in a model, and `sockets` connects the two ranks. At startup, `loader` reuses weights that
+`persistent_host` or `persistent_gpu` has preserved.
 """

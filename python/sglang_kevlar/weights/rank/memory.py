@@ -1,8 +1,8 @@
 """Finds the weights of a model in memory, and reads and writes them in pieces.
 
-It finds everything that loading or an update may have put there: parameters, buffers, and tensors that are plain
-attributes of modules. A state dict lacks the last kind, in which latent attention keeps values that it computes from
-its weights (``w_kc``, ``w_vc``).
+This covers everything that loading or an update may have produced: parameters, buffers, and tensors that are plain
+attributes of modules. A state dict lacks the last kind, in which MLA keeps values derived from its weights (``w_kc``,
+``w_vc``).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from sglang_kevlar.weights.layout import Region, extent, regions
 from sglang_kevlar.weights.protocol import TensorLayout, WeightLayout
 
-#: How many bytes are read or written at once. That takes some milliseconds.
+#: Bytes read or written at a time. One piece takes a few milliseconds.
 PIECE_BYTES = 4 << 20
 
 
@@ -36,7 +36,7 @@ class Modules(Protocol):
 
 
 class LoadedModules:
-    """The modules of a model that was just loaded, by their names of then. Adapters put some of them into others."""
+    """A model's modules under the names that they had after loading. LoRA adapters later wrap some of them."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._modules = list(model.named_modules())
@@ -53,9 +53,9 @@ class WeightMemory:
     """
 
     def __init__(self, models: Mapping[str, Modules], just_loaded: bool = False) -> None:
-        """``models`` are the models of the rank, by the names of their runners. Raises NotCopyableError.
+        """``models`` are the rank's models, keyed by the names of their runners. Raises NotCopyableError.
 
-        ``just_loaded`` is explained at `LoadedWeights`.
+        For ``just_loaded`` see `LoadedWeights`.
         """
         storages: dict[tuple[str, int], int] = {}
         self._storages: list[torch.UntypedStorage] = []
@@ -86,26 +86,26 @@ class WeightMemory:
         self.layout = WeightLayout(tensors, numbers)
         for region in regions(self.layout):
             if region.end > self._storages[region.storage].nbytes():
-                raise NotCopyableError(f"storage {region.storage} is smaller than what lies in it")
+                raise NotCopyableError(f"storage {region.storage} is smaller than its tensors")
         if any(storage.device.type == "cuda" for storage in self._storages):
             # The streams below would not wait for work on other streams, for example for an update that has just begun.
             torch.cuda.synchronize()
-        self._make_room()
+        self._init_staging()
 
     @classmethod
     def of(cls, layout: WeightLayout, storages: list[torch.UntypedStorage]) -> WeightMemory:
-        """The memory that an earlier object found. No update of it may be under way."""
+        """Rebuild the object from a known layout and its storages. No weight update may be in progress."""
         memory = cls.__new__(cls)
         memory.layout, memory._storages = layout, storages
-        memory._make_room()
+        memory._init_staging()
         return memory
 
     @property
     def storages(self) -> list[torch.UntypedStorage]:
         return self._storages
 
-    def _make_room(self) -> None:
-        #: Host memory through which data goes to and from a GPU. Copies use streams of their own, beside the forward
+    def _init_staging(self) -> None:
+        #: Pinned host buffer for copies to and from a GPU. The copies use their own streams, concurrently with forward
         #: passes.
         self._staging: torch.Tensor | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -152,22 +152,22 @@ class WeightMemory:
 
 
 class LoadedWeights:
-    """Where a model's weights lay just after they were loaded, and what was known of them then.
+    """The layout and the storages of a model's weights right after loading.
 
-    A model that is made like this one can take them over in place of loading. It differs from this one in nothing else:
-    small values that modules and parameters have beside the weights are part of the layout, and so are checksums of the
-    tables that each model makes for itself, such as those of rotary embeddings. Later this model may grow more tensors.
+    An identically constructed model can copy these weights instead of loading. The layout rules out other differences:
+    it includes the scalar attributes of modules and parameters, and checksums of the tables that each model computes
+    itself, such as rotary embeddings. The model may gain more tensors later.
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
         """Raises NotCopyableError."""
         memory = WeightMemory({"": model}, just_loaded=True)
         self._layout = memory.layout
-        # They are not kept alive, because the model may be dropped or its weights replaced.
+        # Weak references, because the model may be dropped or its weights replaced.
         self._storages = [StorageWeakRef(storage) for storage in memory.storages]
 
     def memory(self) -> WeightMemory:
-        """Raises NotCopyableError if something has taken the place of the weights."""
+        """Raises NotCopyableError if the weights have been replaced since loading."""
         found = [torch.UntypedStorage._new_with_weak_ptr(storage.cdata) for storage in self._storages]
         storages = [storage for storage in found if storage is not None]
         if len(storages) < len(found):
@@ -176,7 +176,7 @@ class LoadedWeights:
 
 
 def tensors_of(model: torch.nn.Module) -> Iterator[torch.Tensor]:
-    """Those of a model that was just loaded, as `WeightMemory` finds them."""
+    """The tensors of a freshly loaded model, as `WeightMemory` finds them."""
     for _, value in _state_of(model, "", just_loaded=True):
         if isinstance(value, torch.Tensor):
             yield value
@@ -190,7 +190,7 @@ def _state_of(model: Modules, prefix: str, just_loaded: bool) -> Iterator[tuple[
                 if value is None:
                     continue
                 if just_loaded and name in module._non_persistent_buffers_set:
-                    # SGLang may replace it by a longer one later.
+                    # Only a checksum, because SGLang may later replace this buffer with a longer one.
                     yield before + name, float(zlib.crc32(value.cpu().reshape(-1).view(torch.uint8).numpy()))
                     continue
                 yield before + name, value
@@ -206,7 +206,7 @@ def _state_of(model: Modules, prefix: str, just_loaded: bool) -> Iterator[tuple[
 
 def _small_values(prefix: str, owner: Any) -> Iterator[tuple[str, float]]:
     for name, value in getattr(owner, "__dict__", {}).items():
-        # What a cached property computes, the other model will compute, too. `_values` has the floats of modules.
+        # Skip cached properties, which the other model will compute too. `_values` covers the floats of modules.
         if isinstance(value, int) and not isinstance(getattr(type(owner), name, None), cached_property):
             yield prefix + name, float(value)
 

@@ -1,11 +1,11 @@
-"""Weights on a GPU that outlive their rank, so that the next one need not load them.
+"""Persistent GPU weights: they outlive their rank, so that its successor need not load them.
 
-The large tensors of a model are made in memory that outlives this process, and loading fills them. The next rank makes
-the same model over the same memory. It loads nothing if each tensor has the checksum that this rank has noted
-(`weights.rank.gpu_manifest`). So what a process that went wild has changed since then is loaded again.
+A model's large tensors are allocated in persistent GPU memory, and loading fills them. The successor builds the same
+model over the same memory, and skips loading if each tensor matches its checksum in the manifest
+(`weights.rank.gpu_manifest`). So weights that a faulty process has corrupted are loaded again.
 
-An update writes to the same memory. It begins by taking the note away, and when the frontend has named the new weights,
-they are noted under that name. A rank that waits maps the same memory, and so it has the new weights, too.
+A weight update writes to the same memory. It first invalidates the manifest, which is rewritten once the frontend has
+named the new weights. A warm standby maps the same memory, so it has the new weights too.
 """
 
 from __future__ import annotations
@@ -32,102 +32,103 @@ from sglang_kevlar.weights.rank.memory import LoadedModules, WeightMemory
 
 logger = logging.getLogger(__name__)
 
-#: Smaller tensors are kept on the host, because memory on a GPU is given out in pieces of 2 MiB.
+#: Smaller tensors are saved in host memory, because GPU memory is allocated in units of 2 MiB.
 _LARGE = 1 << 20
-#: bytes that all smaller ones may have together
-_MOST_SMALL = 512 << 20
-#: so many words are added up in one go
-_WORDS = 1 << 24
-#: Seconds after the last change of the weights in which more may come. Then their checksums are computed once for all.
-_QUIET = 0.5
+#: limit for all smaller tensors together
+_MAX_SMALL_TOTAL_BYTES = 512 << 20
+#: 32-bit words summed at a time
+_CHECKSUM_CHUNK_WORDS = 1 << 24
+#: Checksums are computed only after this long without a change, so that a series of updates needs one computation.
+_DEBOUNCE_S = 0.5
 
 
-class _Head(msgspec.Struct, frozen=True):
-    #: of which files the weights were that this memory had first
+class _Manifest(msgspec.Struct, frozen=True):
+    #: identifies the model files that were first loaded into this memory
     owner: str
     name: WeightsName
     layout: WeightLayout
-    #: of each storage: the checksum, or all bytes if it is not in kept memory
+    #: for each storage: its checksum, or all its bytes if it is not in persistent memory
     content: list[int | bytes]
 
 
 class _Model:
-    """Where the weights of a model lie that was just loaded."""
+    """The location of a model's weights right after loading."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._modules = LoadedModules(model)
         self.memory = WeightMemory({"": self._modules}, just_loaded=True)
 
-    def what_moved(self) -> str | None:
-        """The name of a tensor that lies elsewhere now, or of a number beside the tensors that has changed."""
+    def first_change(self) -> str | None:
+        """The name of a tensor that has moved or of a scalar that has changed since loading, if there is one."""
         now = WeightMemory({"": self._modules})
-        before, after = _places(self.memory), _places(now)
+        before, after = _locations(self.memory), _locations(now)
         numbers = self.memory.layout.numbers
         changed = (name for name, value in now.layout.numbers.items() if numbers.get(name, value) != value)
         return next((name for name, place in before.items() if after.get(name) != place), next(changed, None))
 
 
 class PersistentGpuWeights:
-    """Of one rank."""
+    """The persistent GPU weights of one rank."""
 
     def __init__(self, path: str, keeper: str, name: str) -> None:
-        """``path``: memory of the host that outlives this process. ``keeper``, ``name``: as for `DeviceTensors`."""
+        """``path`` is persistent host memory for the manifest. For ``keeper`` and ``name`` see `DeviceTensors`."""
         self._path = path
         self._place = keeper, name
         self._tensors = DeviceTensors(*self._place, on_new=self._disown)
         self._owner = ""
-        #: None if no other rank can find the weights
+        #: None if the weights are not persistent
         self._model: _Model | None = None
-        #: the name under which others find them; empty if they do not
+        #: the weights' name in the manifest; empty while there is no valid manifest
         self.name = CHANGING
-        #: what the frontend calls the weights that are there, and since when
-        self._told, self._told_at = CHANGING, 0.0
+        #: the frontend's name for the current weights, and when it arrived
+        self._announced, self._announced_at = CHANGING, 0.0
 
     def borrow(self) -> None:
-        """Another rank uses them while this one is made."""
+        """Start as a warm standby: the serving rank still uses the weights while this rank initializes."""
         self._tensors = BorrowedTensors(*self._place, on_new=self._disown, readable=True)
 
     def go_on(self) -> None:
-        """The other rank is gone. Raises RuntimeError if it has not left the weights whole."""
+        """Take over the weights on promotion. Raises RuntimeError if the previous rank did not leave them intact."""
         if not isinstance(self._tensors, BorrowedTensors) or self._model is None:
             return
-        if (head := self._read()) is None:
-            raise RuntimeError("the last rank ended while its weights changed")
-        problem = None if head.name == self.name else self._model.what_moved()
-        if problem := problem or _fill(self._model.memory, head, checked=True):
-            raise RuntimeError(f"the weights that the last rank has left cannot be used: {problem}")
-        self.name = self._told = head.name
+        if (manifest := self._read()) is None:
+            raise RuntimeError("the previous rank exited during a weight update")
+        problem = None if manifest.name == self.name else self._model.first_change()
+        if problem := problem or _fill(self._model.memory, manifest, checked=True):
+            raise RuntimeError(f"the previous rank's weights cannot be used: {problem}")
+        self.name = self._announced = manifest.name
         self._tensors.go_on()
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
-        """The loaded model, and whether its weights were there. The arguments are those of `SharedWeights.take`."""
+        """Returns the loaded model, and whether its weights were restored. For the arguments see
+        `SharedWeights.take`."""
         were_left = self._tensors.is_left()
-        loaded, were_there = self._take_model(owner, load, without_weights)
+        loaded, were_restored = self._take_model(owner, load, without_weights)
         if were_left:
-            # SGLang sizes the KV pool by the memory that was free before loading, when these weights took theirs.
+            # SGLang sizes the KV pool by the free memory before loading, which these weights had already reduced.
             loaded.loader.preloaded_weights_bytes = self._tensors.allocated_bytes
-        return loaded, were_there
+        return loaded, were_restored
 
     def _take_model(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
-        head, self._owner = self._read(), owner
+        manifest, self._owner = self._read(), owner
         if isinstance(self._tensors, BorrowedTensors):
-            return self._take_borrowed(head, without_weights), True
-        if head is not None and head.name == AT_START and owner and head.owner == owner:
+            return self._take_borrowed(manifest, without_weights), True
+        if manifest is not None and manifest.name == AT_START and owner and manifest.owner == owner:
             began = time.monotonic()
-            with self._holds_new_models():
+            with self._persistent_allocation():
                 loaded = without_weights()
             self._model = _Model(loaded.model)
-            if (problem := _fill(self._model.memory, head, checked=True)) is None:
-                logger.info("Weights were there already, found in %.2f s.", time.monotonic() - began)
-                self.name = self._told = AT_START
+            if (problem := _fill(self._model.memory, manifest, checked=True)) is None:
+                logger.info("Restored the weights from persistent GPU memory in %.2f s.", time.monotonic() - began)
+                self.name = self._announced = AT_START
                 return loaded, True
-            logger.warning("The weights that were there already are not used: %s", problem)
+            logger.warning("Cannot use the persistent GPU weights; loading the model instead: %s", problem)
             self._model = None
             del loaded
             gc.collect()  # modules refer to each other
         self._disown()
         self._tensors.forget()
-        with self._holds_new_models():
+        with self._persistent_allocation():
             loaded = load()
         if not self._tensors.problem:
             try:
@@ -137,28 +138,28 @@ class PersistentGpuWeights:
                 self.give_up(str(error))
         return loaded, False
 
-    def _take_borrowed(self, head: _Head | None, without_weights: Callable[[], Any]) -> Any:
-        if head is None:
-            raise StandbyUnavailableError("the weights that serve are just being changed")
-        if head.name == AT_START and self._owner and head.owner != self._owner:
-            raise StandbyUnavailableError("the weights that serve are not those of the model's files")
-        with self._holds_new_models():
+    def _take_borrowed(self, manifest: _Manifest | None, without_weights: Callable[[], Any]) -> Any:
+        if manifest is None:
+            raise StandbyUnavailableError("the serving rank's weights are being updated")
+        if manifest.name == AT_START and self._owner and manifest.owner != self._owner:
+            raise StandbyUnavailableError("the serving rank's weights do not match the model's files")
+        with self._persistent_allocation():
             loaded = without_weights()
-        self._model, self.name = _Model(loaded.model), head.name
-        # They may change until this rank goes on, so their checksums are compared then.
-        if (problem := _fill(self._model.memory, head, checked=False)) is not None:
-            raise StandbyUnavailableError(f"the weights that serve cannot be used: {problem}")
+        self._model, self.name = _Model(loaded.model), manifest.name
+        # The weights may change until this rank is promoted, so their checksums are verified then.
+        if (problem := _fill(self._model.memory, manifest, checked=False)) is not None:
+            raise StandbyUnavailableError(f"the serving rank's weights cannot be used: {problem}")
         return loaded
 
     @contextmanager
-    def _holds_new_models(self) -> Iterator[None]:
+    def _persistent_allocation(self) -> Iterator[None]:
         make = upstream._initialize_model
 
-        def make_there(*args: Any, **kwargs: Any) -> Any:
+        def make_persistent(*args: Any, **kwargs: Any) -> Any:
             with TensorsBy(self._take, "cuda", default="cuda"):
                 return make(*args, **kwargs)
 
-        upstream._initialize_model = make_there
+        upstream._initialize_model = make_persistent
         try:
             yield
         finally:
@@ -167,88 +168,89 @@ class PersistentGpuWeights:
     def _take(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor | None:
         return self._tensors.take(shape, kind) if torch.Size(shape).numel() * kind.itemsize >= _LARGE else None
 
-    # -- when they change
+    # -- weight updates
 
     def change(self) -> None:
-        """To be called before anything writes to the weights. Nobody finds them until `follow` names the new ones."""
+        """Invalidate the manifest until `follow` names the new weights. Call this before any write to the weights."""
         if self._model is not None:
             gpu_manifest.hide(self._path)
-            self.name = self._told = CHANGING
+            self.name = self._announced = CHANGING
 
     def follow(self, name: WeightsName) -> None:
-        """The frontend has named the weights that are there now. The name is empty while they change."""
-        if self._model is not None and name != self._told:
+        """Record the frontend's name for the current weights. The name is empty during an update."""
+        if self._model is not None and name != self._announced:
             self.change()
-            self._told, self._told_at = name, time.monotonic()
+            self._announced, self._announced_at = name, time.monotonic()
 
     @property
     def are_due(self) -> bool:
-        """Whether `keep` is to be called, once nothing writes to the weights."""
-        return self.name != self._told and time.monotonic() - self._told_at >= _QUIET
+        """Whether `keep` should be called as soon as nothing writes to the weights."""
+        return self.name != self._announced and time.monotonic() - self._announced_at >= _DEBOUNCE_S
 
     def keep(self) -> None:
-        """The next rank finds the weights that are there now."""
+        """Write the manifest for the current weights, so that the next rank can restore them."""
         assert self._model is not None
         began = time.monotonic()
         try:
-            if (moved := self._model.what_moved()) is not None:
-                raise ValueError(f"{moved} is not where it was")
-            self._write(self._told)
+            if (moved := self._model.first_change()) is not None:
+                raise ValueError(f"{moved} has moved or changed since loading")
+            self._write(self._announced)
         except (ValueError, OSError, torch.OutOfMemoryError) as error:
             self.give_up(str(error))
         else:
-            logger.info("The next rank finds the changed weights, which were read in %.2f s.", time.monotonic() - began)
+            logger.info("Persisted the updated weights; their checksums took %.2f s.", time.monotonic() - began)
 
     def give_up(self, reason: str) -> None:
-        """No other rank finds these weights any more."""
-        logger.info("The next rank loads its weights anew: %s", reason)
-        self._model, self.name, self._told = None, CHANGING, CHANGING
+        """Stop persisting the weights: the next rank will load its own."""
+        logger.info("GPU weights are not persistent; a restarted rank will load them again: %s", reason)
+        self._model, self.name, self._announced = None, CHANGING, CHANGING
         self._disown()
         self._tensors.let_go()
 
-    # -- what is noted of them
+    # -- the manifest
 
     def _write(self, name: WeightsName) -> None:
-        """Raises ValueError if they do not lie where another rank would find them."""
+        """Write the manifest. Raises ValueError if the weights are not where the next rank would find them."""
         assert self._model is not None
         kept = {piece.address for piece in self._tensors.pieces}
         storages = self._model.memory.storages
         small = [storage.nbytes() for storage in storages if storage.data_ptr() not in kept]
-        if len(small) + len(kept) > len(storages) or sum(small) > _MOST_SMALL:
-            raise ValueError("loading has put other tensors in the place of some")
-        content = [_sum(each) if each.data_ptr() in kept else _bytes(each) for each in storages]
-        head = _Head(self._owner, name, self._model.memory.layout, content)
-        gpu_manifest.write(self._path, name, msgspec.msgpack.encode(head))
-        self.name = self._told = name
+        if len(small) + len(kept) > len(storages) or sum(small) > _MAX_SMALL_TOTAL_BYTES:
+            raise ValueError("loading has replaced some of the persistent tensors")
+        content = [_checksum(each) if each.data_ptr() in kept else _bytes(each) for each in storages]
+        manifest = _Manifest(self._owner, name, self._model.memory.layout, content)
+        gpu_manifest.write(self._path, name, msgspec.msgpack.encode(manifest))
+        self.name = self._announced = name
 
-    def _read(self) -> _Head | None:
+    def _read(self) -> _Manifest | None:
         text = gpu_manifest.read(self._path)
         try:
-            return None if text is None else msgspec.msgpack.decode(text, type=_Head)
+            return None if text is None else msgspec.msgpack.decode(text, type=_Manifest)
         except msgspec.DecodeError:
-            return None  # another rank is just writing it
+            return None  # another rank is writing the manifest
 
     def _disown(self) -> None:
         gpu_manifest.remove(self._path)
 
 
-def _fill(memory: WeightMemory, head: _Head, checked: bool) -> str | None:
-    """Complete the weights, of which the large ones are there. Returns why they cannot be used.
+def _fill(memory: WeightMemory, manifest: _Manifest, checked: bool) -> str | None:
+    """Restore the small tensors from the manifest. Returns why the weights are unusable, or None.
 
-    ``checked``: the large ones are compared, too."""
-    if (reason := difference(head.layout, memory.layout)) is not None:
-        return f"they are laid out otherwise: {reason}"
-    for storage, content in zip(memory.storages, head.content, strict=True):
+    With ``checked``, the checksums of the large tensors are verified too.
+    """
+    if (reason := difference(manifest.layout, memory.layout)) is not None:
+        return f"their layout differs: {reason}"
+    for storage, content in zip(memory.storages, manifest.content, strict=True):
         if isinstance(content, bytes):
             if content:
                 _flat(storage).copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
-        elif checked and _sum(storage) != content:
-            return "something else has changed them"
+        elif checked and _checksum(storage) != content:
+            return "they do not match their checksums"
     return None
 
 
-def _places(memory: WeightMemory) -> dict[str, tuple[object, ...]]:
-    """Where each tensor lies."""
+def _locations(memory: WeightMemory) -> dict[str, tuple[object, ...]]:
+    """The address and the layout of each tensor, by name."""
     addresses = [storage.data_ptr() for storage in memory.storages]
     return {
         each.name: (addresses[each.storage], each.offset, each.dtype, each.shape, each.stride)
@@ -264,12 +266,12 @@ def _bytes(storage: torch.UntypedStorage) -> bytes:
     return _flat(storage).cpu().numpy().tobytes()
 
 
-def _sum(storage: torch.UntypedStorage) -> int:
-    """Each word counts by its place, so that words which have changed places are noticed."""
+def _checksum(storage: torch.UntypedStorage) -> int:
+    """A checksum that weights each word by its position, so that swapped words are detected."""
     flat = _flat(storage)
     words = flat[: len(flat) // 4 * 4].view(torch.int32)
-    places = torch.arange(1, min(len(words), _WORDS) + 1, device=flat.device)
+    places = torch.arange(1, min(len(words), _CHECKSUM_CHUNK_WORDS) + 1, device=flat.device)
     total = flat[len(words) * 4 :].sum(dtype=torch.int64)
-    for part in words.split(_WORDS):
+    for part in words.split(_CHECKSUM_CHUNK_WORDS):
         total = total * 31 + (part * places[: len(part)]).sum()
     return int(total)

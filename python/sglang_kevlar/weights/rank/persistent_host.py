@@ -1,8 +1,8 @@
-"""Weights in memory that outlives the ranks, and that all ranks of this host with one number map.
+"""Weights in persistent host memory, shared by the same rank of all groups on this host.
 
-The first rank loads the model as ever, packed for speed or quantised, and puts the weights there. The next one makes
-the model without weights, checks that it is laid out as the first one, and maps them. The mapping is private: a rank
-that changes its weights later gets its own copy of what it changes, and nobody else sees that.
+The first rank loads the model as usual, including packing or quantization, and moves the weights into that memory.
+Later ranks build the model without weights, check that its layout matches, and map them. The mapping is copy-on-write:
+a rank that updates its weights gets private copies of the changed pages, which no other rank sees.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ from sglang_kevlar.weights.rank.memory import PIECE_BYTES, WeightMemory, tensors
 
 logger = logging.getLogger(__name__)
 
-#: bytes in front of the weights: the length of a `_Head`, and the `_Head`
+#: size of the header before the weights: the length of a `_Head`, and the `_Head`
 _HEAD_BYTES = 16 << 20
 _LENGTH_BYTES = 8
-#: seconds between two tries to get the lock
-_LOOK = 0.05
+#: how often a waiting rank retries the lock
+_LOCK_POLL_INTERVAL_S = 0.05
 
 
 class _Head(msgspec.Struct, frozen=True):
-    #: of which files these weights are; empty if they are not whole, and nobody may put others there
+    #: identifies the model files; empty if the weights are incomplete, and the memory must not be written again
     owner: str
     layout: WeightLayout
 
 
 class SharedWeights:
-    """The memory at one path. `runtime.processes.persistent_memory` has made it."""
+    """The shared weights at one path, which `runtime.processes.persistent_memory` has created."""
 
     def __init__(self, path: str, patience: float) -> None:
-        """``patience``: so many seconds another rank has to put its weights there. Then this one loads its own."""
+        """``patience``: seconds to wait for another rank that is loading the weights, before loading a private copy."""
         self._path = path
-        self._patience = patience
+        self._lock_timeout_s = patience
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
-        """The loaded model, and whether its weights were there.
+        """Returns the loaded model, and whether its weights were mapped instead of loaded.
 
-        ``owner`` says whose weights these are; empty if nobody knows, as when the files are gone.
-        The other arguments make what upstream's loader returns.
+        ``owner`` identifies the model files; it is empty if unknown, as when the files are gone. ``load`` and
+        ``without_weights`` build the model with and without loading, and return the result of SGLang's loader.
         """
         with self._locked() as file:
             if file is None:
@@ -72,25 +72,24 @@ class SharedWeights:
                 except (ValueError, OSError) as error:
                     problem = str(error)
                 del loaded
-        gc.collect()  # modules refer to each other, so what was made in vain is not free by itself
-        logger.warning("This rank has the weights for itself alone: %s", problem)
+        gc.collect()  # modules have reference cycles, so the discarded model is not freed otherwise
+        logger.warning("This rank loads a private copy of the weights: %s", problem)
         return load(), False
 
     @contextmanager
     def _locked(self) -> Iterator[int | None]:
-        """Alone with the file; None if another rank is, for too long. The kernel takes the lock from a holder that
-        dies."""
+        """Lock the file and yield its descriptor, or None on timeout. The kernel unlocks it if the holder crashes."""
         file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            deadline = time.monotonic() + self._patience
+            deadline = time.monotonic() + self._lock_timeout_s
             while not _lock(file):
                 if time.monotonic() > deadline:
                     yield None
                     return
-                time.sleep(_LOOK)
+                time.sleep(_LOCK_POLL_INTERVAL_S)
             yield file
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # or each mapping would hold it, which has a duplicate of the descriptor
+            fcntl.flock(file, fcntl.LOCK_UN)  # each mapping has a duplicate descriptor, which would keep the lock
             os.close(file)
 
 
@@ -103,57 +102,59 @@ def _lock(file: int) -> bool:
 
 
 def _put(file: int, owner: str, model: torch.nn.Module) -> None:
-    """Move the weights of a model that was just loaded into the file, piece by piece, so that they never take their
-    memory twice. If that fails, the model has its weights all the same."""
+    """Move a freshly loaded model's weights into the file, one storage at a time to avoid doubling their memory.
+
+    If that fails, the model still has its weights.
+    """
     began = time.monotonic()
     try:
         memory = WeightMemory({"": model}, just_loaded=True)
         text = msgspec.msgpack.encode(_Head(owner, memory.layout))
         if len(text) > _HEAD_BYTES - _LENGTH_BYTES:
             raise ValueError("it has too many tensors")
-        places = _Places([storage.nbytes() for storage in memory.storages])
-        os.ftruncate(file, places.end)
-        whole = mmap.mmap(file, places.end, access=mmap.ACCESS_COPY)
+        offsets = _Offsets([storage.nbytes() for storage in memory.storages])
+        os.ftruncate(file, offsets.end)
+        whole = mmap.mmap(file, offsets.end, access=mmap.ACCESS_COPY)
         tensors = _by_storage(model, memory)
         storages = memory.storages
         del memory
         for number in range(len(storages)):
-            _write(file, places.begins[number], storages[number])
-            _bind(tensors[number], places.storage(whole, number))
+            _write(file, offsets.begins[number], storages[number])
+            _bind(tensors[number], offsets.storage(whole, number))
             storages[number] = torch.UntypedStorage(0)  # the last reference to its old memory
         _write_head(file, text)
     except Exception as error:
         logger.warning("Other ranks cannot share these weights: %s", error)
-        # This model may have some of them there already, so nobody may write there again.
+        # This model may already map some of its weights from the file, so the file must never be written again.
         _write_head(file, msgspec.msgpack.encode(_Head("", WeightLayout([], {}))))
         return
     logger.info(
-        "Other ranks share these weights, %.1f MB in %.2f s.",
-        (places.end - _HEAD_BYTES) / 1e6,
+        "Moved the weights to shared memory for other ranks, %.1f MB in %.2f s.",
+        (offsets.end - _HEAD_BYTES) / 1e6,
         time.monotonic() - began,
     )
 
 
 def _map(file: int, there: WeightLayout, model: torch.nn.Module) -> None:
-    """Raises ValueError if the model is not the one whose weights are there."""
+    """Map the file's weights into ``model``. Raises ValueError if the layouts differ."""
     began = time.monotonic()
     memory = WeightMemory({"": model}, just_loaded=True)
     if (reason := difference(there, memory.layout)) is not None:
-        raise ValueError(f"they are laid out otherwise: {reason}")
-    places = _Places([storage.nbytes() for storage in memory.storages])
-    whole = mmap.mmap(file, places.end, access=mmap.ACCESS_COPY)
+        raise ValueError(f"their layout differs: {reason}")
+    offsets = _Offsets([storage.nbytes() for storage in memory.storages])
+    whole = mmap.mmap(file, offsets.end, access=mmap.ACCESS_COPY)
     whole.madvise(mmap.MADV_WILLNEED)
     for number, tensors in enumerate(_by_storage(model, memory)):
-        _bind(tensors, places.storage(whole, number))
+        _bind(tensors, offsets.storage(whole, number))
     logger.info(
         "Weights are shared with other ranks, %.1f MB in %.2f s.",
-        (places.end - _HEAD_BYTES) / 1e6,
+        (offsets.end - _HEAD_BYTES) / 1e6,
         time.monotonic() - began,
     )
 
 
-class _Places:
-    """Where each storage lies in the file."""
+class _Offsets:
+    """The offset of each storage in the file."""
 
     def __init__(self, sizes: list[int]) -> None:
         self._sizes = sizes
@@ -171,14 +172,14 @@ class _Places:
 
 
 def _head(file: int) -> _Head | None:
-    """None if no weights are there, or not all."""
+    """The file's header, or None if the weights are missing or incomplete."""
     length = int.from_bytes(os.pread(file, _LENGTH_BYTES, 0), "little")
     return msgspec.msgpack.decode(os.pread(file, length, _LENGTH_BYTES), type=_Head) if length else None
 
 
 def _write_head(file: int, text: bytes) -> None:
     os.pwrite(file, text, _LENGTH_BYTES)
-    os.pwrite(file, len(text).to_bytes(_LENGTH_BYTES, "little"), 0)  # last, because it makes the weights count
+    os.pwrite(file, len(text).to_bytes(_LENGTH_BYTES, "little"), 0)  # last, because this makes the weights valid
 
 
 def _by_storage(model: torch.nn.Module, memory: WeightMemory) -> list[list[torch.Tensor]]:
@@ -197,7 +198,7 @@ def _write(file: int, begin: int, storage: torch.UntypedStorage) -> None:
     for at in range(0, len(data), PIECE_BYTES):
         piece = data[at : at + PIECE_BYTES]
         if os.pwrite(file, piece, begin + at) < len(piece):
-            raise OSError("there is no more memory")
+            raise OSError("out of memory")
 
 
 def _bind(tensors: list[torch.Tensor], storage: torch.UntypedStorage) -> None:
@@ -208,7 +209,7 @@ def _bind(tensors: list[torch.Tensor], storage: torch.UntypedStorage) -> None:
 
 
 def numa_nodes() -> int:
-    """How many there are. Weights are read from the own one several times as fast as from another one."""
+    """The number of NUMA nodes. Reading weights from the local node is several times as fast as from another."""
     try:
         nodes = os.listdir("/sys/devices/system/node")
     except OSError:

@@ -1,7 +1,7 @@
-"""The sockets and messages with which a rank fetches weights from another.
+"""The sockets over which a rank fetches weights from a peer rank.
 
-Ranks of one launch are connected by a file in the run directory, ranks on different hosts by TCP with the cluster's
-key. The bytes of the weights are the second part of a message.
+Ranks of one launch use a Unix socket in the run directory; ranks on different hosts use TCP with the cluster key. The
+bytes of the weights are the second frame of a message.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import zmq
 from sglang_kevlar.kv.replication import sockets
 from sglang_kevlar.kv.replication.sockets import Network
 
-#: The most bytes of a message. The layout of a model with ten thousand tensors fits.
+#: Large enough for the layout of a model with ten thousand tensors.
 LARGEST = 64 << 20
 _T = TypeVar("_T")
 
@@ -25,7 +25,7 @@ class TransferError(Exception):
     """The transfer failed. The message says why."""
 
     def __init__(self, reason: str, busy: bool = False) -> None:
-        """``busy`` says that another try may succeed soon, because the weights were just being changed."""
+        """``busy`` says that a retry may succeed soon, because a weight update was in progress."""
         super().__init__(reason)
         self.busy = busy
 
@@ -56,4 +56,4 @@ def decode(data: memoryview | bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T
     try:
         return decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise TransferError(f"a message that cannot be read: {error}") from None
+        raise TransferError(f"cannot decode a message: {error}") from None

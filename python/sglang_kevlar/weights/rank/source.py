@@ -1,4 +1,4 @@
-"""Sends a rank's weights to another rank, from a thread, while the rank goes on serving."""
+"""Sends a rank's weights to a peer rank from a background thread, while the rank keeps serving."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from sglang_kevlar.weights.rank.sockets import TransferError, close, decode
 
 logger = logging.getLogger(__name__)
 
-#: seconds within which each further message of the other rank must come
+#: the longest wait for the peer's next message during a transfer
 SILENCE = 10.0
-#: Milliseconds between two looks at whether `stop` was called, during a transfer and before it.
-_TICK, _IDLE_TICK = 50, 500
+#: How often the thread checks whether `stop` was called: during a transfer, and between transfers.
+_POLL_INTERVAL_MS, _IDLE_POLL_INTERVAL_MS = 50, 500
 
 _decoder = msgspec.msgpack.Decoder(ToSource)
 
 
 class WeightSource:
-    """Sends the weights to one rank after the other, until `stop`. Whoever may change them calls that before."""
+    """Serves the weights to one rank at a time. Call `stop` before anything changes the weights."""
 
     def __init__(
         self, weights: Callable[[], WeightMemory], socket: zmq.Socket[bytes], endpoint: str, ticket: str
     ) -> None:
-        """``weights`` is called for each rank that comes, and may raise NotCopyableError."""
+        """``weights`` is called for each transfer, and may raise NotCopyableError. Peers must present ``ticket``."""
         self.endpoint = endpoint
         self._weights: Callable[[], WeightMemory] | None = weights
         self._socket = socket
@@ -65,7 +65,7 @@ class WeightSource:
         with self._reading:
             if self._stopped is None:
                 self._stopped = TransferError(reason, busy)
-        # An update may make new tensors, and there may be no room for both.
+        # Drop the reference: an update may allocate new tensors, and both sets may not fit into memory.
         self._weights = None
 
     def _run(self) -> None:
@@ -74,7 +74,7 @@ class WeightSource:
                 self._serve()
         except Exception:
             logger.exception("sending weights failed")
-            self._say(FailedMessage("an internal error there; its log says which"))
+            self._say(FailedMessage("internal error on the source rank; see its log"))
         finally:
             self.stop("the transfer is over")
             close(self._socket, self.endpoint)
@@ -82,10 +82,10 @@ class WeightSource:
     def _serve(self) -> None:
         self._peer = None
         try:
-            while not isinstance(self._hear(math.inf), BeginMessage):
+            while not isinstance(self._receive(math.inf), BeginMessage):
                 pass
             weights = self._weights
-            self._check()
+            self._raise_if_stopped()
             assert weights is not None
             self._send(weights())
         except (TransferError, NotCopyableError) as error:
@@ -95,46 +95,46 @@ class WeightSource:
 
     def _send(self, memory: WeightMemory) -> None:
         self._say(OfferMessage(memory.layout))
-        sum_ = digest(memory.layout)
+        hasher = digest(memory.layout)
         credit = 0
         for number, piece in enumerate(pieces(memory.layout, PIECE_BYTES)):
             while credit == 0:
                 credit += self._credit()
             with self._reading:
-                self._check()
+                self._raise_if_stopped()
                 # Copied, because ZMQ's thread reads the message later, when the weights may have changed.
                 data = memory.read(piece).copy()
             credit -= 1
-            sum_.update(data)
+            hasher.update(data)
             self._say(PieceMessage(number), data.data)
-        self._check()
-        self._say(SentMessage(sum_.digest()))
+        self._raise_if_stopped()
+        self._say(SentMessage(hasher.digest()))
         # All weights were read, so they may change from now on.
-        while not isinstance(self._hear(SILENCE, stoppable=False), TakenMessage):
+        while not isinstance(self._receive(SILENCE, stoppable=False), TakenMessage):
             pass  # the other messages grant credit, which is not needed any more
 
     def _credit(self) -> int:
         """Wait until the other rank can take more. Returns how many pieces it can take."""
-        message = self._hear(SILENCE)
+        message = self._receive(SILENCE)
         if isinstance(message, TakenMessage):
             raise TransferError("the other rank gave up")
         return message.pieces if isinstance(message, CreditMessage) and message.pieces > 0 else 0
 
-    def _hear(self, patience: float, stoppable: bool = True) -> ToSource:
-        """The next message of the rank that has shown the right ticket. Others are refused."""
-        deadline = time.monotonic() + patience
+    def _receive(self, timeout_s: float, stoppable: bool = True) -> ToSource:
+        """The next message from the peer that presented the ticket. Other peers are refused."""
+        deadline = time.monotonic() + timeout_s
         while True:
             if stoppable:
-                self._check()
-            if not self._socket.poll(_IDLE_TICK if self._peer is None else _TICK):
+                self._raise_if_stopped()
+            if not self._socket.poll(_IDLE_POLL_INTERVAL_MS if self._peer is None else _POLL_INTERVAL_MS):
                 if time.monotonic() > deadline:
-                    raise TransferError(f"the other rank said nothing for {max(patience, 0):.0f} s")
+                    raise TransferError(f"the target rank sent nothing for {max(timeout_s, 0):.0f} s")
                 continue
             sender, *frames = self._socket.recv_multipart()
             if len(frames) != 1:
                 continue
             if self._peer is not None and sender != self._peer:
-                refusal = FailedMessage("it is sending them to another rank", busy=True)
+                refusal = FailedMessage("the source is sending its weights to another rank", busy=True)
                 self._socket.send_multipart([sender, msgspec.msgpack.encode(refusal)], zmq.NOBLOCK)
                 continue
             message = decode(frames[0], _decoder)
@@ -147,9 +147,9 @@ class WeightSource:
                 self._peer = sender
             return message
 
-    def _check(self) -> None:
+    def _raise_if_stopped(self) -> None:
         if self._stopped is not None:
-            # A new error each time, for its traceback leads to the memory.
+            # Raise a new error each time, because a stored traceback would keep the weights alive.
             raise TransferError(str(self._stopped), self._stopped.busy)
 
     def _say(self, message: FromSource, data: memoryview | None = None) -> None:

@@ -27,18 +27,18 @@ from sglang_kevlar.weights.rank import source
 from sglang_kevlar.weights.rank.memory import PIECE_BYTES, WeightMemory
 from sglang_kevlar.weights.rank.sockets import TransferError, decode
 
-#: Seconds until the other rank must have begun. In a pipeline, ranks get the request one after the other.
-BEGIN_TIMEOUT = 60.0
-#: how many pieces may be on their way at once
-DEPTH = 4
-#: seconds after which a transfer ends that would not be complete in time at its pace
-LOOK_AFTER = 1.0
+#: How long to wait for the source's first reply. In a pipeline, the ranks get the request one after another.
+BEGIN_TIMEOUT_S = 60.0
+#: the initial credit
+MAX_PIECES_IN_FLIGHT = 4
+#: from this time on, a transfer is aborted if it would miss its deadline at its current rate
+PACE_CHECK_AFTER_S = 1.0
 
 _decoder = msgspec.msgpack.Decoder(FromSource)
 
 
 class WeightTarget:
-    """Fetches the weights once. They must not be used meanwhile, and also not after a transfer that failed."""
+    """Fetches the weights once. They must not be used during the transfer, nor after a failed one."""
 
     def __init__(
         self,
@@ -47,15 +47,15 @@ class WeightTarget:
         endpoint: str,
         ticket: str,
         timeout: float,
-        answer_within: float = BEGIN_TIMEOUT,
+        answer_within: float = BEGIN_TIMEOUT_S,
     ) -> None:
-        """``answer_within``: seconds until the other rank must have begun."""
+        """``timeout`` limits the whole transfer, and ``answer_within`` the wait for the first reply, in seconds."""
         self._memory = memory
         self._network = network
         self._endpoint = endpoint
         self._ticket = ticket
         self._deadline = time.monotonic() + timeout
-        self._answer_within = answer_within
+        self._begin_timeout_s = answer_within
 
     def fetch(self) -> int:
         """Copy the weights. Returns how many bytes they have. Raises TransferError."""
@@ -84,58 +84,58 @@ class WeightTarget:
     def _fetch(self) -> int:
         layout = self._memory.layout
         self._say(BeginMessage(self._ticket))
-        message, _ = self._hear(self._answer_within)
+        message, _ = self._receive(self._begin_timeout_s)
         if not isinstance(message, OfferMessage):
             raise TransferError(f"{type(message).__name__} came before the layout")
         if (reason := difference(message.layout, layout)) is not None:
             raise TransferError(f"its weights do not fit: {reason}")
-        sum_ = digest(layout)
-        self._say(CreditMessage(DEPTH))
+        hasher = digest(layout)
+        self._say(CreditMessage(MAX_PIECES_IN_FLIGHT))
         began, whole, taken = time.monotonic(), size(layout), 0
         for number, piece in enumerate(pieces(layout, PIECE_BYTES)):
-            message, data = self._hear(source.SILENCE)
+            message, data = self._receive(source.SILENCE)
             length = piece.end - piece.start
             if not isinstance(message, PieceMessage) or message.number != number or data is None or len(data) != length:
-                raise TransferError(f"piece {number} was expected, and something else came")
+                raise TransferError(f"expected piece {number}, but received another message")
             self._memory.write(piece, data)
             self._say(CreditMessage(1))
             # The digest is computed from the memory, and not from the message, so that a failed write is noticed, too.
-            sum_.update(self._memory.read(piece))
+            hasher.update(self._memory.read(piece))
             taken += length
             spent = time.monotonic() - began
-            if spent > LOOK_AFTER and began + spent * whole / taken > self._deadline:
-                raise TransferError(f"it would take {spent * whole / taken:.0f} s")
-        message, _ = self._hear(source.SILENCE)
+            if spent > PACE_CHECK_AFTER_S and began + spent * whole / taken > self._deadline:
+                raise TransferError(f"the transfer would take {spent * whole / taken:.0f} s")
+        message, _ = self._receive(source.SILENCE)
         if not isinstance(message, SentMessage):
             raise TransferError(f"{type(message).__name__} came after the last piece")
-        if message.digest != sum_.digest():
+        if message.digest != hasher.digest():
             raise TransferError("the digests differ: what arrived is not what was sent")
         return whole
 
-    def _hear(self, patience: float) -> tuple[FromSource, memoryview | None]:
-        until = min(self._deadline, time.monotonic() + patience)
+    def _receive(self, timeout_s: float) -> tuple[FromSource, memoryview | None]:
+        until = min(self._deadline, time.monotonic() + timeout_s)
         lost = False
         while True:
             ready = dict(self._poller.poll(0 if lost else max(0, int((until - time.monotonic()) * 1000))))
             if self._socket in ready:
                 message, *data = self._socket.recv_multipart(copy=False)
-                said = decode(message.buffer, _decoder)
-                if isinstance(said, FailedMessage):
-                    raise TransferError(said.reason, said.busy)
-                return said, data[0].buffer if data else None
+                decoded = decode(message.buffer, _decoder)
+                if isinstance(decoded, FailedMessage):
+                    raise TransferError(decoded.reason, decoded.busy)
+                return decoded, data[0].buffer if data else None
             if self._monitor in ready:
                 recv_monitor_message(self._monitor)
                 lost = True
                 continue  # messages from before the loss may still have to be read
             if lost:
-                raise TransferError("the connection was lost, or the rank there died")
+                raise TransferError("the connection was lost, or the source rank crashed")
             if time.monotonic() >= until:
-                late = "it took too long" if until == self._deadline else f"it said nothing for {patience:.0f} s"
+                late = "it took too long" if until == self._deadline else f"it said nothing for {timeout_s:.0f} s"
                 raise TransferError(late)
 
     def _say(self, message: ToSource) -> None:
-        """Send a message without waiting, because ZMQ would wait for ever for a connection. Raises TransferError."""
+        """Send without blocking, because ZMQ would wait forever for a connection. Raises TransferError."""
         try:
             self._socket.send(msgspec.msgpack.encode(message), zmq.NOBLOCK)
         except zmq.Again:
-            raise TransferError("there is no connection to the rank there") from None
+            raise TransferError("there is no connection to the source rank") from None
