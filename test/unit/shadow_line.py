@@ -25,7 +25,7 @@ SPARE: list[Transport] = []
 
 
 class World:
-    """Makes what a test needs, and ends it."""
+    """Creates what a test needs, and tears it down."""
 
     def __init__(self, directory, transport: str) -> None:
         self.directory = directory
@@ -35,7 +35,7 @@ class World:
         self._made: list = []
 
     def transport(self) -> Transport:
-        """One as of a process of its own."""
+        """A transport as a separate process would have it."""
         spare = SPARE.pop() if SPARE and self.transport_name == "mooncake" else choose(self.transport_name, "127.0.0.1")
         self._transports.append(spare)
         return spare

@@ -39,7 +39,7 @@ NAMESPACE = Namespace("weights", "adapter", "salt")
 
 
 def kv(tokens: list[int], width: int) -> bytes:
-    """Of the last of these tokens, in a buffer with rows of so many bytes."""
+    """The KV of the last of these tokens, in a buffer with the given row size."""
     return zlib.crc32(array("q", tokens).tobytes()).to_bytes(4, "little") * (width // 4)
 
 
@@ -64,7 +64,7 @@ class Rank:
         self.tokens: dict[str, list[int]] = {}
 
     def run(self, request: str, tokens: list[int], namespace: Namespace = NAMESPACE) -> None:
-        """A pass that computes these tokens behind those that the request has."""
+        """A forward pass that appends these tokens to the request."""
         had = self.tokens.setdefault(request, [])
         first = len(had) // self.page
         pages = np.array([self.free.pop(0) for _ in range(len(tokens) // self.page)], np.int64)
@@ -87,7 +87,7 @@ class Rank:
         self.writer.end(request)
 
     def evict(self, request: str) -> None:
-        """Its pages are given to others."""
+        """Reallocate the request's pages."""
         pages = self.slots.pop(request)[:: self.page] // self.page
         self.hashes.allocate(pages)
         for buffer in self.kv:
@@ -96,7 +96,7 @@ class Rank:
 
 
 class Copied:
-    """A rank, its copier and the store that this one sends to."""
+    """A rank, its copier, and the store that the copier sends to."""
 
     def __init__(self, world: World, path: str, page: int, capacity: int = 100) -> None:
         self.world, self.path, self.page = world, path, page
@@ -105,14 +105,14 @@ class Copied:
         self.begin()
 
     def begin(self) -> None:
-        """Another copier, as after the death of the last one."""
+        """Start a new copier, as after a crash of the previous one."""
         self.source: Source = self.world.source().to(self.store).linked()
         self.counters: ShadowCounters = self.source.counters
         reader = PoolReader(self.path, None, self.page, 0)
         self.copier = Copier(reader, self.source.sender, shadow_world.LAYOUT, TOKENS, self.counters)
 
     def copy(self) -> None:
-        """Until nothing is missing."""
+        """Poll until the target lacks nothing."""
 
         def done() -> bool:
             waits = self.copier.turn("weights")
@@ -186,7 +186,7 @@ def test_pages_reallocated_before_the_poll_are_not_sent(copied):
 
 
 def test_pages_reallocated_after_queueing_are_not_sent(copied, monkeypatch):
-    """They had been read when the sender had no room for them."""
+    """The copier had read their hashes while the window was full."""
     copied.rank.run("a", A)
     waiting: list = []
     with monkeypatch.context() as later:
@@ -198,7 +198,7 @@ def test_pages_reallocated_after_queueing_are_not_sent(copied, monkeypatch):
         copied.source.sender.queue(*blocks)
     eventually(lambda: copied.source.sender.waiting_tokens == 0)
     assert copied.has(A) == 0 and copied.counters.resyncs == copied.counters.sent_tokens == 0
-    # The link goes on, and its window has all its room.
+    # The session survives, and its whole window is free.
     copied.rank.run("b", B)
     copied.copy()
     assert copied.has(B) == 60
@@ -228,7 +228,7 @@ def test_replication_follows_a_flush_and_a_change_of_weights(copied):
     copied.rank.namespaces.clear()
     copied.rank.writer.clear()
     copied.copier.turn("weights")
-    eventually(lambda: len(copied.store.store) == 0)  # without a look at its blocks, which keeps them
+    eventually(lambda: len(copied.store.store) == 0)  # does not inspect the blocks, which would pin them
     copied.rank.run("b", B, NAMESPACE._replace(content="others"))
     copied.copy()
     assert copied.has(B, NAMESPACE._replace(content="others")) == 0
@@ -254,7 +254,7 @@ def test_entries_and_memory_of_finished_requests_are_reused(monkeypatch):
             first.end(str(number))
     assert requests(first) == [(1, 5, True), (18, 5, False), (19, 5, False), (20, 5, False)]
     assert np.count_nonzero(first._pages.any(axis=1)) == 4
-    # The next rank finds the same requests, of which none runs.
+    # The restarted rank finds the same requests, all marked as not running.
     second = writer()
     assert [request for request, _, runs in requests(second) if not runs] == [1, 18, 19, 20]
     second.note("new", np.arange(10), 7, moving=False)
@@ -317,7 +317,7 @@ def test_killed_copier_is_restarted_and_exits_with_its_epoch(tmp_path, monkeypat
 
 
 def test_partly_sent_request_is_continued_without_delay(copied, monkeypatch):
-    """Even if the sender has made room by then."""
+    """Even if the window has space again by then."""
     copied.rank.run("a", A)
     rooms = iter([100, 2])
     monkeypatch.setattr(copied.source.sender, "room", lambda: next(rooms, 100))

@@ -28,7 +28,7 @@ def test_rows_include_the_lookahead_tokens() -> None:
 
 
 def test_pages_with_different_lookahead_tokens_have_different_hashes() -> None:
-    """In upstream's tree they are different nodes, so no path may use the page of the other one."""
+    """They are different nodes in SGLang's radix tree, so no path may use the other's page."""
     hashes = table(20, 2)
     one, other = np.array([1, 2, 3, 4, 5, 6, 7]), np.array([1, 2, 3, 4, 9, 9, 9])
     hashes.keep(Written(NAMESPACE, np.array([1, 2, 3]), rows_of(one, 2, 1)), 0)

@@ -27,7 +27,7 @@ PREFILL, DECODE = 0, 1
 
 
 async def begin(world: World, rid: str = "a", **fields: Any) -> str:
-    """A request with its first token from the first group. Returns its id there."""
+    """Start a request and deliver its first token from the prefill group. Returns its id on that group."""
     world.submit(rid, max_new_tokens=100, **fields)
     assert world.attempt(rid).group == PREFILL
     wire = world.wire(rid)
@@ -72,7 +72,7 @@ def test_prefill_group_keeps_decoding_until_the_decode_group_has_the_kv() -> Non
 
 
 def test_no_handoff_during_a_flush() -> None:
-    """The next group may have been flushed already, and would get KV from before."""
+    """The decode group may have been flushed already, and would get KV from before the flush."""
 
     async def script(world: World) -> None:
         await world.ready(0, 1)
@@ -111,7 +111,7 @@ def test_handoff_waits_for_a_lost_decode_group_to_return() -> None:
         assert world.wire() == old
         await world.ready(1)
         assert asked(world) == [old]
-        # That group is lost with the copy.
+        # The decode group is lost during the copy.
         world.lose(DECODE)
         await world.ready(1, epoch=2)
         await copied(world, old)
@@ -133,7 +133,7 @@ def test_loss_of_the_prefill_group_during_a_handoff_is_a_failover() -> None:
         moved = world.wire()
         await copied(world, old)
         assert world.attempt().group == DECODE and world.wire() == moved
-        # Now this group computes prompts, too, and keeps them.
+        # Now the decode group prefills too, and keeps its requests.
         world.submit("b", max_new_tokens=100)
         assert world.attempt("b").group == DECODE
         await world.output(DECODE, (world.wire("b"), [5], "x", None))

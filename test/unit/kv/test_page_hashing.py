@@ -27,7 +27,7 @@ REQUESTS, LONGEST, SLOTS = 6, 64, 4000
 
 
 class Rank:
-    """Gives out slots as SGLang does, and computes nothing."""
+    """Allocates slots as SGLang does, and computes nothing."""
 
     def __init__(self, path, seed, page):
         self.chance, self.page, self.begun = random.Random(seed), page, 0
@@ -44,12 +44,12 @@ class Rank:
         self.pool = HostPool(scheduler, PoolMemory(path), "model", lambda numbers: numbers)
         self.pool.follow("weights")
         self.rows, self.running = rows, []
-        #: by page: the weights that its KV is of
+        #: for each page, the weights that computed its KV
         self.computed_by = {}
         self.changed = False
 
     def request(self, row):
-        """Some begin with pages that another one has."""
+        """Some requests start with the pages of another request."""
         self.begun += 1
         shared = self.chance.choice(self.running) if self.running and self.chance.random() < 0.5 else None
         cached = self.chance.randrange(len(shared.origin_input_ids) // self.page + 1) * self.page if shared else 0
@@ -59,7 +59,7 @@ class Rank:
             self.slots[row, :cached] = self.slots[shared.kv.req_pool_idx, :cached]
             prompt = shared.origin_input_ids[:cached] + prompt
             if cached and custom is None and self.chance.random() < 0.3:
-                # As if it came from a host tier.
+                # As if loaded from HiCache's host tier.
                 self.pool._hashes.forget(self.slots[row, :1].numpy() // self.page)
         return TextRequest(
             rid=str(self.begun), origin_input_ids=prompt, output_ids=[], finished=lambda: False, is_retracted=False,
@@ -136,7 +136,7 @@ def test_all_full_pages_of_running_requests_have_hashes(path, page, seed):
 
 @pytest.mark.parametrize("page", [1, 4])
 def test_kv_of_new_weights_after_older_kv_is_not_hashed(path, page):
-    """Another group, which still has the older weights, would take it for theirs."""
+    """Otherwise a group that still has the older weights would accept that KV as its own."""
     rank = Rank(path, 5, page)
     for number in range(60):
         if number == 20:
@@ -152,6 +152,6 @@ def test_pages_after_one_that_lost_its_hash_are_not_hashed(path):
         rank.step()
         for req in rank.running:
             if number == 5 and hasattr(req, "kevlar_hashed"):
-                req.kevlar_hashed.last = b""  # as when the page was given out again before the end of the pass
+                req.kevlar_hashed.last = b""  # as when the page was reallocated before the end of the pass
                 rank.changed = True
     assert rank.changed

@@ -50,7 +50,7 @@ def test_different_owner_or_size_invalidates_the_memory_for_good(path, owner, wo
     memory.sign("model")
     kept[:] = KEPT
     assert not open_pieces(path, words)[0].recognise(owner)
-    # The rank that had asked for something else may have died before it signed, and may have written.
+    # The rank with the other layout may have written to the memory and crashed before it signed.
     assert not open_pieces(path)[0].recognise("model")
 
 
@@ -70,10 +70,10 @@ def test_unproven_restore_or_fresh_start_frees_all_memory(path, proven, afresh):
 
 
 def pool_at(path, slots, row_bytes=8, owner="model"):
-    """As a rank leaves it, with its number of slots as KV in each."""
+    """A signed pool, in which each slot's KV is the number of slots."""
     memory = PoolMemory(path)
     piece = np.frombuffer(memory.take(2 * slots * row_bytes, "k and v"), np.uint8)
-    for begin in (slots * row_bytes, 0):  # not in the order in which they lie there
+    for begin in (slots * row_bytes, 0):  # not in file order
         memory.add_kv(piece.ctypes.data + begin, slots, row_bytes)
     memory.take(100, "names")
     if not memory.recognise(owner):
@@ -126,7 +126,7 @@ def test_reader_survives_the_end_of_the_pool(path, other):
 
 
 def test_flush_invalidates_the_persistent_kv(path):
-    disown(path)  # no rank was there so far
+    disown(path)  # no rank has used the memory yet
     memory, _ = open_pieces(path)
     memory.sign("model")
     view = PoolView(path, None)
@@ -179,7 +179,7 @@ def test_full_namespace_table_keeps_existing_namespaces(caplog):
 
 
 def test_namespaces_without_pages_are_dropped_for_new_ones():
-    """However many cache salts come, those of the KV that is there are told."""
+    """However many cache salts arrive, the namespaces of the existing KV stay readable."""
     memory, reader_saw = bytearray(NAMESPACES_BYTES // 512), {}
     namespaces, reader = NamespaceTable(memory), NamespaceTable(memory)
     recent = []
@@ -239,7 +239,7 @@ def test_restore_does_not_scan_all_pages_for_each_salt():
 
 
 def test_children_are_found_after_their_parent_page_has_moved():
-    """The page that stood before another one may hold something else, while a third one has the same KV."""
+    """A parent page may have been reused, while another page has the same KV."""
     hashes = PageHashTable(lambda size, _: bytearray(size), 1000, 1)
     namespace, draw = b"r" * HASH_BYTES, np.random.default_rng(0)
     first, second = draw.permutation(np.arange(1, 1000))[:800].reshape(2, -1)

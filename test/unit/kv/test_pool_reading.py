@@ -34,7 +34,7 @@ def found(rank, tokens, namespace=NAMESPACE):
     pages, hashes = reader.of_request(namespace.hash, rows)
     assert hashes.tobytes() == b"".join(hashes_behind(namespace.hash, rows[: len(hashes)]))
     own = [np.zeros_like(buffer) for buffer in rank.kv]
-    # Some of our pages lie one behind the other, and some do not.
+    # Some destination pages are contiguous, and some are not.
     ours = np.concatenate([np.arange(9, 9 + len(pages) // 2), np.arange(PAGES - 1, 0, -2)])[: len(pages)]
     assert reader.copy(hashes, own, ours, pages) == len(pages)
     for position in range(len(pages) * rank.page):

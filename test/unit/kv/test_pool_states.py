@@ -20,7 +20,7 @@ REQUESTS, LENGTH, PAGES = 3, 200, 500
 
 
 class Memory:
-    """What one rank has taken, the next one finds."""
+    """Fake persistent memory: a rank finds the pieces of its predecessor."""
 
     def __init__(self) -> None:
         self.pieces: dict[str, bytearray] = {}
@@ -67,7 +67,7 @@ class Rank:
         self.states = RecurrentStates(scheduler, memory, hashes)  # type: ignore[arg-type]
 
     def decode(self, row: int, seen: int, request: str = "r", ends: bool = True) -> None:
-        """A pass for a request whose state has seen so many tokens. That is also its value."""
+        """A forward pass for a request whose state has seen this many tokens. That count is also the state's value."""
         for state in (*self.cache.conv, self.cache.temporal):
             state[:, row + 1] = seen
         req = SimpleNamespace(rid=request, kv=SimpleNamespace(req_pool_idx=row, mamba_pool_idx=torch.tensor(row + 1)))

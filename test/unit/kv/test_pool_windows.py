@@ -25,7 +25,7 @@ SIZE, WINDOWS, NEEDED = 100, 40, 4
 
 
 class Memory:
-    """What one rank has taken, the next one finds."""
+    """Fake persistent memory: a rank finds the pieces of its predecessor."""
 
     def __init__(self) -> None:
         self.pieces: dict[str, bytearray] = {}
@@ -36,7 +36,7 @@ class Memory:
 
 
 class Pool(BaseSWAKVPool):
-    """Upstream's allocator asks it for nothing but this."""
+    """The only part of the pool that SGLang's allocator uses."""
 
     full_kv_pool = swa_kv_pool = None
     swa_req_ring_size = None
@@ -67,8 +67,10 @@ class Rank:
         return self
 
     def take_over(self, *paths: torch.Tensor, had: int = 0) -> list[tuple[int, int, int]]:
-        """What is put into the tree: from where, to where, and how many tokens have no window. Paths behind the first
-        one share ``had`` tokens with it."""
+        """The insertions into the tree: begin, end, and the number of tokens without a window.
+
+        Later paths share ``had`` tokens with the first.
+        """
         found = []
 
         def insert(had: int, end: int, component_evicted_seqlens: dict[ComponentType, int]) -> None:
@@ -142,7 +144,7 @@ def test_start_without_restore_discards_the_windows(memory: Memory) -> None:
 
 @pytest.mark.parametrize("freed", [0, 1])
 def test_duplicate_page_with_a_window_is_preferred(memory: Memory, freed: int) -> None:
-    """Two requests that begin at the same time compute their common prefix twice. One of both is freed then."""
+    """Two requests that start together compute their common prefix twice. One of the copies is then freed."""
     rank = Rank(memory).serve()
     both = [rank.allocator.alloc(10), rank.allocator.alloc(10)]
     rank.allocator.free_swa(both[freed])

@@ -10,8 +10,8 @@ import pytest
 from lives import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, RequestRouter, role_for
-from sglang_kevlar.kv.disaggregation.roles import Role, roles_of, successor, without_unreached
+from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, PdRole, RequestRouter, role_for
+from sglang_kevlar.kv.disaggregation.roles import roles_of, successor, without_unreached
 
 P, D = "prefill", "decode"
 
@@ -22,7 +22,7 @@ P, D = "prefill", "decode"
         ([0, 1, 2], 0, 3, {}),
         ([0, 1, 2], 1, 3, {0: P, 1: D, 2: D}),
         ([1, 2], 1, 3, {1: D, 2: D}),
-        # Group 3 stands by, and takes the role of which more is missing.
+        # Group 3 is a standby, and takes the role that lacks more groups.
         ([1, 2, 3], 1, 3, {1: D, 2: D, 3: P}),
         ([0, 2, 3], 1, 3, {0: P, 2: D, 3: D}),
         ([3, 4], 1, 3, {3: P, 4: D}),
@@ -33,8 +33,8 @@ def test_standbys_take_the_roles_of_missing_groups(serving, prefill, active, rol
     assert given(serving, prefill, active) == roles
 
 
-def given(serving: Iterable[int], prefill: int, active: int) -> dict[int, Role]:
-    """The first groups compute prompts, and those behind ``active`` are standbys."""
+def given(serving: Iterable[int], prefill: int, active: int) -> dict[int, PdRole]:
+    """The first groups are prefill groups, and those after ``active`` are standbys."""
     meant = {group: P if group < prefill else D for group in range(active)}
     working = {group: role for group, role in meant.items() if group in serving}
     return roles_of(working, [group for group in serving if group >= active], Counter(meant.values()))
@@ -49,7 +49,7 @@ def given(serving: Iterable[int], prefill: int, active: int) -> dict[int, Role]:
     ],
 )
 def test_group_without_a_reachable_counterpart_does_both_roles(
-    ways: set[tuple[int, int]], left: dict[int, Role]
+    ways: set[tuple[int, int]], left: dict[int, PdRole]
 ) -> None:
     assert without_unreached({0: P, 1: P, 2: D, 3: D}, lambda *way: way in ways) == left
     lost_prefill = {2: D, 3: D}

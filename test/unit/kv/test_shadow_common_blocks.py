@@ -18,7 +18,7 @@ KEYS = names("a", 6)
 
 
 class Ranks:
-    """As many threads as ranks, which compare numbers."""
+    """An all-reduce between threads, one for each rank."""
 
     def __init__(self, count: int) -> None:
         self._met = threading.Barrier(count, timeout=10)
@@ -39,7 +39,7 @@ def read(blocks: CommonBlocks, pause: float) -> list[bytes]:
         time.sleep(pause)
         found = [block.tobytes() for block in blocks.read(there)]
     if blocks._shared and blocks._store is not None:
-        put(blocks._store, names("new", 6))  # in the place of all that was there
+        put(blocks._store, names("new", 6))  # evicts all earlier blocks
     return found
 
 
@@ -64,7 +64,7 @@ def test_ranks_use_only_the_blocks_that_all_of_them_have() -> None:
 
 @pytest.mark.parametrize("stages", [1, 2])
 def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
-    """The first rank of each stage keeps it, and what is there stays until the others have read it, too."""
+    """The first rank of each stage owns the store, and blocks stay pinned until the other ranks have read them."""
     stores = [ShadowStore(6, BLOCK, shared=True) for _ in range(stages)]
     least = Ranks(3 * stages).least
     ranks = [

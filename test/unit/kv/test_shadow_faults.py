@@ -45,7 +45,7 @@ HARMS = {
 }
 
 
-# Over TCP the bytes travel with the parcel: see `test_other_bytes_along_with_a_parcel`.
+# Over TCP the bytes travel with the parcel: see `test_parcel_with_a_wrong_payload_is_rejected`.
 @pytest.mark.parametrize(
     ("world", "harm"),
     [(transport, harm) for transport in TRANSPORTS for harm in HARMS if (transport, harm) != ("tcp", "other bytes")],
@@ -143,7 +143,7 @@ def test_repeated_session_failures_are_retried_with_backoff(world, monkeypatch):
 
 @pytest.mark.parametrize("world", ["mooncake"], indirect=True)
 def test_late_write_of_an_older_session_is_detected_in_the_reused_window(world):
-    """A one-sided write that has begun cannot be called back."""
+    """A one-sided write in progress cannot be cancelled."""
     store = world.store()
     old, between, new = [world.peer(store) for _ in range(3)]
     for peer in (old, between, new):

@@ -81,11 +81,11 @@ class IndexMachine(RuleBasedStateMachine):
             self.set_leaf(request, path[:-1] or None)
         del self.held[path]
 
-    # -- what happens
+    # -- operations
 
     @rule(path=st.text("ab", min_size=1, max_size=DEPTH), request=st.sampled_from([None, *REQUESTS]))
     def put(self, path: str, request: bytes | None) -> None:
-        """As the store does: block by block, the request growing with each."""
+        """Add block by block, as the store does, extending the request with each."""
         for now in self.chain(path):
             parent = now[:-1] or None
             if now not in self.held:
@@ -127,7 +127,7 @@ class IndexMachine(RuleBasedStateMachine):
 
     @rule(path=st.text("ab", min_size=1, max_size=DEPTH), skip=st.integers(0, 2))
     def pin(self, path: str, skip: int) -> None:
-        """From anywhere in a chain: the group that asks has what is before."""
+        """Start anywhere in a chain, because the requesting group may have the prefix already."""
         asked = self.chain(path)[skip:]
         count = self.index.longest([key(p) for p in asked])
         found = asked[:count]
@@ -174,7 +174,7 @@ class IndexMachine(RuleBasedStateMachine):
         kept = {above for p, block in self.held.items() if block.pins for above in self.chain(p)}
         self.held = {p: block for p, block in self.held.items() if p in kept}
 
-    # -- what always holds
+    # -- invariants
 
     @invariant()
     def agrees(self) -> None:
@@ -196,7 +196,7 @@ class IndexMachine(RuleBasedStateMachine):
             assert (ours.depth, ours.live, ours.pins) == (len(path) - 1, live, block.pins)
 
     def teardown(self) -> None:
-        """Whatever came before: when nothing holds anything any more, all the room can be had again."""
+        """Once no block is pinned or live, the whole capacity is available again, whatever happened before."""
         if not hasattr(self, "index"):
             return
         for paths in self.pinned:

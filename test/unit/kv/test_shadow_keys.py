@@ -36,7 +36,7 @@ def test_two_sequences_share_keys_exactly_as_far_as_they_share_tokens(one: array
     first, second = keys_of(one), keys_of(other)
     assert first[:shared] == second[:shared]
     assert not set(first[shared:]) & set(second)
-    # Not even the same tokens at another place are the same KV.
+    # The same tokens at another position are different KV.
     assert len(set(first)) == len(first) == len(one) // BLOCK
 
 
@@ -98,7 +98,7 @@ def test_keys_match_only_their_own_tokens(sequence: array[int], data: st.DataObj
     wrong[data.draw(st.integers(0, len(wrong) - 1))] ^= 1
     assert not belong(keys[start:], parent, wrong.tobytes())
     assert not belong(keys[start:], b"p" * KEY_BYTES, own.tobytes())
-    # Of a first block nobody can say; of what follows it they can.
+    # A first block cannot be checked, but the blocks after it can.
     assert belong(keys[:1], None, wrong[:BLOCK].tobytes())
     changed = keys[:]
     changed[0] = b"x"

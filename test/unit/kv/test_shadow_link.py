@@ -16,9 +16,9 @@ from sglang_kevlar.kv.replication.link_state import ShadowLink
 @given(st.integers(1, 40), st.lists(st.integers(-3, 40), max_size=60))
 @settings(max_examples=100, deadline=None)
 def test_parcels_in_flight_never_overlap(size: int, steps: list[int]):
-    """A positive step takes a piece of that size, another gives the oldest back."""
+    """A positive step sends a parcel of that size; any other acknowledges the oldest parcel."""
     link = ShadowLink(size)
-    #: offset, size, number, and where its room begins: before a gap at the end of the window, if it has one
+    #: offset, size, number, and the start of its reservation, including any padding at the end of the window
     flying: deque[tuple[int, int, int, int]] = deque()
     for number, step in enumerate(steps):
         if step <= 0:
@@ -31,7 +31,7 @@ def test_parcels_in_flight_never_overlap(size: int, steps: list[int]):
             continue
         offset = link.send(step, 1, number, 0.0)
         if offset is None:
-            # Only for want of room: what is free is neither empty nor in one piece, or too short.
+            # Refused only for lack of space: the free space is fragmented or too short.
             begin, last = flying[0][3], flying[-1][0] + flying[-1][1]
             free = [(last, size), (0, begin)] if begin < last else [(last, begin)]
             assert all(end - start < step for start, end in free)

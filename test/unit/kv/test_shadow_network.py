@@ -45,7 +45,7 @@ only_tcp = pytest.mark.parametrize("world", ["tcp"], indirect=True)
 
 @pytest.fixture
 def networks(world) -> Iterator[Networks]:
-    """Of one cluster. Sockets are closed by now when it ends."""
+    """Networks of one cluster. All sockets must be closed before teardown."""
     made = Networks()
     yield made
     world.end()
@@ -73,7 +73,7 @@ def test_blocks_arrive_over_tcp(world, networks):
     source.send(sequence(1, 20), b"request")
     assert store.has(sequence(1, 20)) == 20
     assert source.counters.resyncs == store.counters.rejected_frames == 0
-    # One of its own launch, through the file.
+    # A source of the same launch, over the Unix socket.
     beside = world.source(group=1).to(store, endpoint=store.file).linked()
     beside.send(sequence(2, 20))
     assert store.has(sequence(2, 20)) == 20
@@ -147,7 +147,7 @@ def test_oversized_message_disconnects_the_peer(world, networks, monkeypatch):
     peer.raw(b"x" * (2 << 20))
     heard = None
     for _ in range(20):
-        # What is said before the cut is noticed goes with the connection that is cut.
+        # Messages sent before the disconnect is noticed are lost with the connection.
         peer.say(EndedMessage(session=peer.session, sequence=0, request=b"r"))
         if (heard := peer.hears(0.5)) is not None:
             break
@@ -174,7 +174,7 @@ def test_garbage_on_the_port_does_not_disturb_replication(world, networks):
 
 
 class Cable:
-    """Between a source and a store: cut, held or slow, to the byte."""
+    """A proxy between a source and a store, which can cut, hold or slow the connection at a given byte."""
 
     def __init__(self, endpoint: str) -> None:
         host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
@@ -249,7 +249,7 @@ def test_link_recovers_from_a_disconnect_in_the_middle_of_a_parcel(cable, after)
 
 @only_tcp
 def test_link_recovers_from_a_disconnect_while_idle(cable):
-    """What the store says meanwhile is lost."""
+    """The store's replies are lost meanwhile."""
     store, cable, source = cable
     keys = sequence(1, 6)
     source.send(keys)
@@ -281,7 +281,7 @@ def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch)
     assert store.has(keys) == 60
 
 
-# -- bytes that somebody else wrote
+# -- bytes written by a third party
 
 
 class Anybodys(SharedMemory):
@@ -314,7 +314,7 @@ def test_digest_detects_a_checksum_collision_on_an_unauthenticated_transport(wor
 
 @pytest.mark.parametrize("transport", [Anybodys, SharedMemory])
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
-def test_parcel_without_required_digests_is_rejected(world, transport, monkeypatch):
+def test_parcel_with_missing_or_unexpected_digests_is_rejected(world, transport, monkeypatch):
     monkeypatch.setattr(World, "transport", lambda self: transport())
     store = world.store()
     wrong = [[], [b"x" * 16]] if transport is Anybodys else [[b"x" * 16] * 2]

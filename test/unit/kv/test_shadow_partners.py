@@ -16,11 +16,11 @@ from steps import exponent
 @pytest.mark.parametrize(
     ("hosts", "prompts", "standbys", "expected"),
     [
-        # Groups that compute prompts keep nobody's shadow, if there is another one.
+        # A prefill group is a target only if there is no other group.
         ("aaa", "0", "", {0: 1, 1: 2, 2: 1}),
         ("aabb", "01", "", {0: 2, 1: 3, 2: 0, 3: 1}),
         ("aabb", "0", "", {0: 2, 1: 3, 2: 1, 3: 1}),
-        # Their requests go on where their KV is, so that is no standby.
+        # A prefill group's requests are handed off to its target, so the target is not a standby.
         ("abb", "0", "2", {0: 1, 1: 0, 2: 0}),
         ("ab", "0", "1", {0: 1, 1: 0}),
     ],
@@ -62,7 +62,7 @@ def test_every_group_gets_a_best_target_regardless_of_the_previous_plan(drawn, b
     assert set(targets) == (set(up) if len(up) > 1 else set())
     for source, target in targets.items():
         assert target in best_for(source, up, draining), (source, targets)
-    # With the same groups up it stays.
+    # The assignment is stable while the same groups are up.
     assert partners(up, draining, targets) == targets
 
 
@@ -81,17 +81,17 @@ def test_shadows_are_balanced_across_equal_targets(drawn, before):
 @given(FLEETS, st.integers(0, 9))
 @settings(max_examples=150, deadline=None)
 def test_joining_or_leaving_group_changes_few_links(drawn, who):
-    """Of groups that are all alike but for their hosts."""
+    """The groups differ only in their hosts."""
     whole = {group: Place(str(group), host) for group, (host, *_) in drawn.items()}
     some = {group: place for group, place in whole.items() if group != who}
     if who not in whole or len({place.host for place in whole.values()}) != len({p.host for p in some.values()}):
-        return  # a host more or less is another matter
+        return  # adding or removing a whole host may change more links
     before = partners(whole, [], {})
     after = partners(some, [], before)
     again = partners(whole, [], after)
     kept = Counter(before.values())[who]
     moved = [source for source in after if after[source] != before[source]]
-    # Those that it kept, and as many that make room, where they do not find any.
+    # The shadows that the group held move, and at most as many others to rebalance.
     assert len(moved) <= 2 * kept + 1
     returned = [source for source in after if again[source] != after[source]]
     assert len(returned) <= 2 * Counter(again.values())[who] + 1

@@ -45,7 +45,7 @@ def news_of(plans: ShadowPlans, channels: list, draining=(), weights: str = "w")
 
 
 def told(plans: ShadowPlans, epochs: dict[int, int], draining=(), content: str = "w") -> dict:
-    """(content, target's group and epoch) by (group, epoch) of those that are told something."""
+    """The plans sent, as (content, target's group and epoch) keyed by (group, epoch)."""
     news = news_of(plans, [channel(group, epoch) for group, epoch in epochs.items()], draining, content)
     assert len({channel for channel, _ in news}) == len(news)
     return {(channel.group, channel.epoch): (plan.content, as_pair(plan.target)) for channel, plan in news}
@@ -105,7 +105,7 @@ def test_remote_groups_get_tcp_endpoints_and_local_groups_unix_sockets():
     assert news == {0: ShadowTarget("b7", 3, ["tcp://b:1"]), 1: news[0], 7: ShadowTarget("0", 1, ["tcp://a:1"])}
     news = {who.group: plan.target for who, plan in news_of(plans, [here, beside])}
     assert news[0] == ShadowTarget("1", 1, ["ipc:///run/g1e1.shadow0"], same_launch=True)
-    # It listens elsewhere now, though its epoch is the same: its launch was another.
+    # The group has new endpoints in the same epoch, because it belongs to a new launch.
     news_of(plans, [here, there])
     moved = Channel(7, 3, Place("b7", "b", local=False, endpoints=("tcp://b:2",)))
     assert [plan.target for _, plan in news_of(plans, [here, moved])] == [ShadowTarget("b7", 3, ["tcp://b:2"])]

@@ -82,7 +82,7 @@ def test_round_trip_through_blocks(kind, page):
     count = 3 * block
     origin, destination = slots_of(pages, page)[:count], slots_of(pages[::-1], page)[:count]
     staged = rows.read(origin.to(torch.int32))
-    # What the pool holds later changes nothing in the copy.
+    # Later writes to the pool do not affect the copy.
     kept = [raw(buffer[origin]) for buffer in buffers(source)]
     for buffer in buffers(source):
         buffer.zero_()
@@ -153,7 +153,7 @@ def test_unknown_pool_type_and_kv_layout_are_refused():
 
 
 def test_a_pool_with_scales_beside_its_rows_is_refused():
-    """Upstream makes FP4 pools of the plain class, with another method."""
+    """SGLang builds FP4 pools from the ordinary class, with another quantization method."""
     pool = mha(1, torch.bfloat16)
     pool.quant_method = SimpleNamespace(name="nvfp4")
     with pytest.raises(ValueError, match=r"quantised \(nvfp4\)"):

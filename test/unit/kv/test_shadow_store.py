@@ -27,7 +27,7 @@ def content(key: bytes) -> np.ndarray:
 
 
 def tokens(keys: list[bytes]) -> bytes:
-    """Two of them for each block."""
+    """Two tokens for each block."""
     return array("q", [number for key in keys for number in (len(key), zlib.crc32(key))]).tobytes()
 
 
@@ -66,7 +66,7 @@ def holds(store: ShadowStore, keys: list[bytes]) -> int:
 
 
 def flip(store: ShadowStore, key: bytes) -> None:
-    """A bit of a held block changes in memory."""
+    """Flip a bit of a stored block."""
     store.memory[store._index.get(key).slot, BLOCK // 2] ^= 1
 
 
@@ -88,7 +88,7 @@ def test_stored_block_is_unaffected_when_the_source_overwrites_its_copy():
 
 def test_blocks_without_capacity_or_parent_are_reported_missing():
     store = ShadowStore(4, BLOCK)
-    # Its source believes that the parent is held.
+    # The source assumes that the store holds the parent.
     assert put(store, names("a", 3), parent=b"unknown") == [b"unknown", *names("a", 3)]
     assert put(store, names("a", 3)) == [] and len(store.pin(names("a", 3))) == 3
     assert put(store, names("b", 3)) == [b"b1", b"b2"]
@@ -102,7 +102,7 @@ def test_blocks_without_capacity_or_parent_are_reported_missing():
 
 
 def test_store_works_without_huge_pages(monkeypatch):
-    """As where the kernel has none, or would not promise so much memory."""
+    """As when the kernel has no huge pages, or refuses to overcommit."""
     monkeypatch.setattr(store_module, "take_large_pages", lambda size: take_large_pages(1 << 60))
     store = ShadowStore(8, BLOCK)
     assert store.descriptor != -1
@@ -196,7 +196,7 @@ def test_blocks_are_not_evicted_while_they_are_verified(monkeypatch):
 
 
 def test_concurrent_put_and_pin_return_correct_bytes():
-    """With little room, so that slots change hands all the time; some of the bytes go bad."""
+    """The store is small, so slots are reused constantly; some bytes get corrupted."""
     store = ShadowStore(24, BLOCK)
     chains = [names(f"c{number}-", 6) for number in range(8)]
     errors: list[BaseException] = []
@@ -223,7 +223,7 @@ def test_concurrent_put_and_pin_return_correct_bytes():
     found = turn = 0
     end = time.monotonic() + 120
     try:
-        # Until enough was found, however little the other thread gets to run.
+        # Run until enough blocks were found, however little CPU time the other thread gets.
         while found < 300 and time.monotonic() < end:
             turn += 1
             keys = chains[rng.integers(len(chains))]
@@ -233,7 +233,7 @@ def test_concurrent_put_and_pin_return_correct_bytes():
                 found += 1
                 assert np.array_equal(store.memory[there], [content(key) for key in keys[:count]])
                 if turn % 7 == 0:
-                    # Pinned, so it is this block for sure; what it held is never found again.
+                    # The block is pinned, so the slot is still its own; the corrupt content must never be found.
                     flip(store, keys[count - 1])
             store.unpin(keys[:count])
             if turn % 500 == 0:

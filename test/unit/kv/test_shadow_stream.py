@@ -74,7 +74,7 @@ def test_bandwidth_limit_is_enforced(world):
     source.to(store).linked()
     started = time.monotonic()
     source.send(sequence(1, 20))
-    # All but the last parcel, of two blocks, is waited for.
+    # The sender waits for the bandwidth of every parcel except the last, which has two blocks.
     assert time.monotonic() - started >= 18 / 40
     assert store.has(sequence(1, 20)) == 20
 
@@ -100,7 +100,7 @@ def test_blocks_that_the_target_already_holds_are_not_resent(world):
     other = world.source(group=1).to(store).linked()
     other.send(keys, b"request")
     assert other.counters.sent_tokens == 0
-    # What it was told of and is there no longer, it hears of.
+    # The source is notified when blocks that were reported to it are dropped.
     store.store.memory[store.store._index.get(keys[3]).slot, 0] ^= 1
     assert store.has(keys) == 3
     eventually(lambda: other.sender.link.missing(keys, 0) == 3)
@@ -130,7 +130,7 @@ def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world
     assert source.sender.room() == 0 and source.sender.waiting_tokens == 0
     store.start()
     source.linked()
-    with store.store._lock:  # it stops in the middle of everything
+    with store.store._lock:  # the store stalls mid-transfer
         for turn in range(600):
             source.offer(keys)
             source.end(b"%d" % turn)
@@ -172,7 +172,7 @@ def test_target_can_change_in_the_middle_of_a_transfer(world):
     assert second.has(keys) == 40
     assert source.counters.to == ("9", 2)
     assert source.counters.resyncs == 0
-    # Only what was wholly sent is there, and it is right.
+    # Only completely sent blocks are stored, and they are intact.
     assert first.has(keys) < 40
     source.to(None)
     eventually(lambda: source.counters.to is None and not source.counters.linked)
@@ -193,7 +193,7 @@ def test_refusing_target_is_retried_later(world, monkeypatch):
 
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
 def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
-    """A container has 64 MiB of it by default, and writing to more would end the process."""
+    """A container has 64 MiB of shared memory by default, and writing beyond that would crash the process."""
     monkeypatch.setattr(sender_module, "RETRY", 0.2)
     free = os.statvfs(shm_module.DIRECTORY)
     with pytest.raises(TransportError, match="No space"):
@@ -228,7 +228,7 @@ def test_unwritable_counters_file_does_not_affect_replication(world):
 
 
 def test_session_of_a_silent_source_is_closed(world, monkeypatch):
-    """It may have died, or have another target by now."""
+    """The source may have crashed, or have another target by now."""
     monkeypatch.setattr(server_module, "SESSION_TIMEOUT_S", 0.3)
     monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 1.0)
     store = world.store(capacity=8)
@@ -245,7 +245,7 @@ def test_session_of_a_silent_source_is_closed(world, monkeypatch):
     eventually(lambda: store.live(run[0]) == 1)
 
 
-# -- who may open a session
+# -- which sources may open a session
 
 
 def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
@@ -259,7 +259,7 @@ def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
     assert isinstance(older.ask(older.parcel(sequence(2, 2), 0)), ResyncMessage)
     assert newer.ask(newer.parcel(keys[:1], 1)) == AckMessage(session=newer.session, number=1, sequence=1, gone=[])
     assert store.has(sequence(2, 2)) == 0 and store.counters.rejected_frames == 2
-    # The same epoch, and one that is newer, replace what is there; another group has nothing to do with it.
+    # The same or a newer epoch replaces the session; other groups are unaffected.
     other = world.peer(store, group=1, epoch=1)
     again, newest = world.peer(store, epoch=5), world.peer(store, epoch=6)
     for peer in (other, again, newest):
@@ -271,7 +271,7 @@ def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
 
 
 def test_duplicate_hello_does_not_disturb_the_session(world):
-    """Its window has no name any more when the second message comes."""
+    """The window's file is already unlinked when the second hello arrives."""
     store = world.store()
     peer = world.peer(store)
     assert isinstance(peer.ask(peer.hello), AcceptMessage)

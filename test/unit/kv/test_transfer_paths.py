@@ -11,7 +11,7 @@ FAR = KvEnd("b", reads_memory=True)
 
 
 def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
-    """Two ends of SGLang's transfer, by where they are reached from."""
+    """Two ends of SGLang's KV transfer, with the given reachability."""
     return KvEnd("a", source="a:1", reached_from=source), KvEnd(there, takes=True, reached_from=target)  # type: ignore[arg-type]
 
 
@@ -29,7 +29,7 @@ def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
         (*ends("host", "host"), False, "transfer"),
         (*ends("host", "network"), False, None),
         (*ends("host", "network"), True, "copies"),
-        # A group that only stands in for one that computes prompts has the other end.
+        # A decode group that stands in for a prefill group can only receive transfers.
         (*reversed(ends("network", "network")), False, None),
     ],
 )

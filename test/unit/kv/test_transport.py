@@ -221,7 +221,7 @@ def has_ipv6() -> bool:
 def test_mooncake_is_told_of_ipv6_before_it_is_loaded(
     host: str, families: list[int], expected: str | None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """What it decides then, it does not look at again."""
+    """Mooncake selects the address family once, when it is loaded."""
 
     def look_up(name: str, *_: object, **__: object) -> list[tuple[int, str]]:
         assert "[" not in name
@@ -233,7 +233,7 @@ def test_mooncake_is_told_of_ipv6_before_it_is_loaded(
     (tmp_path / "mooncake" / "__init__.py").touch()
     (tmp_path / "mooncake" / "engine.py").write_text("import os; seen = os.environ.get('MC_USE_IPV6')")
     for module in ("mooncake", "mooncake.engine"):
-        monkeypatch.setitem(sys.modules, module, None)  # it ends with the test, and so does what is imported now
+        monkeypatch.setitem(sys.modules, module, None)  # undone after the test, together with what is imported now
         del sys.modules[module]
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(mooncake.os, "environ", {})
@@ -262,7 +262,7 @@ def test_mooncake_is_told_of_ipv6_before_it_is_loaded(
 def test_ports_that_mooncake_ignores_are_refused(
     given: dict[str, str], fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would listen at others than the operator has closed to strangers."""
+    """Otherwise Mooncake would listen on ports that the operator has not firewalled."""
     monkeypatch.setattr(mooncake.os, "environ", {f"MC_{name}_PORT": port for name, port in given.items()})
     monkeypatch.setitem(sys.modules, "mooncake", SimpleNamespace(engine="its module"))
     if fits:
@@ -283,7 +283,7 @@ def test_windows_are_reused_and_bounded(engine: mooncake.Mooncake, monkeypatch: 
     monkeypatch.setattr(mooncake, "MAX_WINDOWS_BYTES", sum(map(len, engine._engine.incoming._buffers)))
     again = [engine.take("mooncake", size) for _ in range(3)]
     assert {window.descriptor for window in again} == descriptors
-    # What the source packs is never where a target's late writes could land.
+    # Send buffers are never receive windows, where late writes could land.
     assert outgoing.bytes.ctypes.data not in [window.bytes.ctypes.data for window in again]
     for bad in (size, 0, -1, 2**62):
         with pytest.raises(TransportError, match="no window of"):

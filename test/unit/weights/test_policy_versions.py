@@ -24,12 +24,12 @@ from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedErr
         ("7", {"min_version": "8"}, False),
         ("9 10", {"min_version": 9}, True),  # 10 is less than 9 as text
         ("10 9", {"min_version": 10}, True),  # and 9 came later
-        ("5 8", {"min_version": 6}, True),  # left out
+        ("5 8", {"min_version": 6}, True),  # skipped
         ("red blue", {"min_version": "red"}, True),
         ("red blue", {"min_version": "green"}, False),
         ("red blue", {"exact_version": "red"}, False),
         ("red blue", {"exact_version": "blue"}, True),
-        ("1 2 3 2", {"min_version": 3}, False),  # taken back
+        ("1 2 3 2", {"min_version": 3}, False),  # rolled back
         ("1 2 3 1", {"min_version": 2}, False),  # a new trainer counts from the beginning
         ("default", {"min_version": 0}, True),
         ("default", {"exact_version": 0}, True),
@@ -99,7 +99,7 @@ def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
 
 
 def test_version_is_published_even_when_the_disk_is_full(tmp_path: Path) -> None:
-    """An error in the middle of an update would end the frontend, and with it all streams."""
+    """An error in the middle of an update would crash the frontend, and with it all streams."""
     versions = PolicyVersions("default", str(tmp_path / "gone" / "versions.json"), True, 5)
     versions.publish("1")
     assert versions._versions.now == "1"

@@ -110,7 +110,7 @@ def test_mismatching_delta_leaves_nothing_behind(tmp_path: Path, versions: list[
     with pytest.raises(PullError, match="weight_v000001 does not exist"):
         pulled(tmp_path, 2)
     delta(source / "weight_v000001", 1, versions[3], versions[2], "xor")
-    with pytest.raises(PullError, match="checksum of .* does not match"):
+    with pytest.raises(PullError, match=r"checksum of .* does not match"):
         pulled(tmp_path, 2)
     assert [path.name for path in (tmp_path / "local").iterdir()] == [".lock"]
 

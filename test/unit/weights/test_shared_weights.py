@@ -39,7 +39,7 @@ def path(tmp_path: Path) -> str:
 
 
 def take(path: str, value: float = 7.0, owner: str = "files", layers: int = 2) -> tuple[Any, bool]:
-    """As a rank does whose files have this value."""
+    """Load the model as a rank would whose files contain this value."""
     loaded, there = SharedWeights(path, 0.1).take(
         owner,
         lambda: SimpleNamespace(model=Model(value, layers)),

@@ -365,7 +365,7 @@ class ShadowSender:
                 self.link = ShadowLink(self.window_bytes, message.held)
                 self._counters.to, self._counters.linked = (target.name, target.epoch), True
                 how = self._transport.name
-                logger.info("Replicating KV to worker group %s (epoch %d) over %s", target.name, target.epoch, how)
+                logger.info("KV is replicated to worker group %s (epoch %d) by %s", target.name, target.epoch, how)
             elif isinstance(message, RefuseMessage) and message.session == self._session:
                 logger.error("Worker group %s refused KV replication from this rank: %s", target.name, message.reason)
                 self._close_socket()

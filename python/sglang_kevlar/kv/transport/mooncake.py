@@ -87,7 +87,8 @@ def _check_ports() -> None:
     if first > last or not all(any(port in accepted for accepted in _VALID_PORTS) for port in (first, last)):
         raise TransportError(
             f"MC_MIN_RPC_PORT {ports[0]}, MC_MAX_RPC_PORT {ports[1]}: Mooncake ignores these ports, and listens at "
-            f"{_DEFAULT_PORTS[0]} to {_DEFAULT_PORTS[1]}. Each must be 1024 to 32767 or 61000 to 65535, the first not above the second"
+            f"{_DEFAULT_PORTS[0]} to {_DEFAULT_PORTS[1]}. Each must be 1024 to 32767 or 61000 to 65535, the first "
+            "not above the second"
         )
 
 
