@@ -153,7 +153,7 @@ def test_over_tcp_with_the_key_and_not_without(start: Any) -> None:
 @pytest.mark.parametrize(
     ("how", "why", "busy"),
     [
-        ("die", "died", False),
+        ("die", "crashed", False),
         ("corrupt", "digests differ", False),
         ("layout", "target.embed.weight is float32 \\[301, 64\\]", False),
         ("number", "target.scale_float is 2.0 there and 1.0 here", False),

@@ -104,7 +104,7 @@ class WeightTarget:
             taken += length
             spent = time.monotonic() - began
             if spent > PACE_CHECK_AFTER_S and began + spent * whole / taken > self._deadline:
-                raise TransferError(f"the transfer would take {spent * whole / taken:.0f} s")
+                raise TransferError(f"it would take {spent * whole / taken:.0f} s")
         message, _ = self._receive(source.SILENCE)
         if not isinstance(message, SentMessage):
             raise TransferError(f"{type(message).__name__} came after the last piece")
