@@ -1,4 +1,4 @@
-"""Weights from one rank to another, in two processes: exact, or refused with the cause."""
+"""Weight transfer between two rank processes: the copy is exact, or it fails with the cause."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def same(one: Model, other: Model) -> bool:
     return all(torch.equal(a, b) for a, b in zip(values(one), values(other), strict=True))
 
 
-def test_all_of_them_arrive_in_the_memory_where_they_are_used(start: Any) -> None:
+def test_all_weights_are_copied_in_place(start: Any) -> None:
     model, wanted = Model(2), Model(1)
     before = [value.data_ptr() for value in values(model)]
     assert not same(model, wanted)
@@ -139,7 +139,7 @@ def test_all_of_them_arrive_in_the_memory_where_they_are_used(start: Any) -> Non
     assert same(model, wanted) and [value.data_ptr() for value in values(model)] == before
 
 
-def test_over_tcp_with_the_key_and_not_without(start: Any) -> None:
+def test_transfer_over_tcp_requires_the_cluster_key(start: Any) -> None:
     secret = keys.generate().encode()
     key = keys.ClusterKey(secret, zmq.curve_public(secret))
     endpoint, model = start(endpoint="127.0.0.1", key=key), Model(2)
@@ -161,14 +161,16 @@ def test_over_tcp_with_the_key_and_not_without(start: Any) -> None:
         ("hang", "said nothing", False),
     ],
 )
-def test_what_goes_wrong_is_told_apart(start: Any, monkeypatch: Any, how: str, why: str, busy: bool) -> None:
+def test_each_kind_of_failure_reports_its_own_cause(
+    start: Any, monkeypatch: Any, how: str, why: str, busy: bool
+) -> None:
     monkeypatch.setattr(source_module, "SILENCE", 2.0)
     with pytest.raises(TransferError, match=why) as failed:
         fetch(start(how), Model(2))
     assert failed.value.busy is busy
 
 
-def test_who_has_not_the_ticket_gets_nothing_and_the_transfer_goes_on(start: Any) -> None:
+def test_wrong_ticket_is_refused_without_ending_the_offer(start: Any) -> None:
     endpoint, model = start(), Model(2)
     with pytest.raises(TransferError, match="no such transfer"):
         fetch(endpoint, Model(2), ticket="other")
@@ -176,12 +178,12 @@ def test_who_has_not_the_ticket_gets_nothing_and_the_transfer_goes_on(start: Any
     assert same(model, Model(1))
 
 
-def test_a_source_that_is_not_there_is_not_waited_for(tmp_path: Path) -> None:
+def test_missing_source_fails_without_waiting(tmp_path: Path) -> None:
     with pytest.raises(TransferError, match="connection was lost"):
         fetch(f"ipc://{tmp_path}/nobody", Model(2))
 
 
-def test_weights_that_are_offered_no_more_are_free_at_once(tmp_path: Path) -> None:
+def test_stopped_source_releases_the_weights_at_once(tmp_path: Path) -> None:
     memory = WeightMemory({"target": Model(1)})
     held = weakref.ref(memory)
     source = WeightSource(lambda memory=memory: memory, *listen(Network(None), f"ipc://{tmp_path}/w"), "ticket")
@@ -191,14 +193,14 @@ def test_weights_that_are_offered_no_more_are_free_at_once(tmp_path: Path) -> No
     assert held() is None
 
 
-def test_what_is_not_plain_memory_is_refused_by_name() -> None:
+def test_uncopyable_tensor_is_refused_by_name() -> None:
     model = Model(1)
     model.other = torch.eye(3).to_sparse()
     with pytest.raises(NotCopyableError, match="target"):
         WeightMemory({"target": model})
 
 
-def test_what_cannot_be_said_is_not_waited_for() -> None:
+def test_send_without_a_connection_does_not_block() -> None:
     target = WeightTarget(WeightMemory({"target": Model(2)}), Network(None), "", "ticket", 1.0)
     with zmq.Context() as context, context.socket(zmq.DEALER) as target._socket:  # of no connection
         with pytest.raises(TransferError, match="no connection"):
