@@ -20,6 +20,7 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.kv.replication.blocks import pack
+from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
@@ -30,6 +31,7 @@ from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.rank import _stream_of_passes
 from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.interfaces import KVConnector
 from sglang_kevlar.worker.messages import as_resumed
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
@@ -198,31 +200,45 @@ class Answers:
             self.tokens.setdefault(rid, []).extend(tokens)
 
 
+class LocalReplication(ReplicationConnector):
+    """The product's exporter and promoter, with `Copies` between them."""
+
+    def __init__(self) -> None: ...
+
+    def start(self, scheduler: Any) -> bool:
+        scheduler.rows = ReadRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, 1))
+        block = block_tokens(scheduler.page_size)
+        scheduler.copies = Copies(block)
+        slots, counters = scheduler.req_to_token_pool.req_to_token, ShadowCounters()
+        exporter = Exporter(scheduler.rows, block, slots, scheduler.tree_cache, scheduler.copies, 16, counters)  # type: ignore[arg-type]
+        exporter.content = CONTENT
+        promoter = Promoter(
+            scheduler.copies,  # type: ignore[arg-type]
+            scheduler.rows,
+            block,
+            slots,
+            scheduler.tree_cache,
+            scheduler.token_to_kv_pool_allocator,
+            standby=True,
+            counters=counters,
+        )
+        scheduler.promoted = counters
+        self._scheduler, self.shadow, self.exporter, self.promoter = scheduler, Shadow(exporter), exporter, promoter
+        return True
+
+
 class DrivenScheduler(KevlarScheduler):
     """`play` yields what arrives at each step. The scheduler ends with it."""
 
     def play(self) -> Iterator[list[Any]]:
         raise NotImplementedError
 
-    def start_shadow(self) -> tuple[Any, Any]:
-        self.rows = ReadRows(self.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(self, 1))
-        block = block_tokens(self.page_size)
-        self.copies = Copies(block)
-        slots, counters = self.req_to_token_pool.req_to_token, ShadowCounters()
-        exporter = Exporter(self.rows, block, slots, self.tree_cache, self.copies, 16, counters)  # type: ignore[arg-type]
-        exporter.content = CONTENT
-        promoter = Promoter(
-            self.copies,  # type: ignore[arg-type]
-            self.rows,
-            block,
-            slots,
-            self.tree_cache,
-            self.token_to_kv_pool_allocator,
-            standby=True,
-            counters=counters,
-        )
-        self.promoted = counters
-        return Shadow(exporter), promoter
+    def __init__(self, args: ServerArgs, port_args: PortArgs, **options: Any) -> None:
+        super().__init__(args, port_args, connectors=self.make_connectors(), **options)
+
+    def make_connectors(self) -> list[KVConnector]:
+        self.replication = LocalReplication()
+        return [self.replication]
 
     def new_answers(self) -> Answers:
         return Answers()

@@ -53,7 +53,7 @@ def main() -> None:
         if epoch == 2:
             break
         kept.unbind()
-        teardown.retire(scheduler, None)  # type: ignore[arg-type]
+        teardown.retire(scheduler)
         names.free()
         remains = weakref.ref(scheduler)
         del scheduler, Epoch

@@ -22,6 +22,7 @@ from driven_scheduler import CONTENT, NEW, Answers, DrivenScheduler, requests, r
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.kv.persistent.connector import PeerCopyConnector, PersistentKVConnector
 from sglang_kevlar.kv.persistent.startup import PoolStart
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
@@ -83,11 +84,13 @@ class Rank(DrivenScheduler):
     def new_answers(self) -> Answers:
         return Told(self.pipe)
 
-    def take_over_pool(self) -> Any:
-        return self.start.take_over(self)
+    def make_connectors(self) -> list[Any]:
+        self.persistent = PersistentKVConnector(self.start)
+        return [self.persistent, PeerCopyConnector(self.persistent)]
 
-    def start_shadow(self) -> Any:
-        return None, None
+    @property
+    def pool(self) -> Any:
+        return self.persistent.pool
 
     def play(self) -> Iterator[list[Any]]:
         if self.pool is not None:
@@ -122,8 +125,7 @@ def serve(model: str, run_dir: str, tokens: int, given: Tokens, ends_after: int,
         start = PoolStart(PLAN, Paths(run_dir), 0, 0, Turn())
         delivered, steps, pipe = given, ends_after, to
 
-    with ThisRank.start.in_lasting_memory(args):
-        scheduler = run(args, ThisRank)
+    scheduler = run(args, ThisRank)
     scheduler.answers.say("unordered", simulated_gpu.unordered())
 
 

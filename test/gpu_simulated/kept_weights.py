@@ -28,8 +28,8 @@ def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
         def new_answers(self) -> Answers:
             return Told(pipe)
 
-        def start_shadow(self) -> Any:
-            return None, None
+        def make_connectors(self) -> list[Any]:
+            return []
 
         def play(self) -> Iterator[list[Any]]:
             self.answers.say("origin", weights.origin())

@@ -87,9 +87,14 @@ def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int
         start = PoolStart(PLAN, paths, 0, 0, turn)
         pipe = to
 
-        def wait_for_turn(self) -> None:
+        def __init__(self, *args: Any) -> None:
+            super().__init__(*args, wait_for_promotion=self.wait_for_promotion)
+
+        def warm_up(self) -> None:
             if ahead:
-                self.compute_first_passes()
+                super().warm_up()
+
+        def wait_for_promotion(self) -> None:
             line.send("waits for its turn")
             type(self).delivered, type(self).steps = line.recv()
             turn.ahead = False
@@ -101,8 +106,7 @@ def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int
                 line.send("waits for the next one")
                 line.recv()
 
-    with ThisRank.start.in_lasting_memory(args):
-        scheduler = run(args, ThisRank)
+    scheduler = run(args, ThisRank)
     scheduler.answers.say("unordered", simulated_gpu.unordered())
 
 

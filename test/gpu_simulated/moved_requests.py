@@ -24,15 +24,15 @@ class Moves(DrivenScheduler):
         torch.cuda.synchronize()
         for buffer in self.rows._buffers:
             buffer.fill_(float("nan"))
-        assert self._exporter is not None
-        self._exporter.content = ""
+        assert self.replication.exporter is not None
+        self.replication.exporter.content = ""
         self.delivered = {rid: tokens[: NEW // 2] for rid, tokens in self.whole.items()}
         yield from self.serve([self.moved(request, self.delivered[request.rid]) for request in requests()])
 
     def _compare(self) -> tuple[int, int]:
         """How many copies there are of blocks that are still in the pool, and how many of them are as there."""
         torch.cuda.synchronize()
-        exporter, copies = self._exporter, self.copies
+        exporter, copies = self.replication.exporter, self.copies
         assert exporter is not None
         there = same = 0
         for sequence in exporter._finished:

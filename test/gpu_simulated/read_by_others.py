@@ -88,7 +88,7 @@ class Reader(Meeting):
         self.meet_when_it_copies()
         asked = sorted(requests(), key=lambda request: bool(self.delivered[request.rid]))
         for arrived in self.serve([[self.as_asked(request)] for request in asked]):
-            yield self._with_promotions(arrived)
+            yield self.rewrite_messages(arrived)
         held = maps_of_others()
         disown(self.paths.pool(1, 0))
         until = time.monotonic() + 5
@@ -134,8 +134,7 @@ def serve(
         start = PoolStart(TWO, paths, group, 0, Turn(afresh=kind is Reader))
         delivered, steps, line, pipe = given, ends_after, to_other, to
 
-    with ThisRank.start.in_lasting_memory(args):
-        scheduler = run(args, ThisRank, gpu=group)
+    scheduler = run(args, ThisRank, gpu=group)
     scheduler.answers.say("unordered", simulated_gpu.unordered())
 
 

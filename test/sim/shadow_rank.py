@@ -85,8 +85,6 @@ class SimRank:
             tree_cache=self.tree,
             req_to_token_pool=SimpleNamespace(req_to_token=self.rows),
             token_to_kv_pool_allocator=self.pool,
-            neighbours=None,
-            pool=None,
         )
         place: Any = Place(world.plan, world, group, epoch, 0, self.pool, LAYOUT)  # type: ignore[arg-type]
         self.shadow = RankShadow(scheduler, place)

@@ -348,7 +348,7 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
             (rank_module, "ShadowServer", SteppedServer),
             (links, "choose", world.transport),
             (transport, "xxh3_64_intdigest", zlib.crc32),  # which `shadow_network` can forge
-            (rank_module, "least", lambda numbers: numbers),
+            (rank_module, "min_over_ranks", lambda numbers: numbers),
         ]
         for module, name, value in replacements:
             stack.enter_context(patch.object(module, name, value))

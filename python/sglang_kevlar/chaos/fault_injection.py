@@ -28,6 +28,8 @@ from sglang_kevlar.chaos.protocol import (
     ReportOrder,
     SleepOrder,
 )
+from sglang_kevlar.worker.interfaces import RankPlugin
+from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +51,7 @@ def _corrupt(allocator: Any) -> None:
     """Fill the allocated pages with bytes that are NaN in every floating-point format."""
     import torch
 
-    from sglang_kevlar.kv.persistent.allocation import buffers_of, is_plain_pool
+    from sglang_kevlar.kv.persistent.allocation import buffers_of
 
     pool = allocator.get_kvcache()
     if not is_plain_pool(pool):
@@ -114,6 +116,23 @@ class FaultInjectionServer:
             self.frames.begin(order)
         else:
             self._waiting = order
+
+
+class FaultInjectionPlugin(RankPlugin):
+    """Lets the scheduler's loop carry out the orders that a `FaultInjectionServer` has received."""
+
+    def __init__(self, server: FaultInjectionServer) -> None:
+        self._server = server
+
+    def start(self, scheduler: Any) -> bool:
+        self._scheduler = scheduler
+        return True
+
+    def before_step(self) -> None:
+        self._server.obey(self._scheduler.token_to_kv_pool_allocator)
+
+    def close(self) -> None:
+        self._server.stop()
 
 
 class FrameFaults:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -29,10 +29,14 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolTr
 from sglang.srt.runtime_context import get_memory, get_parallel
 
 from sglang_kevlar.kv.messages import ShadowPlanReq
-from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.upstream.adapter import scheduler_api
-from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq
-from sglang_kevlar.worker.pipeline_stages import StageScheduler
+from sglang_kevlar.worker.collectives import min_over_ranks
+from sglang_kevlar.worker.interfaces import KVConnector
+from sglang_kevlar.worker.messages import WEIGHT_WRITERS
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
 
 logger = logging.getLogger(__name__)
 
@@ -79,36 +83,48 @@ def _named(name: bytes, value: Any) -> Any:
     return value
 
 
-class StoredKvScheduler(StageScheduler):
-    #: All ranks follow these at the same time, because the name is made of the weights of all.
-    NAMES_STORED_KV = (*MAY_CHANGE_WEIGHTS, ShadowPlanReq, AttachHiCacheStorageReqInput)
+class HiCacheStorageConnector(KVConnector):
+    """Wraps the storage backend in a `NamedStorage`, and keeps its name up to date.
 
-    #: whether there is a storage, or was one
-    _has_storage = False
-    #: whether its keys name the weights
-    _is_named = False
-    #: whether a request may have changed the weights since they had a name
-    _changing = False
-    #: whether a thread writes to the weights, until the frontend tells their name
-    _fetching = False
-    #: of the adapters that were there at the start
-    _adapters = ""
-    #: this rank's number for the weights that the cached KV is of; None if nothing is cached, or of the start
-    _cached_of: int | None = None
+    Always active, because a storage can be attached at run time.
+    """
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+    def __init__(self, weight_fetches: tuple[type, ...] = ()) -> None:
+        """``weight_fetches``: message types after which a thread writes to the weights, until the next plan."""
+        self._weight_fetches = weight_fetches
+        self._weight_writers = (*WEIGHT_WRITERS, *weight_fetches)
+        #: the message types after which the name may change
+        self._renaming = (*self._weight_writers, ShadowPlanReq, AttachHiCacheStorageReqInput)
+        #: whether a storage is attached, or ever was
+        self._has_storage = False
+        #: whether this step has one of the `_renaming` messages
+        self._may_rename = False
+        #: whether the storage's name is the digest of the weights; otherwise it is random
+        self._is_named = False
+        #: whether a request may have changed the weights since their last digest
+        self._changing = False
+        #: whether a thread may be writing to the weights
+        self._fetching = False
+        #: digest of the LoRA adapters that were loaded at startup
+        self._adapters = ""
+        #: this rank's digest of the weights behind the cached KV; None if the cache is empty, or before the first
+        #: digest
+        self._cached_of: int | None = None
+
+    def start(self, scheduler: Scheduler) -> bool:
+        self._scheduler = scheduler
         self._has_storage = bool(get_memory().hicache_storage_backend)
-        if self.enable_hierarchical_cache:
+        if self._scheduler.enable_hierarchical_cache:
             try:
-                self._adapters = _weights_of_adapters(self.tp_worker.model_runner.lora_manager)
+                self._adapters = _weights_of_adapters(self._scheduler.tp_worker.model_runner.lora_manager)
             except Exception as error:
                 logger.warning("KV in the storage of HiCache is for this rank alone: %r", error)
                 self._adapters = os.urandom(_NAME_BYTES).hex()
         self._storage()
+        return True
 
     def _storage(self) -> NamedStorage | None:
-        controller = self.tree_cache.cache_controller
+        controller = self._scheduler.tree_cache.cache_controller
         backend = None if controller is None else controller.storage_backend
         if backend is None or type(backend) is NamedStorage:
             return backend
@@ -116,56 +132,59 @@ class StoredKvScheduler(StageScheduler):
         self._is_named = False
         return storage
 
-    def process_input_requests(self, recv_reqs: list[Any]) -> None:
-        self._has_storage |= any(isinstance(recv_req, AttachHiCacheStorageReqInput) for recv_req in recv_reqs)
-        told = self._has_storage and any(isinstance(recv_req, self.NAMES_STORED_KV) for recv_req in recv_reqs)
-        if told:
-            self._forget_name(recv_reqs)
-        super().process_input_requests(recv_reqs)
-        if told and self._storage() is not None and not self._is_named and not self._writes_go_on():
+    def lockstep_types(self) -> tuple[type, ...]:
+        return self._renaming if self._has_storage else ()  # the name is made of the digests of all ranks
+
+    def before_messages(self, messages: list[Any]) -> None:
+        self._may_rename = False
+        if not messages:
+            return
+        self._has_storage |= any(isinstance(message, AttachHiCacheStorageReqInput) for message in messages)
+        if self._has_storage and any(isinstance(message, self._renaming) for message in messages):
+            self._may_rename = True
+            self._forget_name(messages)
+
+    def after_messages(self) -> None:
+        if self._may_rename and self._storage() is not None and not self._is_named and not self._writes_go_on():
             self._name_storage()
 
     def _forget_name(self, recv_reqs: Sequence[Any]) -> None:
         for recv_req in recv_reqs:
             if isinstance(recv_req, ShadowPlanReq):
                 self._fetching &= not recv_req.content
-            elif isinstance(recv_req, MAY_CHANGE_WEIGHTS):
+            elif isinstance(recv_req, self._weight_writers):
                 self._is_named, self._changing = False, True
-                self._fetching |= isinstance(recv_req, FetchWeightsReq)
+                self._fetching |= isinstance(recv_req, self._weight_fetches)
                 if (storage := self._storage()) is not None:
                     storage.name = os.urandom(_NAME_BYTES)
 
     def _writes_go_on(self) -> bool:
-        updater = self.weight_updater
+        updater = self._scheduler.weight_updater
         return self._fetching or updater._session is not None or GPU_MEMORY_TYPE_WEIGHTS in updater.offload_tags
 
-    def run_batch(self, *args: Any, **kwargs: Any) -> Any:
+    def before_forward(self, batch: ScheduleBatch) -> None:
         if self._changing:
             self._cached_of = _UNKNOWN
-        return super().run_batch(*args, **kwargs)
 
-    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
-        self._let_kv_arrive()
-        flushed = bool(super().flush_cache(empty_cache, **options))
-        if flushed and self._changing:
+    def after_flush(self) -> None:
+        if self._changing:
             self._cached_of = None
-        return flushed
 
-    def _let_kv_arrive(self) -> None:
+    def before_flush(self) -> None:
         """Upstream does not flush while KV of ended requests is on its way to the host's memory or the storage.
 
         An update of weights that comes then would fail.
         """
-        if not self.enable_hierarchical_cache or get_parallel().pp_size > 1:
+        if not self._scheduler.enable_hierarchical_cache or get_parallel().pp_size > 1:
             return
-        tree: Any = self.tree_cache
+        tree: Any = self._scheduler.tree_cache
         # All ranks count the same steps, because each step has them agree on what has arrived.
         for _ in range(_ARRIVAL_STEPS):
             ways = [tree.ongoing_write_through, tree.ongoing_load_back]
             if tree.enable_storage:
                 ways.append(tree.ongoing_backup)
-            paused = scheduler_api.is_paused(self)
-            if not any(ways) or not self.is_fully_idle(for_health_check=True, ignore_waiting=paused):
+            paused = scheduler_api.is_paused(self._scheduler)
+            if not any(ways) or not self._scheduler.is_fully_idle(for_health_check=True, ignore_waiting=paused):
                 return
             time.sleep(_ARRIVAL_STEP)
             tree.check_hicache_events()
@@ -179,7 +198,7 @@ class StoredKvScheduler(StageScheduler):
             number = _UNKNOWN  # until the cache is flushed
         numbers = np.full(parallel.tp_size * parallel.pp_size, np.iinfo(np.int64).max)
         numbers[parallel.pp_rank * parallel.tp_size + parallel.tp_rank] = number
-        numbers = least(numbers)
+        numbers = min_over_ranks(numbers)
         storage = self._storage()
         if storage is not None and numbers.min() != _UNKNOWN:
             storage.name = blake2b(numbers.tobytes(), digest_size=_NAME_BYTES).digest()
@@ -188,10 +207,10 @@ class StoredKvScheduler(StageScheduler):
     def _number(self) -> int:
         """Equal for equal weights with an equal configuration."""
         try:
-            digest = blake2b(_configuration(self.model_config.hf_config.to_dict()).encode())
-            digest.update(str(self.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
+            digest = blake2b(_configuration(self._scheduler.model_config.hf_config.to_dict()).encode())
+            digest.update(str(self._scheduler.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
             digest.update(self._adapters.encode())
-            for role, runner in self.weight_updater._select_runners():
+            for role, runner in self._scheduler.weight_updater._select_runners():
                 for name, tensor in runner.model.state_dict().items():
                     digest.update(f"{role} {name} {tensor.dtype} {[*tensor.shape]} {tensor_hash(tensor)}\n".encode())
         except Exception as error:

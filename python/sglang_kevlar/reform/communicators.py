@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,7 +20,7 @@ from sglang.srt.distributed import bootstrap, parallel_state
 from sglang.srt.distributed.parallel_state import GroupCoordinator
 from sglang.srt.runtime_context import reset_context
 
-from sglang_kevlar.reform.device_aborts import DeviceAborts
+from sglang_kevlar.reform.device_aborts import DeviceAborts, Group
 
 #: seconds that NCCL has to give up its communicators, after all CUDA graphs that contain them are gone
 ABORT_WITHIN = 8.0
@@ -28,14 +28,6 @@ _BACKEND = "kevlar_unbound"
 
 
 _aborts = DeviceAborts()
-
-
-class Group(NamedTuple):
-    """A process group of upstream, with its two groups of torch. They are noted here because `destroy` clears them."""
-
-    coordinator: GroupCoordinator
-    device_group: Any
-    cpu_group: Any
 
 
 class _Silent(dist.ProcessGroup):

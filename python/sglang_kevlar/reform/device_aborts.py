@@ -18,13 +18,13 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from sglang.srt.layers.sampler import Sampler
 
 if TYPE_CHECKING:
-    from sglang_kevlar.reform.communicators import Group
+    from sglang.srt.distributed.parallel_state import GroupCoordinator
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +42,14 @@ _NOT_BY_TORCH = {
     "TORCH_FR_BUFFER_SIZE": "0",
     "TORCH_NCCL_TRACE_BUFFER_SIZE": "0",
 }
+
+
+class Group(NamedTuple):
+    """A process group of upstream, with its two groups of torch. They are noted here because `destroy` clears them."""
+
+    coordinator: GroupCoordinator
+    device_group: Any
+    cpu_group: Any
 
 
 def prepare() -> None:

@@ -20,6 +20,7 @@ from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
 
 from sglang_kevlar.reform import communicators
+from sglang_kevlar.reform.device_aborts import Group
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS
 from sglang_kevlar.weights.rank import cache_daemon
@@ -61,7 +62,7 @@ class RetainedModel:
         self._load = model_runner.load_model_with_memory_saver
         self._kept: Any = None
         #: the communicators that the kept model refers to
-        self._groups: dict[str, communicators.Group] = {}
+        self._groups: dict[str, Group] = {}
         self._preloading = False
         #: seconds that the weights took, until the next epoch has reported them
         self._loaded_in = 0.0

@@ -13,7 +13,6 @@ from sglang_kevlar.reform import communicators
 from sglang_kevlar.upstream.adapter import scheduler_api
 
 if TYPE_CHECKING:
-    from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
     from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
@@ -56,15 +55,10 @@ class Names:
             prometheus_client.REGISTRY.unregister(collector)
 
 
-def retire(scheduler: KevlarScheduler, chaos: FaultInjectionServer | None) -> None:
+def retire(scheduler: KevlarScheduler) -> None:
     """Close everything that keeps the scheduler alive, so that it can be garbage-collected."""
     communicators.release()
-    if chaos is not None:
-        chaos.stop()
-    if scheduler.shadow is not None:
-        scheduler.shadow.stop()
-    if scheduler.weights is not None:
-        scheduler.weights.stop()
+    scheduler.close_features()
     scheduler.is_initializing, scheduler.cur_batch_for_debug = False, None
     if scheduler.load_snapshot_writer is not None:
         scheduler.load_snapshot_writer.close()

@@ -14,6 +14,10 @@ from sglang_kevlar.runtime.monitor.heartbeat import TURN
 if TYPE_CHECKING:
     from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
+#: Given SGLang's socket to the first frontend, returns a function that sends outputs instead, or None to use the
+#: socket.
+MakeOutputRouter = Callable[[Incarnation, zmq.Socket[bytes]], Callable[[Any], None] | None]
+
 
 class TurningSocket(zmq.Socket[bytes]):
     """Calls a function before each message that it receives, and every `TURN` until one comes."""
@@ -37,18 +41,13 @@ class TurningSocket(zmq.Socket[bytes]):
                 return super().recv(*args, **kwargs)
 
 
-def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
+def _manager_class(incarnation: Incarnation, make_router: MakeOutputRouter | None = None) -> type[DetokenizerManager]:
     """A detokenizer that writes a heartbeat when it begins to work on a batch, and while it waits for the next one."""
     from sglang.srt.managers.io_struct import BaseBatchReq
 
-    from sglang_kevlar.features.messages import wire_types
-    from sglang_kevlar.streams.shared_port.output_demux import ToOwners, further_frontends
-    from sglang_kevlar.worker.messages import register_wire_types
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
-    register_wire_types(*wire_types())
     heartbeat = incarnation.heartbeat
-    further = further_frontends(incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch)
 
     class KevlarDetokenizer(TextDetokenizer):
         recv_from_scheduler: Any
@@ -56,14 +55,14 @@ def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
         def init_request_dispatcher(self) -> None:
             super().init_request_dispatcher()
             dispatch: Any = self._request_dispatcher
-            owners = None if further is None else ToOwners(self.send_to_tokenizer, further)
+            route = None if make_router is None else make_router(incarnation, self.send_to_tokenizer)
 
             def watched(message: Any) -> Any:
                 heartbeat.detokenize(len(message.rids or ()) if isinstance(message, BaseBatchReq) else 0)
                 output = dispatch(message)
-                if output is None or owners is None:
+                if output is None or route is None:
                     return output
-                owners.send_output(output)
+                route(output)
                 return None  # upstream would send it to the first frontend
 
             self._request_dispatcher: Any = watched
@@ -77,19 +76,23 @@ def _manager_class(incarnation: Incarnation) -> type[DetokenizerManager]:
     return KevlarDetokenizer
 
 
-def _run(membership: GroupMember) -> bool:
+def _run(membership: GroupMember, wire_types: Callable[[], list[type]], make_router: MakeOutputRouter) -> bool:
     server_args = membership.load_upstream()
     from sglang.srt.managers import detokenizer_manager as upstream
 
+    from sglang_kevlar.worker.messages import register_wire_types
+
+    register_wire_types(*wire_types())
     if membership.plan.kevlar.worker_groups > 1:
         name_group(upstream, membership.group)
     incarnation = membership.next_epoch()
     if incarnation is None:
         return True
-    upstream.run_detokenizer_process(server_args, incarnation.port_args(), _manager_class(incarnation))
+    upstream.run_detokenizer_process(server_args, incarnation.port_args(), _manager_class(incarnation, make_router))
     return False  # upstream's function returns only after an exception, which it has logged
 
 
-def main() -> None:
+def main(wire_types: Callable[[], list[type]], make_router: MakeOutputRouter) -> None:
+    """Run the process. ``wire_types`` returns the features' message types; it is called once SGLang is imported."""
     membership = GroupMember(argument_parser().parse_args(), "detokenizer", "detokenizer")
-    run_member(membership, lambda: _run(membership))
+    run_member(membership, lambda: _run(membership, wire_types, make_router))

@@ -35,7 +35,7 @@ class DpAttentionRouter:
         self._loads_file = shm_path_for(instance_id)
         self._loads: ShmLoadSnapshotReader | None = None
 
-    def share(
+    def broadcast(
         self, messages: list[Any] | None, own: list[Any], complete: Callable[[list[Any]], list[Any]]
     ) -> list[Any]:
         """Messages for this rank. The first rank has received ``messages`` for all.

@@ -18,14 +18,32 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
+from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
 
 #: If more tokens are missing, they are computed by a prefill, since a step for each would take too long for the client.
 MAX_FORCED_TOKENS = 32
+
+
+def tokens_to_keep(req: Req, scheduler: Scheduler) -> int | None:
+    """How many delivered tokens ``req`` keeps, so that it decodes the others again. None: prefill all that lack KV."""
+    # In float32, prefill and decode lead to the same tokens, and a prefill is faster.
+    if scheduler.model_config.dtype == torch.float32 or not scheduler.spec_algorithm.is_none():
+        return None
+    if not contract.holds("kv-reuse") or not kv_api.has_radix_core(scheduler) or not kv_api.is_keyed_by_tokens(req):
+        return None
+    if scheduler.use_ngram_embedding:  # such a model reads the sampled tokens, not their replacements
+        return None
+    tokens = array("q", req.origin_input_ids) + req.output_ids
+    key = RadixKey(tokens, req.extra_key, cache_salt=req.cache_salt)
+    cached, _, _ = scheduler.tree_cache.tree_core.match_full_device_prefix(key)
+    return first_forced(req, cached)
 
 
 def first_forced(req: Req, with_kv: int) -> int | None:

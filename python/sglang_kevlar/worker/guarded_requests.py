@@ -15,14 +15,11 @@ from typing import Any
 import torch
 from sglang.srt.layers.vocab_parallel_embedding import ParallelLMHead, VocabParallelEmbedding
 from sglang.srt.managers.embed_types import PositionalEmbeds
-from sglang.srt.managers.io_struct import CloseSessionReqInput, TokenizedGenerateReqInput
+from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.model_executor import model_runner
-from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.kv.hicache_storage import StoredKvScheduler
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import scheduler_api
-from sglang_kevlar.worker.messages import CloseSessionsReq
 
 
 def install() -> None:
@@ -32,17 +29,6 @@ def install() -> None:
         from sglang_kevlar.worker.adapter_check import CheckedLoRAManager
 
         model_runner.LoRAManager = CheckedLoRAManager
-
-
-class GuardedRequestsScheduler(StoredKvScheduler):
-    def handle_generate_request(self, recv_req: TokenizedGenerateReqInput, **more: Any) -> None:
-        if recv_req.input_embeds is not None and recv_req.session_params is None:
-            place_embeddings(recv_req, self.tp_worker.model_runner.model, get_parallel().pp_rank == 0)
-        super().handle_generate_request(recv_req, **more)
-
-    def close_sessions(self, _: CloseSessionsReq) -> None:
-        for name in list(self.session_controller.sessions):
-            self.close_session(CloseSessionReqInput(session_id=name))
 
 
 #: the token that stands in for an embedding, as upstream has it

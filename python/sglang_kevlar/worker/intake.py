@@ -27,23 +27,20 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
-from sglang_kevlar.weights.messages import MEMORY, UPDATES, FetchWeightsReq
-from sglang_kevlar.worker.messages import REQUESTS, RefusedReqOutput, tag_of
+from sglang_kevlar.worker.messages import MEMORY_REQUESTS, REQUESTS, WEIGHT_UPDATES, RefusedReqOutput, tag_of
 from sglang_kevlar.worker.poison_bisect import harmless
 
 if TYPE_CHECKING:
     from sglang.srt.managers.io_struct import ProfileReq
-
-    from sglang_kevlar.worker.scheduler import KevlarScheduler
+    from sglang.srt.managers.scheduler import Scheduler
 
 
 logger = logging.getLogger(__name__)
 
 #: If one of these requests fails in the middle, the state of the model is unknown. So the scheduler has to end.
 _CHANGES_OF_THE_MODEL = (
-    *UPDATES,
-    *MEMORY,
-    FetchWeightsReq,
+    *WEIGHT_UPDATES,
+    *MEMORY_REQUESTS,
     LoadLoRAAdapterFromTensorsReqInput,
     LoadLoRAAdapterReqInput,
     UnloadLoRAAdapterReqInput,
@@ -101,7 +98,11 @@ def guard_payloads(worker: Any, ranks: Any) -> None:
 class GuardedIntake:
     """Stands in for upstream's dispatcher of arriving messages, and answers those that raise an exception."""
 
-    def __init__(self, take_in: Callable[[Any], Any], scheduler: KevlarScheduler, ranks: int) -> None:
+    def __init__(
+        self, take_in: Callable[[Any], Any], scheduler: Scheduler, ranks: int, changes_model: tuple[type, ...] = ()
+    ) -> None:
+        """``ranks``: the size of the group. ``changes_model``: features' message types that write to the model."""
+        self._changes_model = (*_CHANGES_OF_THE_MODEL, *changes_model)
         self._take_in = take_in
         self._scheduler = scheduler
         self._caught = Exception if ranks == 1 else _CAUSED_BY_THE_MESSAGE
@@ -109,9 +110,8 @@ class GuardedIntake:
 
     def __call__(self, message: Any) -> Any:
         answer = self._answer(message)
-        failed = isinstance(message, UPDATES) and not messages_api.succeeded(answer)
-        if failed and self._scheduler.weights is not None:
-            self._scheduler.weights.failed()
+        if isinstance(message, WEIGHT_UPDATES) and not messages_api.succeeded(answer):
+            self._scheduler.on_weights_update_failed()
         return answer
 
     def _answer(self, message: Any) -> Any:
@@ -122,7 +122,7 @@ class GuardedIntake:
             return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_CAUSE_LENGTH])
         except self._caught as error:
             self._refused_in_a_row += 1
-            if isinstance(message, _CHANGES_OF_THE_MODEL):
+            if isinstance(message, self._changes_model):
                 self._tell(message, error)
                 raise
             if self._refused_in_a_row >= REFUSALS_IN_A_ROW and isinstance(message, REQUESTS):
@@ -176,7 +176,7 @@ class GuardedIntake:
             scheduler_api.set_queue(queue, [req for req in queue if req.rid != rid])
 
 
-def guard_profiler(scheduler: KevlarScheduler, make_profiler: Callable[[], None]) -> None:
+def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> None:
     """Let ``make_profiler`` give the scheduler a profiler, now and after each profile that failed.
 
     Upstream's profiler runs before each batch. If it cannot do what a client asked for earlier, for example write into

@@ -12,6 +12,19 @@ from sglang_kevlar.core.resume_state import ResumeState
 #: A scheduler queues these requests, and answers them by forward passes. It answers all others at once. A frontend
 #: sends those of a batch one by one.
 REQUESTS = (TokenizedGenerateReqInput, TokenizedEmbeddingReqInput)
+#: SGLang's requests that update the weights
+WEIGHT_UPDATES = (
+    io_struct.BeginWeightUpdateReqInput,
+    io_struct.EndWeightUpdateReqInput,
+    io_struct.UpdateWeightsFromDistributedReqInput,
+    io_struct.UpdateWeightsFromIPCReqInput,
+    io_struct.UpdateWeightsFromTensorReqInput,
+    io_struct.UpdateWeightFromDiskReqInput,
+)
+#: SGLang's requests that release the model's memory, and allocate it again
+MEMORY_REQUESTS = (io_struct.ReleaseMemoryOccupationReqInput, io_struct.ResumeMemoryOccupationReqInput)
+#: SGLang's requests that may write to the weights; `CheckWeightsReqInput` does with some actions
+WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqInput)
 
 _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 #: gets all fields with one call, because this runs for every request of a lost group

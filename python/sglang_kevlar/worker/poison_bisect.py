@@ -27,12 +27,12 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
-from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.worker.collectives import min_over_ranks
 from sglang_kevlar.worker.messages import as_resumed
 
 if TYPE_CHECKING:
-    from sglang_kevlar.worker.scheduler import KevlarScheduler
+    from sglang.srt.managers.scheduler import Scheduler
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class TrialOverError(Exception):
 
 
 class Trial:
-    """Requests that run alone. `turn` is called in each turn of the scheduler's loop, in place of new messages."""
+    """Requests that run alone. `step` is called in each turn of the scheduler's loop, in place of new messages."""
 
     def __init__(self, messages: Sequence[Any], deadline: float) -> None:
         self._messages = messages
@@ -88,12 +88,12 @@ class Trial:
         """The scheduler is about to queue a request."""
         self._begun.setdefault(req, len(req.output_ids))
 
-    def turn(self) -> list[Any]:
+    def step(self) -> list[Any]:
         """Raises TrialOverError."""
         ended = sum(req.finished() or len(req.output_ids) >= had + _TOKENS for req, had in self._begun.items())
         # The clocks of the ranks differ, and all have to leave their loops in the same turn.
         states = np.array([time.monotonic() <= self._deadline, ended == self._count], np.int64)
-        in_time, self.passed = map(bool, least(states))
+        in_time, self.passed = map(bool, min_over_ranks(states))
         if self.passed or not in_time:
             raise TrialOverError
         messages, self._messages = self._messages, ()
@@ -103,7 +103,7 @@ class Trial:
 class PoisonBisect:
     """One for the end of a scheduler."""
 
-    def __init__(self, scheduler: KevlarScheduler, loop: Callable[[], None]) -> None:
+    def __init__(self, scheduler: Scheduler, loop: Callable[[], None]) -> None:
         """``loop``: upstream's, which calls `KevlarScheduler.ingest_requests` in each turn."""
         self._scheduler = scheduler
         self._loop = loop
@@ -167,10 +167,9 @@ class PoisonBisect:
 
 
 @contextmanager
-def in_silence(scheduler: KevlarScheduler) -> Iterator[None]:
+def in_silence(scheduler: Scheduler) -> Iterator[None]:
     """Nobody gets what the scheduler sends, and what it writes into its KV pool gets no names, now and later."""
-    scheduler.pool = scheduler.neighbours = scheduler.shadow = None
-    scheduler._exporter = scheduler._promoter = None
+    scheduler.stop_exposing_kv()
     senders = [scheduler.ipc_channels.send_to_tokenizer, scheduler.ipc_channels.send_to_detokenizer]
     for sender in senders:
         sender.send_output = lambda *_, **__: None
@@ -181,7 +180,7 @@ def in_silence(scheduler: KevlarScheduler) -> Iterator[None]:
             del sender.send_output
 
 
-def forget_requests(scheduler: KevlarScheduler) -> None:
+def forget_requests(scheduler: Scheduler) -> None:
     """Leave out all requests that the scheduler knows."""
     scheduler.running_batch = ScheduleBatch(reqs=[], batch_is_full=False)
     scheduler.last_batch = None
@@ -203,6 +202,15 @@ def _all_ranks_are_here() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def for_replay(message: Any) -> Any:
+    """The copy of a message to attach to its `Req`. It lacks image features, which are large and which the `Req`
+    has."""
+    if message.mm_inputs is not None:
+        message = copy.copy(message)
+        message.mm_inputs = ()
+    return message
 
 
 def _again(req: Req) -> Any:

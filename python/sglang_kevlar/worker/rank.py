@@ -1,133 +1,169 @@
-"""One rank of a worker group, which computes.
+"""The process of one rank: SGLang's scheduler process, with `KevlarScheduler` in place of SGLang's scheduler.
 
-This is SGLang's scheduler process with our `KevlarScheduler` in it. It imports SGLang. When the supervisor orders it to
-join an epoch, it creates communicators and a scheduler, which loads this rank's shard of the weights, and serves.
+The process imports SGLang and waits. When the supervisor orders it to join an epoch, it creates communicators and a
+scheduler, which loads this rank's shard of the weights, and serves.
 """
 
 from __future__ import annotations
 
+import argparse
 import gc
 import os
-from collections.abc import Callable
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sglang_kevlar.reform.policy import IN_PLACE
-from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
+from sglang_kevlar.core.group_messages import (
+    COPIES_KV,
+    FOR_PROMPTS,
+    KV_ADDRESS,
+    WEIGHTS_AT,
+    WEIGHTS_FROM,
+    WEIGHTS_NAME,
+)
+from sglang_kevlar.runtime import bootstrap
+from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, describe, name_group, run_member
+from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin, StandbyUnavailableError
 
 if TYPE_CHECKING:
-    from sglang.srt.server_args import ServerArgs
+    from sglang.srt.server_args import PortArgs, ServerArgs
 
-    from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
-    from sglang_kevlar.weights.rank.loader import StartWeights
-    from sglang_kevlar.worker.rank_scheduler import RankScheduler
+    from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+#: How long the supervisor may take to end all ranks of a warm standby that cannot be prepared now.
+_STANDBY_EXIT_TIMEOUT_S = 10.0
+#: What a rank reports when it is ready, unless a feature says otherwise.
+_DEFAULT_INIT_INFO = {COPIES_KV: False, KV_ADDRESS: "", WEIGHTS_FROM: "files", WEIGHTS_AT: "", WEIGHTS_NAME: ""}
+
+
+class EpochFeatures(NamedTuple):
+    connectors: Sequence[KVConnector] = ()
+    plugins: Sequence[RankPlugin] = ()
+
+
+#: Called once for each epoch that the rank joins.
+MakeFeatures = Callable[[Incarnation], EpochFeatures]
 
 
 class _ReadyPipe:
-    """Stands in for the pipe through which upstream's scheduler process reports its initialisation."""
+    """Replaces the pipe through which SGLang's scheduler process reports that it is ready."""
 
     def __init__(self, incarnation: Incarnation) -> None:
         self._incarnation = incarnation
 
     def send(self, init_info: dict[str, Any]) -> None:
-        self._incarnation.send(init_info)
+        is_prefill = self._incarnation.group < self._incarnation.plan.kevlar.prefill_groups
+        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, FOR_PROMPTS: is_prefill})
 
 
 class Rank:
-    """The life of this process."""
+    """This process, once SGLang is imported."""
 
-    def __init__(self, membership: GroupMember, rank: int, in_place: bool) -> None:
-        """``in_place``: this process ends with its epoch, also where others outlive it (`reforming_rank`)."""
+    def __init__(self, membership: GroupMember, number: int, server_args: ServerArgs, gpu_id: int) -> None:
+        """``number``: counts the group's ranks, stage by stage. ``gpu_id``: the device as this process sees it."""
         self.membership = membership
-        self._in_place = in_place
-        self._rank = rank
-        self.pp_rank, self.tp_rank = divmod(rank, membership.plan.tp_size)
-        self._weights: StartWeights
+        self.number = number
+        self.pp_rank, self.tp_rank = divmod(number, membership.plan.tp_size)
+        self.server_args = server_args
+        self.gpu_id = gpu_id
 
-    def run(self) -> bool:
-        """Returns whether this process ended as it should."""
-        plan = self.membership.plan
-        server_args = self.membership.load_upstream()
-        # By default, upstream starts a rank through numactl to bind it to a NUMA node. With "0", the rank binds itself.
-        os.environ["SGLANG_NUMA_BIND_V2"] = "0"
-        from sglang.srt.managers import scheduler as upstream
-        from sglang.srt.utils import maybe_reindex_device_id
-
-        if plan.kevlar.worker_groups > 1:
-            name_group(upstream, self.membership.group)
-        with maybe_reindex_device_id(plan.gpu_ids[self.membership.group][self._rank]) as gpu_id:
-            self._prepare(server_args)
-            if plan.reforms and not self._in_place:
-                from sglang_kevlar.reform import rank as reforming_rank
-
-                return reforming_rank.serve(self, server_args, gpu_id)
-            return self.serve(server_args, gpu_id)
-
-    def _prepare(self, server_args: ServerArgs) -> None:
-        """Do what needs no epoch."""
-        from sglang_kevlar.weights.rank import trainer_tensors
-        from sglang_kevlar.worker import guarded_requests
-
-        guarded_requests.install()
-        trainer_tensors.install(self.membership.paths)
-        paths, group = self.membership.paths, self.membership.group
-        if server_args.weight_cache_mode == "client":
-            from sglang_kevlar.weights.rank import cache_daemon
-
-            cache_daemon.prepare(Path(paths.mapped(group, self._rank)))
-        from sglang_kevlar.weights.rank.loader import StartWeights
-
-        self._weights = StartWeights(self.membership.plan, paths, group, self._rank, files_first=self._in_place)
-
-    def serve(self, server_args: ServerArgs, gpu_id: int) -> bool:
-        """Serve in one epoch. Returns whether the scheduler ended as it should."""
-        from sglang_kevlar.worker.rank_scheduler import RankScheduler
+    def serve(self, make_features: MakeFeatures) -> bool:
+        """Serve one epoch. Returns whether the scheduler exited cleanly."""
+        import sglang_kevlar.worker.scheduler  # noqa: F401  (before the freeze)
 
         gc.collect()
-        gc.freeze()  # what exists now is never garbage
+        gc.freeze()  # what exists now never becomes garbage
         incarnation = self.membership.next_epoch()
         if incarnation is None:
             return True
-        scheduler = self.run_scheduler(RankScheduler, server_args, incarnation, gpu_id)
+        scheduler = self.run_scheduler(incarnation, make_features)
         return scheduler is not None and bool(scheduler.gracefully_exit)
 
-    def run_scheduler(
-        self, kind: Callable[..., RankScheduler], server_args: ServerArgs, incarnation: Incarnation, gpu_id: int
-    ) -> RankScheduler | None:
-        """Run upstream's scheduler until it ends. Returns it if it could be made. ``kind``: makes it."""
+    def run_scheduler(self, incarnation: Incarnation, make_features: MakeFeatures) -> KevlarScheduler | None:
+        """Run a scheduler until its loop ends, and return it. Returns None if it could not be constructed."""
         from sglang.srt.managers import scheduler as upstream
-
-        from sglang_kevlar.worker.rank_scheduler import RankEpoch
 
         plan = self.membership.plan
         if incarnation.ahead:
             incarnation.begin_ahead()
         if incarnation.ahead or (plan.keeps_on_device and incarnation.epoch > 1):
-            # Another epoch, or what it has left, is on the devices too, and may take more of one than of another.
+            # Another epoch, or the memory that it has left, is on the devices too, and may fill them unevenly.
             os.environ.setdefault("SGLANG_ENABLE_TP_MEMORY_INBALANCE_CHECK", "false")
-        self._weights.begin(ahead=incarnation.ahead)
-        orders = self._orders(incarnation) if plan.kevlar.allow_chaos else None
-        epoch = RankEpoch(incarnation, self._rank, self._weights, orders)
-        upstream.Scheduler = partial(kind, epoch)
-        place = (gpu_id, self.tp_rank, self.pp_rank, plan.attention_part(self.tp_rank))
+        features = make_features(incarnation)
+        created: list[KevlarScheduler] = []
+
+        def create(server_args: ServerArgs, port_args: PortArgs) -> KevlarScheduler:
+            created.append(_create_scheduler(incarnation, features, server_args, port_args))
+            return created[0]
+
+        original, upstream.Scheduler = upstream.Scheduler, create
+        place = (self.gpu_id, self.tp_rank, self.pp_rank, plan.attention_part(self.tp_rank))
         # This function also returns after an exception, which it has logged.
-        upstream.run_scheduler_process(server_args, incarnation.port_args(), *place, _ReadyPipe(incarnation))
-        scheduler, epoch.scheduler = epoch.scheduler, None
-        return scheduler
+        upstream.run_scheduler_process(self.server_args, incarnation.port_args(), *place, _ReadyPipe(incarnation))
+        upstream.Scheduler = original  # `create` would keep the scheduler and its KV pool alive
+        return created.pop() if created else None
 
-    def _orders(self, incarnation: Incarnation) -> FaultInjectionServer:
-        from sglang_kevlar.chaos.fault_injection import FaultInjectionServer
 
-        return FaultInjectionServer(
-            incarnation.paths.channel(incarnation.group, incarnation.epoch, f"chaos{self._rank}")
+def _create_scheduler(
+    incarnation: Incarnation, features: EpochFeatures, server_args: ServerArgs, port_args: PortArgs
+) -> KevlarScheduler:
+    """If construction fails, tells the supervisor why."""
+    import torch
+
+    from sglang_kevlar.worker import replicas
+    from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+    def wait_for_promotion() -> None:
+        incarnation.heartbeat.start()
+        incarnation.wait_for_turn()
+
+    try:
+        incarnation.label_metrics()
+        replicas.assign_gate_port(incarnation.paths, incarnation.group)
+        scheduler = KevlarScheduler(
+            server_args,
+            port_args,
+            connectors=features.connectors,
+            plugins=features.plugins,
+            heartbeat=incarnation.heartbeat,
+            replica=(incarnation.group, incarnation.plan.kevlar.worker_groups),
+            wait_for_promotion=wait_for_promotion if incarnation.ahead else None,
         )
+    except Exception as error:
+        if incarnation.ahead and isinstance(error, StandbyUnavailableError | torch.OutOfMemoryError):
+            incarnation.send({"status": "not now", "error": " ".join(str(error).split())[:300]})
+            time.sleep(_STANDBY_EXIT_TIMEOUT_S)
+            os._exit(1)
+        incarnation.send({"status": "error", "error": describe(error)})
+        raise
+    replicas.record_gate_opened(incarnation.paths, incarnation.group)
+    incarnation.heartbeat.idle()
+    return scheduler
 
 
-def main() -> None:
-    parser = argument_parser()
+def argument_parser() -> argparse.ArgumentParser:
+    parser = bootstrap.argument_parser()
     parser.add_argument("--rank", type=int, required=True)
-    parser.add_argument(IN_PLACE, action="store_true", dest="in_place")
-    args = parser.parse_args()
+    return parser
+
+
+def main(args: argparse.Namespace, serve: Callable[[Rank], bool]) -> None:
+    """Run the process. ``serve`` sets up the features, serves, and returns whether the exit is clean."""
     membership = GroupMember(args, "rank", f"rank{args.rank}")
-    run_member(membership, Rank(membership, args.rank, args.in_place).run)
+    run_member(membership, lambda: _run(membership, args.rank, serve))
+
+
+def _run(membership: GroupMember, number: int, serve: Callable[[Rank], bool]) -> bool:
+    server_args = membership.load_upstream()
+    # By default, SGLang starts a rank through numactl to bind it to a NUMA node. With "0", the rank binds itself.
+    os.environ["SGLANG_NUMA_BIND_V2"] = "0"
+    from sglang.srt.managers import scheduler as upstream
+    from sglang.srt.utils import maybe_reindex_device_id
+
+    from sglang_kevlar.worker import guarded_requests
+
+    if membership.plan.kevlar.worker_groups > 1:
+        name_group(upstream, membership.group)
+    with maybe_reindex_device_id(membership.plan.gpu_ids[membership.group][number]) as gpu_id:
+        guarded_requests.install()
+        return serve(Rank(membership, number, server_args, gpu_id))

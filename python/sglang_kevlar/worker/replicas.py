@@ -30,32 +30,14 @@ for _module in (kv_events_publisher, load_publisher):
     _module.select_kv_publisher_dp_rank = port_offset
 
 
-class ReplicaScheduler(scheduler_api.Scheduler):
-    """Upstream's scheduler, whose publishers know which replica it is."""
-
-    #: the number of this worker group, and how many there are
-    replica: tuple[int, int] = (0, 1)
-
-    def init_metrics_reporter(self) -> None:
-        with self._numbered():
-            super().init_metrics_reporter()
-
-    def init_kv_events_publisher(self) -> None:
-        with self._numbered():
-            super().init_kv_events_publisher()
-
-    def init_load_publisher(self) -> None:
-        with self._numbered():
-            super().init_load_publisher()
-
-    @contextmanager
-    def _numbered(self) -> Iterator[None]:
-        number, count = self.replica
-        with get_parallel().override(**{"dp_rank": number, scheduler_api.REPLICA_COUNT: count}):
-            yield
+@contextmanager
+def as_replica(group: int, groups: int) -> Iterator[None]:
+    """Publishers that are created in this context take this worker group for DP replica ``group`` of ``groups``."""
+    with get_parallel().override(**{"dp_rank": group, scheduler_api.REPLICA_COUNT: groups}):
+        yield
 
 
-def place_gate(paths: Paths, group: int) -> None:
+def assign_gate_port(paths: Paths, group: int) -> None:
     """Give the gate of this group (``--gated-launch-port``) a port of its own, or none if it was opened before.
 
     To be called after upstream's `publish`. An operator opens a gate once; a group that starts again finds it open.
@@ -66,7 +48,7 @@ def place_gate(paths: Paths, group: int) -> None:
         get_context().override("sglang_kevlar", gated_launch_port=None if opened else port + group)
 
 
-def note_open_gate(paths: Paths, group: int) -> None:
+def record_gate_opened(paths: Paths, group: int) -> None:
     """To be called when the scheduler is made, which it is only behind an open gate."""
     if get_parallel().gated_launch_port is not None:
         Path(paths.gate_opened(group)).touch()

@@ -1,169 +1,73 @@
-"""Takes in requests, also those that another group began, and puts these into the state that they had there.
+"""Puts a request that another group began into the state that it had there.
 
-This builds on upstream's retraction: when a scheduler runs out of memory, it takes a running request back, and later
-prefills its prompt and output together and goes on behind the last token. A request from another group goes the same
-way. But a retracted request is still the same Python object, and ours is new. So `apply_resume` sets everything else
-that the object would have: offsets, lists of log-probs, and the state of grammar and reasoning.
+This builds on SGLang's retraction: a scheduler that runs out of memory takes a running request back, later prefills its
+prompt and output together, and continues after the last token. A resumed request takes the same path. But a retracted
+request is still the same Python object, and a resumed one is new. So `apply_resume` sets everything else that the
+object would have: output offsets, logprob lists, and the state of the grammar and of reasoning.
 """
 
 from __future__ import annotations
 
-import copy
 import logging
 from array import array
-from collections.abc import Iterator
-from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
-from sglang.srt.managers.io_struct import AbortReq, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
+from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.schedule_batch import Req
-from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
-from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.core.resume_state import MOVED, ResumeState
-from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
-from sglang_kevlar.upstream.sampling_guard import check_parameters
-from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, first_forced
-from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, resume_of
-from sglang_kevlar.worker.poison_bisect import Trial
+from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.scheduler import Scheduler
 
 logger = logging.getLogger(__name__)
 
 
-class ResumingScheduler(GuardedRequestsScheduler):
-    """Keeps with each request the message of which it was made."""
+class ResumeError(ValueError):
+    """The request cannot be resumed. The message goes to the client."""
 
-    _forced: ForcedDecode
-    #: the message of which upstream is just making a request
-    _arriving: Any = None
-    #: requests that are computed alone, because one of them may be what ends this scheduler
-    trial: Trial | None = None
 
-    def handle_resumed_request(self, recv_req: ResumedGenerateReqInput) -> None:
-        """Take in a request that another group began. If that fails, the request ends, and the scheduler goes on."""
-        if reason := non_resumable_reason(recv_req):
-            self._refuse_resume(recv_req, reason)
-            return
-        self.handle_generate_request(recv_req)
-
-    def handle_generate_request(self, recv_req: TokenizedGenerateReqInput, **more: Any) -> None:
-        with self._remembering(recv_req):
-            super().handle_generate_request(recv_req, **more)
-
-    def handle_embedding_request(self, recv_req: TokenizedEmbeddingReqInput, **more: Any) -> None:
-        with self._remembering(recv_req):
-            super().handle_embedding_request(recv_req, **more)
-
-    @contextmanager
-    def _remembering(self, message: Any) -> Iterator[None]:
-        """Upstream makes a request of this message. It is kept with the request."""
-        queued_for_grammar = len(self.grammar_manager.grammar_queue)
-        self._arriving = message
-        try:
-            yield
-        finally:
-            self._arriving = None
-        # If the request's grammar is still being compiled, upstream calls `_add_request_to_queue` later.
-        for req in self.grammar_manager.grammar_queue[queued_for_grammar:]:
-            req.kevlar_message, req.kevlar_resume = _to_try_again(message), resume_of(message)
-
-    def _refuse_resume(self, recv_req: ResumedGenerateReqInput, reason: str) -> None:
-        message = f"Request {recv_req.rid} cannot be continued after the loss of its worker group: {reason}."
-        logger.error(message)
-        finished_reason = {"type": "abort", "status_code": HTTPStatus.SERVICE_UNAVAILABLE, "message": message}
-        self.ipc_channels.send_to_tokenizer.send_output(
-            AbortReq(rid=recv_req.rid, finished_reason=finished_reason), recv_req
+def resume_or_abort(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
+    """`apply_resume`. If that fails, the request is marked to finish with an error, and the scheduler is unharmed."""
+    try:
+        apply_resume(req, resume, scheduler)
+    except Exception as error:
+        undo_resume(req)
+        req.set_finish_with_abort(
+            _cannot_resume(req.rid, error),
+            status_code=HTTPStatus.SERVICE_UNAVAILABLE,
+            err_type="ServiceUnavailableError",
         )
 
-    def _add_request_to_queue(self, req: Req, is_retracted: bool = False) -> None:
-        check_parameters(req)
-        resume = req.__dict__.pop("kevlar_resume", None)
-        if self._arriving is not None:
-            req.kevlar_message, resume = _to_try_again(self._arriving), resume_of(self._arriving)
-        if self.trial is not None:
-            self.trial.begin(req)
-        if resume is None:
-            self.find_context(req)
-        elif req.to_finish is None:
-            try:
-                apply_resume(req, resume, self)
-            except Exception as error:
-                undo_resume(req)
-                req.set_finish_with_abort(
-                    f"Request {req.rid} cannot be continued after the loss of its worker group: {error}.",
-                    status_code=HTTPStatus.SERVICE_UNAVAILABLE,
-                    err_type="ServiceUnavailableError",
-                )
-        super()._add_request_to_queue(req, is_retracted)
-        if resume is not None and self.waiting_queue and self.waiting_queue[-1] is req:
-            self._move_to_front(req)
 
-    def find_context(self, req: Req) -> None:
-        """The radix tree is asked for the request's tokens next."""
-
-    def _move_to_front(self, req: Req) -> None:
-        """Queue the request before all new ones, because its client has a part of the answer already."""
-        others = self.waiting_queue[:-1]
-        position = next((i for i, queued in enumerate(others) if not queued.retracted_stain), len(others))
-        scheduler_api.set_queue(self.waiting_queue, [*others[:position], req, *others[position:]])
-
-    def _abort_on_queued_limit(self, recv_req: Req) -> bool:
-        # --max-queued-requests limits new requests. One that a group has accepted before is never turned away, and no
-        # request of a higher priority takes its place.
-        if self.max_queued_requests is None or _was_accepted(recv_req):
-            return False
-        accepted = [req for req in self.waiting_queue if _was_accepted(req)]
-        scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if not _was_accepted(req)])
-        try:
-            return bool(super()._abort_on_queued_limit(recv_req))
-        finally:
-            scheduler_api.set_queue(self.waiting_queue, [*accepted, *self.waiting_queue])
-
-    # --- decoding the last delivered tokens again
-
-    def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
-        return ForcedOutputStreamer
-
-    def begin_forced_decode(self, req: Req) -> None:
-        """If KV is missing for only a few delivered tokens, compute it by decoding (`worker.forced_decode`)."""
-        # In float32, prefill and decode lead to the same tokens, and a prefill is faster.
-        if self.model_config.dtype == torch.float32 or not self.spec_algorithm.is_none():
-            return
-        if not contract.holds("kv-reuse") or not kv_api.has_radix_core(self) or not kv_api.is_keyed_by_tokens(req):
-            return
-        if self.use_ngram_embedding:  # the model looks at the tokens that were sampled, not at those in their places
-            return
-        tokens = array("q", req.origin_input_ids) + req.output_ids
-        key = RadixKey(tokens, req.extra_key, cache_salt=req.cache_salt)
-        cached, _, _ = self.tree_cache.tree_core.match_full_device_prefix(key)
-        kept = first_forced(req, cached)
-        if kept is not None:
-            self._forced.begin(req, kept)
+def refusal(message: ResumedGenerateReqInput, reason: str) -> AbortReq:
+    """The reply to a request of a type that can never be resumed. Logs the reason."""
+    text = _cannot_resume(message.rid, reason)
+    logger.error(text)
+    finished_reason = {"type": "abort", "status_code": HTTPStatus.SERVICE_UNAVAILABLE, "message": text}
+    return AbortReq(rid=message.rid, finished_reason=finished_reason)
 
 
-def _was_accepted(req: Req) -> bool:
-    """Whether this group or another one had begun the request, or let it wait."""
+def _cannot_resume(rid: str, reason: object) -> str:
+    return f"Request {rid} cannot be continued after the loss of its worker group: {reason}."
+
+
+def move_last_to_front(queue: Any) -> None:
+    """Put a resumed request that was just queued before all new requests, because its client is in mid-response."""
+    others, req = queue[:-1], queue[-1]
+    position = next((i for i, queued in enumerate(others) if not queued.retracted_stain), len(others))
+    scheduler_api.set_queue(queue, [*others[:position], req, *others[position:]])
+
+
+def was_accepted(req: Req) -> bool:
+    """Whether this group or another one has run or queued the request before."""
     return bool(req.retracted_stain) or req.rid.endswith(MOVED)
 
 
-def _to_try_again(message: Any) -> Any:
-    """What `worker.poison_bisect` may need. Features of images take much memory, and the request has them itself."""
-    if message.mm_inputs is not None:
-        message = copy.copy(message)
-        message.mm_inputs = ()
-    return message
-
-
-class ResumeError(ValueError):
-    """The request cannot be continued. The message goes to the client."""
-
-
-def apply_resume(req: Req, resume: ResumeState, scheduler: ResumingScheduler) -> None:
+def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
     """Put ``req`` into the state that it had after ``resume.output_ids``.
 
     To be called for a new request that is about to be queued, and whose grammar is compiled. Raises ResumeError. After
@@ -177,7 +81,7 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: ResumingScheduler) ->
     if _is_complete(req):
         raise ResumeError("the delivered tokens already end the request")
     req.kevlar_resumed_context = len(req.origin_input_ids) + len(output_ids)
-    scheduler.find_context(req)
+    scheduler.load_kv_for(req)
     # This may take away the last tokens, which are then decoded again. So the lines below read `req.output_ids`.
     scheduler.begin_forced_decode(req)
     _replay_grammar(req, req.output_ids)
@@ -212,7 +116,7 @@ def undo_resume(req: Req) -> None:
     req.send_token_offset = 0
 
 
-def _check(req: Req, output_ids: array[int], resume: ResumeState, scheduler: ResumingScheduler) -> None:
+def _check(req: Req, output_ids: array[int], resume: ResumeState, scheduler: Scheduler) -> None:
     delivered = len(output_ids)
     if delivered == 0:
         raise ResumeError("nothing was delivered")

@@ -1,154 +1,187 @@
-"""Upstream's scheduler with our additions.
+"""SGLang's scheduler with failover support: it resumes other groups' requests, writes heartbeats and guards its input.
 
-It can continue a request that another group began, it writes heartbeats, and it works together with the shadow
-(`shadow`) and with transfers of weights (`weights.rank`).
+This is the only subclass of SGLang's scheduler, apart from the adapter of the release line. Features join through the
+hooks in `worker.interfaces`. The methods are in the order in which SGLang calls them.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import logging
-import time
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
+from sglang.srt.managers.io_struct import CloseSessionReqInput, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
-from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
-from sglang.srt.runtime_context import get_parallel
-from sglang.srt.server_args import PortArgs
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+from sglang.srt.runtime_context import get_exec, get_parallel
+from sglang.srt.server_args import PortArgs, ServerArgs
 
-from sglang_kevlar.core.group_messages import COPIES_KV, SHADOW_ENDPOINT
-from sglang_kevlar.kv.messages import ShadowPlanReq
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
-from sglang_kevlar.kv.persistent.pool import PersistentPool
-from sglang_kevlar.kv.persistent.prefetch import LOOK
-from sglang_kevlar.kv.replication.exporter import Exporter
-from sglang_kevlar.kv.replication.lookup import PromoteReq
-from sglang_kevlar.kv.replication.promoter import Promoter
-from sglang_kevlar.kv.replication.rank import RankShadow
+from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
-from sglang_kevlar.streams.shared_port.output_demux import FurtherFrontends, ToDetokenizer, ToOwners
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
-from sglang_kevlar.upstream.sampling_guard import mark_results
-from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, FetchWeightsReq, ServeWeightsReq
-from sglang_kevlar.weights.rank.transfer import RankWeights
+from sglang_kevlar.upstream.sampling_guard import check_parameters, mark_results
+from sglang_kevlar.worker import resume
+from sglang_kevlar.worker.channels import RewritingReceiver, ToDetokenizer
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
-from sglang_kevlar.worker.forced_decode import ForcedDecode
+from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, tokens_to_keep
+from sglang_kevlar.worker.guarded_requests import place_embeddings
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
+from sglang_kevlar.worker.interfaces import Handler, KVConnector, RankPlugin, SchedulerHooks
 from sglang_kevlar.worker.messages import (
     REQUESTS,
     CloseSessionsReq,
     ResumedGenerateReqInput,
     StartedReqOutput,
     register_wire_types,
+    resume_of,
 )
-from sglang_kevlar.worker.poison_bisect import PoisonBisect
-from sglang_kevlar.worker.resume import ResumingScheduler
-from sglang_kevlar.worker.warmup import compute_first_passes
+from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay
+from sglang_kevlar.worker.replicas import as_replica
+from sglang_kevlar.worker.sampler_warmup import compile_sampler
+from sglang_kevlar.worker.warmup import warm_up
 
 logger = logging.getLogger(__name__)
 
-#: All ranks follow one of these at the same time, because they compare what they have.
-_TOGETHER = (CopyKvReq, PromoteReq, ShadowPlanReq)
+
+class _NoHeartbeat:
+    """The heartbeat of a scheduler that no supervisor watches."""
+
+    def forward(self, tokens: int) -> None: ...
+
+    def control(self) -> None: ...
+
+    def wait(self) -> None: ...
+
+    def idle(self) -> None: ...
 
 
-@dataclasses.dataclass(kw_only=True, slots=True, frozen=True)
-class PromotingReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
-    """Upstream's receiver of requests, which can insert messages of ours before they are sent on to all ranks."""
+class KevlarScheduler(scheduler_api.Scheduler):
+    heartbeat: HeartbeatWriter | _NoHeartbeat = _NoHeartbeat()
+    #: Not None during warm-up and poison bisection. The scheduler then runs the trial's requests and receives nothing.
+    trial: Trial | None = None
 
-    promote: Callable[[list[Any]], list[Any]]
-    #: what gives requests to the parts of the group, if attention is data-parallel
-    parts: DpAttentionRouter | None = None
+    #: the features whose `start` has returned True; `_features` is always the first list followed by the second
+    _connectors: Sequence[KVConnector] = ()
+    _plugins: Sequence[RankPlugin] = ()
+    _features: Sequence[SchedulerHooks] = ()
+    #: whether an active connector has `KVConnector.exposes_kv`
+    _exposes_kv = False
+    _followed_by_requests: tuple[type, ...] = ()
 
-    def _pull_raw_reqs(self) -> list[Any] | None:
-        # `super()` without arguments does not work here, because the decorator makes a second class with slots.
-        messages: list[Any] | None = SchedulerRequestReceiver._pull_raw_reqs(self)
-        # Only the first stage of a pipeline inserts messages. The later stages get them from it.
-        if messages is None or get_parallel().pp_rank > 0 or self.parts is not None:
-            return messages
-        return self.promote(messages)
-
-    def _broadcast_reqs_across_ranks(self, recv_reqs: list[Any] | None, local_reqs: list[Any] | None = None) -> Any:
-        if self.parts is None or get_parallel().pp_rank > 0:
-            return SchedulerRequestReceiver._broadcast_reqs_across_ranks(self, recv_reqs, local_reqs)
-        return self.parts.share(recv_reqs, local_reqs or [], self.promote)
-
-
-class KevlarScheduler(ResumingScheduler):
-    """The scheduler of a rank. In a rank's process it is a `RankScheduler`, which overrides what stands alone here."""
-
-    #: None in tests
-    heartbeat: HeartbeatWriter | None = None
-    #: the frontends behind the first one; None if there are none
-    further_frontends: FurtherFrontends | None = None
-    #: whether frontends get token ids, so that there is no detokenizer in between
-    skips_detokenizer: bool = False
-    #: what makes the KV outlive this process, if anything does
-    pool: PersistentPool | None = None
-    #: what copies KV from other groups on this host, if anything does
-    neighbours: PeerPools | None = None
-    #: whether this rank belongs to a later stage of a pipeline, which gets its work from the stage before
+    #: whether this rank is in a later pipeline stage, and so gets its work from the previous stage
     _later_stage = False
-    #: how many parts the group has, each with requests of its own
-    _parts = 1
-    #: whether the last pass computed first tokens
-    _extended = False
-    #: messages for the next step, because one of this step has to be followed first
-    _next_messages: Sequence[Any] = ()
+    #: the number of DP attention ranks, each of which has its own requests
+    _dp_size = 1
+    #: whether the last forward pass was a prefill
+    _last_was_prefill = False
+    #: the message that SGLang is turning into a `Req` right now
+    _arriving: Any = None
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        from sglang_kevlar.features.messages import wire_types
+    send_output_work: Any
+    pp_outputs: Any
 
-        register_wire_types(*wire_types())
-        self.shadow: RankShadow | None = None
-        self._promoter: Promoter | None = None
-        #: what copies KV to the shadow, if this process does that
-        self._exporter: Exporter | None = None
-        self.weights: RankWeights | None = None
-        super().__init__(*args, **kwargs)
-        #: How many tokens each batch has that may be running now. The deadline for a step is computed from their sum,
-        #: because a step may have to wait for the batch before it, and in a pipeline for all microbatches.
+    # --- construction
+
+    def __init__(
+        self,
+        server_args: ServerArgs,
+        port_args: PortArgs,
+        *,
+        connectors: Sequence[KVConnector] = (),
+        plugins: Sequence[RankPlugin] = (),
+        heartbeat: HeartbeatWriter | None = None,
+        replica: tuple[int, int] = (0, 1),
+        wait_for_promotion: Callable[[], None] | None = None,
+    ) -> None:
+        """
+        Args:
+            server_args, port_args: As for SGLang's scheduler.
+            connectors, plugins: The features of this epoch.
+            heartbeat: Where the loop reports its phase, so that a hang can be told from a long forward pass.
+            replica: This worker group's number, and the number of groups.
+            wait_for_promotion: Makes this a warm standby. Called after warm-up; returns when the serving epoch is over.
+        """
+        register_wire_types()
+        self._all_connectors, self._all_plugins = connectors, plugins
+        self._followed_by_requests = tuple(kind for each in connectors for kind in each.followed_by_requests)
+        self._replica = replica
+        if heartbeat is not None:
+            self.heartbeat = heartbeat
+        with ExitStack() as stack:
+            for feature in (*connectors, *plugins):
+                stack.enter_context(feature.around_init(server_args))
+            super().__init__(server_args, port_args)
+            self.set_features([each for each in connectors if not each.exposes_kv and each.start(self)])
+            self._init_failover()
+            if wait_for_promotion is not None:
+                self.warm_up()
+                wait_for_promotion()
+                for plugin in plugins:
+                    plugin.on_promoted()
+            # From here on, the rank may use memory and addresses that the previous epoch has used.
+            started = [each for each in connectors if each.exposes_kv and each.start(self)]
+            self.set_features([*self._connectors, *started], [each for each in plugins if each.start(self)])
+        for plugin in self._plugins:
+            self._run_batch = plugin.wrap_forward(self._run_batch)  # type: ignore[method-assign]
+
+    def _init_failover(self) -> None:
         parallel = get_parallel()
         depth = parallel.pp_size + parallel.pp_async_batch_depth if parallel.pp_size > 1 else 2
+        #: The token counts of the batches that may be running now. A step's deadline is computed from their sum,
+        #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
         self._in_flight: deque[int] = deque(maxlen=depth)
         self._later_stage = parallel.pp_rank > 0
-        self._parts = parallel.attn_dp_size
+        self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard"):
             mark_results(self.model_worker, scheduler_api.when_sampled)
         self._forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
-        self.wait_for_turn()
-        self.pool, self.neighbours = self.take_over_pool()
-        self.shadow, self._promoter = self.start_shadow()
-        self._exporter = None if self.shadow is None else self.shadow.exporter
-        self.weights = self.make_weights()
+        compile_sampler(self.device, get_exec().kernel.sampling_backend)
 
-    def wait_for_turn(self) -> None:
-        """Wait while the epoch before this one still serves. All that follows uses what that one uses.
+    def set_features(self, connectors: Sequence[KVConnector], plugins: Sequence[RankPlugin] = ()) -> None:
+        """Call the hooks of these started features from now on, and of no others."""
+        self._connectors, self._plugins, self._features = connectors, plugins, (*connectors, *plugins)
+        self._exposes_kv = any(connector.exposes_kv for connector in connectors)
 
-        A scheduler in a test is alone.
-        """
+    def warm_up(self) -> None:
+        warm_up(self, super().run_event_loop)
 
-    def take_over_pool(self) -> tuple[PersistentPool | None, PeerPools | None]:
-        """Use the KV that an earlier rank has left. In a test there is none."""
-        return None, None
+    def init_ipc_channels(self, port_args: PortArgs) -> None:
+        self._port_args = port_args
+        # Only the first rank receives messages. With DP attention, SGLang connects the first rank of each DP rank, and
+        # these would take messages from each other. So the others get addresses to which nothing is sent.
+        suffix = f".part{get_parallel().attn_dp_rank}" if get_parallel().attn_dp_rank else ""
+        inputs = {field: getattr(port_args, field) + suffix for field in flags_api.SCHEDULER_INPUTS}
+        super().init_ipc_channels(dataclasses.replace(port_args, **inputs))
+        channels: Any = self.ipc_channels  # type: ignore[has-type]
+        to_detokenizer = ToDetokenizer(channels.send_to_detokenizer.socket)
+        channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
+        for plugin in self._all_plugins:
+            channels = plugin.wrap_channels(channels)
+        self.ipc_channels = channels
 
-    def start_shadow(self) -> tuple[RankShadow | None, Promoter | None]:
-        """Start this rank's part of the shadow. A scheduler in a test has none."""
-        return None, None
+    def init_idle_sleeper(self) -> None:
+        super().init_idle_sleeper()
+        if get_parallel().attn_dp_rank:
+            self.idle_sleeper = None  # this rank waits for the first rank's broadcast, not on a socket
 
-    def make_weights(self) -> RankWeights | None:
-        """This rank's part in copying weights between groups."""
-        return None
+    def init_metrics_reporter(self) -> None:
+        with as_replica(*self._replica):
+            super().init_metrics_reporter()
 
-    def get_init_info(self) -> dict[str, Any]:
-        said: dict[str, Any] = super().get_init_info()
-        reads = self.neighbours is not None and self.neighbours.are_readable
-        said[COPIES_KV] = reads or self.transfers is not None
-        return said if self.shadow is None else {**said, SHADOW_ENDPOINT: self.shadow.endpoint}
+    def init_kv_events_publisher(self) -> None:
+        with as_replica(*self._replica):
+            super().init_kv_events_publisher()
+
+    def init_load_publisher(self) -> None:
+        with as_replica(*self._replica):
+            super().init_load_publisher()
 
     def init_profiler(self) -> None:
         if contract.holds("profiler-guard"):
@@ -156,32 +189,253 @@ class KevlarScheduler(ResumingScheduler):
         else:
             super().init_profiler()
 
-    # --- messages, and the first report of a request
-
     def init_request_dispatcher(self) -> None:
         super().init_request_dispatcher()
-        dispatch: Any = self._request_dispatcher
-        # These parts are made later. A rank gets such a message only if it has the part: the first rank has inserted it
-        # then, and so all ranks have one, or a frontend has sent it.
-        dispatch += scheduler_api.TypeBasedDispatcher(
-            [
-                (ResumedGenerateReqInput, self.handle_resumed_request),
-                (CloseSessionsReq, self.close_sessions),
-                (CopyKvReq, lambda order: self.neighbours.copy(order)),  # type: ignore[union-attr]
-                (PromoteReq, lambda promote: self._promoter.apply(promote)),  # type: ignore[union-attr]
-                (ShadowPlanReq, self._follow_shadow_plan),
-                (ServeWeightsReq, lambda request: self.weights.serve(request)),  # type: ignore[union-attr]
-                (FetchWeightsReq, lambda request: self.weights.fetch(request)),  # type: ignore[union-attr]
-            ]
+        handlers: defaultdict[type, list[Handler]] = defaultdict(list)
+        handlers[ResumedGenerateReqInput].append(self.handle_resumed_request)
+        handlers[CloseSessionsReq].append(self.close_sessions)
+        for feature in (*self._all_connectors, *self._all_plugins):
+            for kind, handler in feature.handlers().items():
+                handlers[kind].append(handler)
+        dispatch = scheduler_api.TypeBasedDispatcher(
+            [(kind, each[0] if len(each) == 1 else partial(_call_all, each)) for kind, each in handlers.items()]
         )
+        dispatch += self._request_dispatcher  # adds SGLang's handlers for the types that have none yet
         parallel = get_parallel()
-        self._request_dispatcher: Any = GuardedIntake(dispatch, self, parallel.tp_size * parallel.pp_size)
+        changes_model = tuple(kind for plugin in self._all_plugins for kind in plugin.changes_model)
+        self._request_dispatcher: Any = GuardedIntake(
+            dispatch, self, parallel.tp_size * parallel.pp_size, changes_model
+        )
+
+    def init_request_receiver(self) -> None:
+        super().init_request_receiver()
+        dp_router = DpAttentionRouter(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
+        original: Any = self.request_receiver  # type: ignore[has-type]
+        fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
+        self.request_receiver = RewritingReceiver(**fields, rewrite=self.rewrite_messages, dp_router=dp_router)
+
+    def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
+        return ForcedOutputStreamer
+
+    def get_init_info(self) -> dict[str, Any]:
+        info = dict(super().get_init_info())
+        for feature in self._features:
+            feature.add_init_info(info)
+        return info
+
+    # --- the loop
+
+    def run_event_loop(self) -> None:
+        loop: Callable[[], None] = self._run_until_crash
+        for plugin in self._plugins:
+            loop = plugin.wrap_loop(loop)
+        loop()
+
+    def _run_until_crash(self) -> None:
+        loop = super().run_event_loop
+        try:
+            loop()
+        except Exception as error:
+            for connector in self._connectors:
+                connector.on_crash()
+            try:
+                PoisonBisect(self, loop).run(error)
+            except Exception:
+                logger.exception("Could not determine whether a request crashed the scheduler.")
+            raise error
+
+    def stop_exposing_kv(self) -> None:
+        """Keep all KV that is computed from now on out of the persistent cache and the replicas."""
+        self.set_features([each for each in self._connectors if not each.exposes_kv], self._plugins)
+
+    def close_features(self) -> None:
+        for feature in (*self._all_connectors, *self._all_plugins):
+            feature.close()
+
+    # --- receiving messages
+    #
+    # A later pipeline stage waits for the previous stage, which may be busy with work that this rank does not know of.
+    # So it reports that it waits, and has no deadline meanwhile. The first stage waits for the last one, and its
+    # deadline covers all stages.
+
+    def ingest_requests(self, *args: Any, **kwargs: Any) -> list[Any]:
+        for plugin in self._plugins:
+            plugin.before_step()
+        if self.trial is not None:
+            messages = self.trial.step()
+            self.process_input_requests(messages)
+            return messages
+        if self._later_stage:
+            self.heartbeat.wait()
+        received: list[Any] = super().ingest_requests(*args, **kwargs)
+        more_follow = received and _has_any(received, self._followed_by_requests)
+        if more_follow and self._dp_size == 1 and get_parallel().pp_size == 1:
+            received += super().ingest_requests(*args, **kwargs)
+        else:
+            for connector in self._connectors:
+                connector.before_schedule()
+        return received
+
+    def _pp_recv_proxy_tensors(self) -> Any:
+        if self._later_stage:
+            self.heartbeat.wait()
+        return super()._pp_recv_proxy_tensors()
+
+    def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+        for connector in self._connectors:
+            messages = connector.rewrite_messages(messages)
+        return messages
+
+    def process_input_requests(self, recv_reqs: list[Any]) -> None:
+        in_lockstep = False
+        if recv_reqs and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
+            self.heartbeat.control()
+            in_lockstep = any(_has_any(recv_reqs, connector.lockstep_types()) for connector in self._connectors)
+        for feature in self._features:
+            feature.before_messages(recv_reqs)
+        if in_lockstep:
+            self._release_next_stage(recv_reqs)
+        super().process_input_requests(recv_reqs)
+        for feature in self._features:
+            feature.after_messages()
+        # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
+        if recv_reqs or (self._later_stage and self._in_flight):
+            self.heartbeat.forward(sum(self._in_flight))
+
+    def _release_next_stage(self, messages: list[Any]) -> None:
+        """Send the next pipeline stage all that it needs to reach this step's ``messages``.
+
+        A stage gets messages, and the sampled tokens of earlier passes, from the previous stage. SGLang's loop forwards
+        both only after it has handled the messages, so a handler with a collective over all stages would deadlock.
+        """
+        if self.pp_group.is_last_rank:
+            return
+        self.relay_messages_now(messages)
+        self._pp_commit_comm_work(self.send_output_work)
+        self.send_output_work = self._pp_send_output_to_next_stage(
+            0, self.mbs, self.last_rank_comm_queue, self.pp_outputs
+        )
+        self.pp_outputs = None
+
+    def send_to_frontend(self, message: Any) -> None:
+        self.ipc_channels.send_to_tokenizer.send_output(message)
+
+    # --- queueing new and resumed requests
+
+    def handle_resumed_request(self, recv_req: ResumedGenerateReqInput) -> None:
+        """Queue a request that another group began. If it cannot be resumed, only this request fails."""
+        if reason := non_resumable_reason(recv_req):
+            self.ipc_channels.send_to_tokenizer.send_output(resume.refusal(recv_req, reason), recv_req)
+        else:
+            self.handle_generate_request(recv_req)
+
+    def handle_generate_request(self, recv_req: TokenizedGenerateReqInput, **more: Any) -> None:
+        with self._attaching(recv_req):
+            if recv_req.input_embeds is not None and recv_req.session_params is None:
+                place_embeddings(recv_req, self.tp_worker.model_runner.model, get_parallel().pp_rank == 0)
+            super().handle_generate_request(recv_req, **more)
+
+    def handle_embedding_request(self, recv_req: TokenizedEmbeddingReqInput, **more: Any) -> None:
+        with self._attaching(recv_req):
+            super().handle_embedding_request(recv_req, **more)
+
+    @contextmanager
+    def _attaching(self, message: Any) -> Iterator[None]:
+        """Attach ``message`` to the `Req` that SGLang makes of it, for resuming and for poison bisection."""
+        queued_for_grammar = len(self.grammar_manager.grammar_queue)
+        self._arriving = message
+        try:
+            yield
+        finally:
+            self._arriving = None
+        # If the request's grammar is still being compiled, SGLang calls `_add_request_to_queue` later.
+        for req in self.grammar_manager.grammar_queue[queued_for_grammar:]:
+            req.kevlar_message, req.kevlar_resume = for_replay(message), resume_of(message)
+
+    def _add_request_to_queue(self, req: Req, is_retracted: bool = False) -> None:
+        check_parameters(req)
+        state = req.__dict__.pop("kevlar_resume", None)
+        if self._arriving is not None:
+            req.kevlar_message, state = for_replay(self._arriving), resume_of(self._arriving)
+        if self.trial is not None:
+            self.trial.begin(req)
+        if state is None:
+            self.load_kv_for(req)
+        elif req.to_finish is None:
+            resume.resume_or_abort(req, state, self)
+        super()._add_request_to_queue(req, is_retracted)
+        if state is not None and self.waiting_queue and self.waiting_queue[-1] is req:
+            resume.move_last_to_front(self.waiting_queue)
+
+    def load_kv_for(self, req: Req) -> None:
+        for connector in self._connectors:
+            connector.load_for_request(req)
+
+    def begin_forced_decode(self, req: Req) -> None:
+        """If only the last few delivered tokens lack KV, compute it by decoding (`worker.forced_decode`)."""
+        if (keep := tokens_to_keep(req, self)) is not None:
+            self._forced.begin(req, keep)
+
+    def _abort_on_queued_limit(self, recv_req: Req) -> bool:
+        # --max-queued-requests limits new requests. A request that any group has accepted before is never rejected,
+        # and is not displaced by a request of higher priority.
+        if self.max_queued_requests is None or resume.was_accepted(recv_req):
+            return False
+        accepted = [req for req in self.waiting_queue if resume.was_accepted(req)]
+        scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if not resume.was_accepted(req)])
+        try:
+            return bool(super()._abort_on_queued_limit(recv_req))
+        finally:
+            scheduler_api.set_queue(self.waiting_queue, [*accepted, *self.waiting_queue])
+
+    # --- control requests
+
+    def close_sessions(self, _: CloseSessionsReq) -> None:
+        for name in list(self.session_controller.sessions):
+            self.close_session(CloseSessionReqInput(session_id=name))
+
+    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
+        for connector in self._connectors:
+            connector.before_flush()
+        flushed = bool(super().flush_cache(empty_cache, **options))
+        if flushed:
+            for connector in self._connectors:
+                connector.after_flush()
+        return flushed
+
+    def on_weights_update_failed(self) -> None:
+        for plugin in self._plugins:
+            plugin.on_weights_update_failed()
+
+    # --- forward passes
+
+    def wants_result_early(self) -> bool:
+        # On a CPU nothing overlaps with a forward pass, so the next pass would only delay the prefill's first tokens.
+        return bool(self.device == "cpu" and self._dp_size == 1 and self._last_was_prefill)
+
+    def run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
+        return self._run_batch(batch, *args, **kwargs)
+
+    def _run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
+        # Noted now: if no other requests run, the next decode step reuses this batch object and changes its mode.
+        self._last_was_prefill = bool(batch.forward_mode.is_extend())
+        if self._last_was_prefill:
+            self._report_started(batch)
+        self._in_flight.append(self._tokens_of(batch))
+        self.heartbeat.forward(sum(self._in_flight))
+        for connector in self._connectors:
+            connector.before_forward(batch)
+        with self._forced.in_step(batch):
+            result = super().run_batch(batch, *args, **kwargs)
+        for connector in self._connectors:
+            connector.after_forward(batch, result)
+        return result
 
     def _report_started(self, batch: ScheduleBatch) -> None:
         """Tell the frontend which requests are about to run here for the first time.
 
-        It has to know before they run: if this scheduler dies now, one of them may be the cause. For a request from
-        another group, the report also says how many tokens are computed again, because they are not in the cache.
+        The frontend must know before they run: if this scheduler crashes now, one of them may be the cause. For a
+        resumed request, the report also says how many tokens are recomputed because they are not in the cache.
         """
         for req in batch.reqs:
             if "kevlar_started" not in req.__dict__:
@@ -190,223 +444,69 @@ class KevlarScheduler(ResumingScheduler):
                 recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
                 report = StartedReqOutput(rid=req.rid, recomputed_tokens=recomputed)
                 self.ipc_channels.send_to_tokenizer.send_output(report, req)
-                if self._exporter is not None:
-                    self._exporter.begin(req)
-
-    # --- data-parallel attention
-
-    def init_ipc_channels(self, port_args: PortArgs) -> None:
-        self._port_args = port_args
-        # Only the first rank receives messages. Where attention is data-parallel, upstream lets the first rank of each
-        # part do that, and they would take messages from each other.
-        alone = f".part{get_parallel().attn_dp_rank}" if get_parallel().attn_dp_rank else ""
-        inputs = {field: getattr(port_args, field) + alone for field in flags_api.SCHEDULER_INPUTS}
-        super().init_ipc_channels(dataclasses.replace(port_args, **inputs))
-        channels: Any = self.ipc_channels  # type: ignore[has-type]
-        to_detokenizer = ToDetokenizer(channels.send_to_detokenizer.socket)
-        self.ipc_channels = channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
-        if self.further_frontends is None or channels.send_to_tokenizer.socket is None:
-            return
-        owners = ToOwners(channels.send_to_tokenizer.socket, self.further_frontends)
-        self.ipc_channels = dataclasses.replace(
-            channels,
-            send_to_tokenizer=owners,
-            send_to_detokenizer=owners if self.skips_detokenizer else to_detokenizer,
-        )
-        if not alone:
-            for address in self.further_frontends.requests:
-                channels.recv_from_tokenizer.connect(address)
-
-    def init_idle_sleeper(self) -> None:
-        super().init_idle_sleeper()
-        if get_parallel().attn_dp_rank:
-            self.idle_sleeper = None  # this rank waits for the first one
-
-    # --- the shadow
-
-    def init_request_receiver(self) -> None:
-        super().init_request_receiver()
-        parts = DpAttentionRouter(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
-        plain: SchedulerRequestReceiver = self.request_receiver  # type: ignore[has-type]
-        fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
-        self.request_receiver = PromotingReceiver(**fields, promote=self._with_promotions, parts=parts)
-
-    def _with_promotions(self, messages: list[Any]) -> list[Any]:
-        if self.neighbours is not None:
-            messages, self._next_messages = self.neighbours.until_plan([*self._next_messages, *messages])
-            messages = self.neighbours.with_copies(messages)
-            for answer in self.neighbours.early.answers():
-                self.ipc_channels.send_to_tokenizer.send_output(answer)
-        if self.shadow is None:
-            return messages
-        if not messages and not self.shadow.awaited and self._may_promote_ahead():
-            return list(self.shadow.promotions_ahead())
-        messages = self.shadow.with_promotions(messages)
-        for answer in self.shadow.awaited.answers():
-            self.ipc_channels.send_to_tokenizer.send_output(answer)
-        return messages
-
-    def _may_promote_ahead(self) -> bool:
-        """Whether KV can be copied from the shadow before a request needs it.
-
-        That is so while nothing runs or waits, and the KV pool exists. A paused engine may have released it.
-        """
-        return not (scheduler_api.is_paused(self) or self.weight_updater.offload_tags) and bool(self.is_fully_idle())
-
-    def _follow_shadow_plan(self, plan: ShadowPlanReq) -> None:
-        if self.pool is not None:
-            # Copies from elsewhere are for what the tree lacks.
-            alone = self.neighbours is None and self.shadow is None and not self.enable_hierarchical_cache
-            self.pool.follow(plan.content, at_once=not alone or self._parts > 1 or get_parallel().pp_size > 1)
-        if self.weights is not None:
-            self.weights.follow(plan.content)
-        if self.shadow is not None:
-            self.shadow.follow(plan)
-
-    def flush_cache(self, empty_cache: bool = True, **options: Any) -> bool:
-        flushed = bool(super().flush_cache(empty_cache, **options))
-        if flushed and self.pool is not None:
-            self.pool.clear()
-        if flushed and self.shadow is not None:
-            self.shadow.flushed()
-        return flushed
-
-    def wants_result_early(self) -> bool:
-        # On a CPU nothing runs beside a pass, so the next one would only hold up the first tokens of the last one.
-        return bool(self.device == "cpu" and self._parts == 1 and self._extended)
-
-    def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
-        if self.pool is not None or self.shadow is not None or self._promoter is not None:
-            self._wait_for_pass(result)
-        if self.pool is not None and get_parallel().pp_size == 1:
-            self.pool.end_pass(batch, result, result.kevlar_begun)
-        if self._exporter is not None:
-            self._exporter.before_result(batch)
-        if self._promoter is not None:
-            self._promoter.auditor.before_result(batch)
-        super().process_batch_result(batch, result)
-        self._forced.check(batch)
-        if self._exporter is not None:
-            self._exporter.after_result(batch)
-
-    def _wait_for_pass(self, result: Any) -> None:
-        """Wait until the forward pass has ended, as upstream does right after this.
-
-        If another rank has died, the pass may have computed nonsense, which must not be copied to the shadow. A rank
-        that leaves its epoch is interrupted here at the latest.
-        """
-        if result.copy_done is not None:
-            result.copy_done.synchronize()
-        elif self.device == "cuda" and get_parallel().pp_size == 1:  # the loop of a pipeline has waited
-            torch.cuda.current_stream().synchronize()
-
-    # --- heartbeat
-
-    def run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
-        # The last batch does not say so later: if no other requests run, the next decode step has changed its mode.
-        self._extended = bool(batch.forward_mode.is_extend())
-        if self._extended:
-            self._report_started(batch)
-        if self.heartbeat is not None:
-            self._in_flight.append(self._tokens_of(batch))
-            self.heartbeat.forward(sum(self._in_flight))
-        begun: Any = None if self.pool is None else self.pool.begin_pass(batch)
-        with self._forced.in_step(batch):
-            result = super().run_batch(batch, *args, **kwargs)
-        if self.pool is not None:
-            if get_parallel().pp_size > 1:
-                # The pages of all stages get their hashes before the first one sends the tokens to the client.
-                self.pool.end_pass(batch, result, begun)
-            else:
-                result.kevlar_begun = begun
-        return result
+                for connector in self._connectors:
+                    connector.on_request_started(req)
 
     def _tokens_of(self, batch: ScheduleBatch) -> int:
-        """How many tokens a pass computes. Where attention is data-parallel, each part waits for all others."""
-        if self._parts > 1 and batch.global_num_tokens:
+        """How many tokens a forward pass computes. With DP attention, each DP rank waits for all others."""
+        if self._dp_size > 1 and batch.global_num_tokens:
             return int(sum(batch.global_num_tokens))
         extend = batch.forward_mode.is_extend() and batch.extend_num_tokens
         return int(extend or self.step_tokens * len(batch.reqs))
 
-    # A later stage of a pipeline waits for the stage before it, which may be busy with something that this rank does
-    # not know of. So it says that it waits, and has no deadline then. The first stage waits for the last one, and its
-    # deadline covers all stages.
+    def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
+        if self._exposes_kv:
+            self._wait_for_forward(result)
+        for connector in self._connectors:
+            connector.before_result(batch, result)
+        super().process_batch_result(batch, result)
+        self._forced.check(batch)
+        for connector in self._connectors:
+            connector.after_result(batch)
 
-    def ingest_requests(self, *args: Any, **kwargs: Any) -> list[Any]:
-        if self.trial is not None:
-            messages = self.trial.turn()
-            self.process_input_requests(messages)
-            return messages
-        if self._later_stage and self.heartbeat is not None:
-            self.heartbeat.wait()
-        received: list[Any] = super().ingest_requests(*args, **kwargs)
-        planned = any(isinstance(message, ShadowPlanReq) for message in received)
-        if planned and self._parts == 1 and get_parallel().pp_size == 1:
-            # Moved requests come right behind the first plan, which takes a while. One pass then computes them all.
-            received += super().ingest_requests(*args, **kwargs)
-        elif self.pool is not None:
-            self.pool.place_some()
-        return received
+    def _wait_for_forward(self, result: Any) -> None:
+        """Wait until the forward pass has completed, as SGLang does right after this.
 
-    def find_context(self, req: Req) -> None:
-        if self.pool is not None:
-            self.pool.place_for(req)
+        If another rank has crashed, the pass may have computed garbage, which must not be replicated. A rank that
+        leaves its epoch is interrupted here at the latest.
+        """
+        if result.copy_done is not None:
+            result.copy_done.synchronize()
+        elif self.device == "cuda" and get_parallel().pp_size == 1:  # the pipeline loop has waited already
+            torch.cuda.current_stream().synchronize()
 
-    def compute_first_passes(self) -> None:
-        compute_first_passes(self, super().run_event_loop)
+    # --- idle
 
-    def run_event_loop(self) -> None:
-        loop = super().run_event_loop
-        try:
-            loop()
-        except Exception as error:
-            if self.pool is not None:
-                self.pool.after_exception()
-            try:
-                PoisonBisect(self, loop).run(error)
-            except Exception:
-                logger.exception("whether the scheduler ends of a request cannot be found out")
-            raise error
-
-    def _pp_recv_proxy_tensors(self) -> Any:
-        if self._later_stage and self.heartbeat is not None:
-            self.heartbeat.wait()
-        return super()._pp_recv_proxy_tensors()
-
-    def process_input_requests(self, recv_reqs: list[Any]) -> None:
-        if self.heartbeat is not None and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
-            self.heartbeat.control()
-        if self.pool is not None and any(isinstance(recv_req, MAY_CHANGE_WEIGHTS) for recv_req in recv_reqs):
-            self.pool.follow("")
-        together = (PromoteReq if self.pool is None else _TOGETHER, self.NAMES_STORED_KV if self._has_storage else ())
-        if any(isinstance(recv_req, together) for recv_req in recv_reqs):
-            self.let_stages_meet(recv_reqs)
-        if self.weights is not None:
-            self.weights.before(recv_reqs)
-        super().process_input_requests(recv_reqs)
-        if self.weights is not None and (answer := self.weights.turn()) is not None:
-            self.ipc_channels.send_to_tokenizer.send_output(answer)
-        # Scheduling the new requests has a deadline, too. If no batch comes of them, the loop reports that it is idle.
-        if self.heartbeat is not None and (recv_reqs or (self._later_stage and self._in_flight)):
-            self.heartbeat.forward(sum(self._in_flight))
+    def is_fully_idle(self, for_health_check: bool = False, **more: bool) -> bool:
+        if not for_health_check:
+            for connector in self._connectors:
+                if connector.has_transfers():
+                    return False  # a flush would free slots that another group reads or writes
+        return bool(super().is_fully_idle(for_health_check, **more))
 
     def on_idle(self) -> None:
-        self._beat_idle()
+        self._report_idle()
         if self.trial is not None:
-            return  # upstream would miss the memory of the requests that are left out
-        if self._exporter is not None:
-            self._exporter.idle()
-        if self.shadow is not None and self.shadow.awaited:
-            time.sleep(LOOK)  # the thread that receives copies needs the interpreter meanwhile
-        elif not self._next_messages and (self.neighbours is None or not self.neighbours.early):  # or this would wait
-            super().on_idle()
+            return  # SGLang's leak check would miss the memory of the requests that the trial has dropped
+        for connector in reversed(self._connectors):
+            if connector.on_idle():
+                return
+        super().on_idle()
 
     def _record_scheduler_state_for_paused_engine(self) -> None:
-        # Upstream calls this in each turn of a paused engine, and does not call `on_idle` then.
-        self._beat_idle()
+        # A paused engine calls this in each loop iteration, instead of `on_idle`.
+        self._report_idle()
         super()._record_scheduler_state_for_paused_engine()
 
-    def _beat_idle(self) -> None:
-        if self.heartbeat is not None:
-            self._in_flight.clear()
-            self.heartbeat.idle()
+    def _report_idle(self) -> None:
+        self._in_flight.clear()
+        self.heartbeat.idle()
+
+
+def _has_any(messages: list[Any], kinds: tuple[type, ...]) -> bool:
+    return any(isinstance(message, kinds) for message in messages)
+
+
+def _call_all(handlers: list[Handler], message: Any) -> None:
+    for handler in handlers:
+        handler(message)

@@ -17,11 +17,11 @@ from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.kv.persistent.allocation import is_plain_pool
+from sglang_kevlar.worker.kv_pools import is_plain_pool
 from sglang_kevlar.worker.poison_bisect import Trial, TrialOverError, forget_requests, in_silence, made_up_request
 
 if TYPE_CHECKING:
-    from sglang_kevlar.worker.scheduler import KevlarScheduler
+    from sglang.srt.managers.scheduler import Scheduler
 
 #: Prompts of each try, in tokens. In the second one, the first tokens are in the radix tree.
 _PROMPTS = (4, 6)
@@ -30,7 +30,7 @@ _REQUESTS = 2
 _LONGEST = 10.0
 
 
-def compute_first_passes(scheduler: KevlarScheduler, loop: Callable[[], None]) -> None:
+def warm_up(scheduler: Scheduler, loop: Callable[[], None]) -> None:
     """``loop``: upstream's, which calls `KevlarScheduler.ingest_requests` in each turn."""
     parallel = get_parallel()
     # Ranks of a pipeline, and of data-parallel attention, do not compute the same requests at the same time. Other
@@ -61,7 +61,7 @@ def _request(number: int, tokens: int) -> Any:
     return made_up_request(TokenizedGenerateReqInput, f"first pass {number}", prompt)
 
 
-def _run(messages: Sequence[Any], scheduler: KevlarScheduler, loop: Callable[[], None]) -> None:
+def _run(messages: Sequence[Any], scheduler: Scheduler, loop: Callable[[], None]) -> None:
     scheduler.trial = Trial(messages, time.monotonic() + _LONGEST)
     try:
         loop()

@@ -11,8 +11,8 @@ import pytest
 
 from frontend_fakes import SamplingParams, tokenized
 from release_lines import IS_0_5, from_sglang, only_on
-from sglang_kevlar.worker.guarded_requests import GuardedRequestsScheduler
 from sglang_kevlar.worker.messages import CloseSessionsReq
+from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 # isort: split
 from sglang.srt.managers.io_struct import OpenSessionReqInput, SessionParams
@@ -67,7 +67,7 @@ def test_all_requests_of_a_session_are_forgotten() -> None:
 
 def test_all_sessions_of_an_earlier_frontend_are_closed() -> None:
     released: list[str] = []
-    scheduler: Any = GuardedRequestsScheduler.__new__(GuardedRequestsScheduler)
+    scheduler: Any = KevlarScheduler.__new__(KevlarScheduler)
     scheduler.enable_session_radix_cache = False
     tree = SimpleNamespace(release_radix_session=lambda name: None, release_session=released.append)
     scheduler.session_controller = SessionController(tree)

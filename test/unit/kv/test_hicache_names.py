@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,6 +20,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightFromDiskReqInput,
     UpdateWeightsFromTensorReqInput,
 )
+from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 from sglang.srt.mem_cache.hicache_storage import (  # noqa: E402
     HiCacheFile,
     HiCacheStorageConfig,
@@ -27,10 +29,10 @@ from sglang.srt.mem_cache.hicache_storage import (  # noqa: E402
 )
 
 from sglang_kevlar.kv import hicache_storage  # noqa: E402
-from sglang_kevlar.kv.hicache_storage import NamedStorage, StoredKvScheduler  # noqa: E402
+from sglang_kevlar.kv.hicache_storage import HiCacheStorageConnector, NamedStorage  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
-from sglang_kevlar.worker.pipeline_stages import StageScheduler  # noqa: E402
+from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 KEYS = ["0a" * 32, "0b" * 32]
 PLAN = ShadowPlanReq(content="0", target=None, flushing=False)
@@ -46,13 +48,16 @@ def file(tmp_path, monkeypatch) -> HiCacheFile:
     return HiCacheFile(config, str(tmp_path / "kv"))
 
 
-class Rank(StoredKvScheduler):
+class Rank(KevlarScheduler):
     """Upstream's part is played by the test: an update sets the weights, and flushes if it is to."""
 
     def __init__(self, weights: float, backend: Any = None) -> None:
         self.model = torch.nn.Linear(4, 4)
         self.load(weights)
-        self._has_storage = True
+        self.pp_group, self._in_flight = SimpleNamespace(is_last_rank=True), deque()
+        self.connector = HiCacheStorageConnector((FetchWeightsReq,))
+        self.connector._scheduler, self.connector._has_storage = self, True
+        self.set_features([self.connector])
         self._engine_paused = self.enable_hierarchical_cache = False
         self.tree_cache = SimpleNamespace(cache_controller=SimpleNamespace(storage_backend=backend or object()))
         runner = SimpleNamespace(model=self.model)
@@ -69,7 +74,7 @@ class Rank(StoredKvScheduler):
 
     @property
     def name(self) -> bytes:
-        storage = self._storage()
+        storage = self.connector._storage()
         assert storage is not None
         return storage.name
 
@@ -89,12 +94,11 @@ def upstream(monkeypatch) -> None:
             elif isinstance(recv_req, BeginWeightUpdateReqInput | EndWeightUpdateReqInput):
                 self.weight_updater._session = "open" if isinstance(recv_req, BeginWeightUpdateReqInput) else None
 
-    monkeypatch.setattr(StageScheduler, "process_input_requests", follow)
-    monkeypatch.setattr(StageScheduler, "flush_cache", lambda self, empty_cache=True: True, raising=False)
-    monkeypatch.setattr(StageScheduler, "run_batch", lambda self: None, raising=False)
+    monkeypatch.setattr(Scheduler, "process_input_requests", follow)
+    monkeypatch.setattr(Scheduler, "flush_cache", lambda self, empty_cache=True: True, raising=False)
     parallel = SimpleNamespace(tp_size=1, tp_rank=0, pp_size=1, pp_rank=0)
     monkeypatch.setattr(hicache_storage, "get_parallel", lambda: parallel)
-    monkeypatch.setattr(hicache_storage, "least", lambda numbers: numbers)
+    monkeypatch.setattr(hicache_storage, "min_over_ranks", lambda numbers: numbers)
 
 
 def started(weights: float) -> Rank:
@@ -107,19 +111,19 @@ def test_equal_weights_have_one_name_however_they_came() -> None:
     rank = started(1.0)
     first = rank.name
     assert started(1.0).name == first != started(2.0).name
-    rank.run_batch()
+    rank.connector.before_forward(None)
     assert rank.update(2.0) == started(2.0).name
-    rank.run_batch()
+    rank.connector.before_forward(None)
     assert rank.update(1.0) == first
     # What changes nothing takes no name away for good, and the cache need not be flushed.
-    rank.run_batch()
+    rank.connector.before_forward(None)
     rank.process_input_requests([CheckWeightsReqInput(action="checksum")])
     assert rank.name == first
 
 
 def test_what_a_cache_has_of_earlier_weights_is_not_stored_as_that_of_later_ones() -> None:
     rank = started(1.0)
-    rank.run_batch()
+    rank.connector.before_forward(None)
     assert rank.update(2.0, flush=False) not in (started(1.0).name, started(2.0).name)
     rank.flush_cache()
     rank.process_input_requests([PLAN])
@@ -152,7 +156,9 @@ def test_the_weights_of_all_ranks_count(monkeypatch) -> None:
     monkeypatch.setattr(hicache_storage.get_parallel(), "tp_size", 2)
     names = []
     for other in (5, 6, hicache_storage._UNKNOWN):
-        monkeypatch.setattr(hicache_storage, "least", lambda numbers, other=other: numbers.put(1, other) or numbers)
+        monkeypatch.setattr(
+            hicache_storage, "min_over_ranks", lambda numbers, other=other: numbers.put(1, other) or numbers
+        )
         names.append((started(1.0).name, started(1.0).name))
     assert names[0][0] == names[0][1] != names[1][0] and names[2][0] != names[2][1]
 
@@ -162,7 +168,7 @@ def test_an_adapter_of_the_start_with_other_weights_has_other_kv() -> None:
         layer = SimpleNamespace(weights={"a": torch.full((2, 2), value)})
         adapter = SimpleNamespace(layers=[layer], scaling=2.0, embedding_layers={}, added_tokens_embeddings={})
         rank = Rank(1.0)
-        rank._adapters = hicache_storage._weights_of_adapters(
+        rank.connector._adapters = hicache_storage._weights_of_adapters(
             SimpleNamespace(loras={"id of its name and path": adapter})
         )
         rank.process_input_requests([PLAN])

@@ -35,7 +35,7 @@ def test_a_shadow_that_cannot_start_leaves_nothing_open(monkeypatch: pytest.Monk
     args = KevlarArgs(worker_groups=2, shadow_memory=0.001, advertise="192.0.2.1", shadow_transport=transport)
     rows = SimpleNamespace(replicated=False, capacity_tokens=1 << 20)
     place: Any = Place(frontend_fakes.plan(args), None, 0, 1, 0, rows, LAYOUT)  # type: ignore[arg-type]
-    scheduler: Any = SimpleNamespace(neighbours=None, pool=None)
+    scheduler: Any = SimpleNamespace()
     before = opened()
     with pytest.raises(TransportError):
         RankShadow(scheduler, place)

@@ -36,11 +36,10 @@ class FakeScheduler:
         self.ipc_channels = SimpleNamespace(send_to_tokenizer=tokenizer)
         self.idle, self._engine_paused = True, False
         self.failed_updates = 0
-        self.weights = SimpleNamespace(failed=self._note_failure)
         self.weight_updater = SimpleNamespace(offload_tags={"weights"})
         self.take = GuardedIntake(self._take_in, self, ranks)  # type: ignore[arg-type]
 
-    def _note_failure(self) -> None:
+    def on_weights_update_failed(self) -> None:
         self.failed_updates += 1
 
     def is_fully_idle(self, ignore_waiting: bool) -> bool:

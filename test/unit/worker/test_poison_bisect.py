@@ -51,21 +51,24 @@ class Scheduler:
         #: results that wait to be processed, under the name of each release line
         self.result_queue, self.inflight_steps = deque[Any](), deque[Any]()
         self.request_lists = dict
-        self.pool = self.neighbours = self.shadow = "kept"
+        self.exposes_kv = True
         self.running: list[Req] = []
         self.trial: Any = None
+
+    def stop_exposing_kv(self) -> None:
+        self.exposes_kv = False
 
     def loop(self) -> None:
         running = self.running = list[Req]()
         while True:
-            messages = self.trial.turn()
+            messages = self.trial.step()
             for message in messages:
                 resume = getattr(message, "resume", None)
                 running.append(made_of(message, 0 if resume is None else len(resume.output_ids)))
                 self.trial.begin(running[-1])
             if messages:
                 self.tried.append(" ".join(message.rid for message in messages))
-            assert self.pool is None, "what is computed now must not be found"
+            assert not self.exposes_kv, "what is computed now must not be found"
             if any(map(self.fault, running)):
                 raise ValueError("fault")
             for req in running:

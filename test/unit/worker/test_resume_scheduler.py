@@ -25,6 +25,7 @@ from sglang.srt.model_executor.forward_batch_info import ForwardMode  # noqa: E4
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.core.resume_state import ResumeState  # noqa: E402
+from sglang_kevlar.kv.replication.connector import ReplicationConnector  # noqa: E402
 from sglang_kevlar.worker import scheduler as scheduler_module  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput  # noqa: E402
@@ -91,7 +92,6 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.dllm_config = None
     made.model_config = SimpleNamespace(vocab_size=100, dtype=torch.float32)
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
-    made.shadow = made.weights = made._exporter = None
     made._forced = ForcedDecode(idle_worker())
     made._in_flight = deque(maxlen=2)
     made.sent = []
@@ -227,7 +227,9 @@ def test_what_a_pass_computed_is_copied_when_it_is_done_and_not_when_the_epoch_i
     order: list[str] = []
     exporter = SimpleNamespace(before_result=lambda _: order.append("copied"), after_result=lambda _: None)
     auditor = SimpleNamespace(before_result=lambda _: order.append("audited"))
-    scheduler._exporter, scheduler._promoter = exporter, SimpleNamespace(auditor=auditor)
+    connector: Any = ReplicationConnector.__new__(ReplicationConnector)
+    connector.exporter, connector.promoter = exporter, SimpleNamespace(auditor=auditor)
+    scheduler.set_features([connector])
     scheduler._forced = SimpleNamespace(check=lambda _: None)
     monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: order.append("processed"))
     done = SimpleNamespace(synchronize=lambda: order.append("done"))
@@ -251,7 +253,7 @@ def test_a_result_without_an_event_is_waited_for_on_a_device(
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
     monkeypatch.setattr(scheduler_module, "get_parallel", lambda: SimpleNamespace(pp_size=stages))
     scheduler.device = device
-    scheduler._wait_for_pass(SimpleNamespace(copy_done=None))
+    scheduler._wait_for_forward(SimpleNamespace(copy_done=None))
     assert order == ["done"] * waits
 
 
@@ -264,7 +266,7 @@ def test_heartbeat_of_control_requests_and_pauses(scheduler: Any, beats: Beats) 
 
 
 def test_without_heartbeat(scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(KevlarScheduler, "heartbeat", None)
+    monkeypatch.setattr(KevlarScheduler, "heartbeat", scheduler_module._NoHeartbeat())
     scheduler.run_batch(batch(2))
     scheduler.process_input_requests([FlushCacheReqInput()])
     scheduler.on_idle()

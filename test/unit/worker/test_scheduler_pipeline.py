@@ -19,6 +19,7 @@ pytest.importorskip("sglang")
 from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
+from sglang_kevlar.kv.persistent.connector import PersistentKVConnector  # noqa: E402
 from sglang_kevlar.worker import scheduler  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
@@ -44,7 +45,6 @@ def test_a_later_stage_waits_for_the_one_before(monkeypatch: pytest.MonkeyPatch,
     beats = Beats()
     monkeypatch.setattr(KevlarScheduler, "heartbeat", beats)
     stage._later_stage, stage._in_flight = later, deque(maxlen=2)
-    stage.shadow = stage.weights = stage._exporter = None
     stage._forced = ForcedDecode(idle_worker())
 
     stage.ingest_requests()
@@ -63,7 +63,7 @@ def test_requests_that_come_behind_a_plan_are_computed_with_it(monkeypatch: pyte
     monkeypatch.setattr(Scheduler, "ingest_requests", lambda self: come.pop(0))
     monkeypatch.setattr(scheduler, "get_parallel", lambda: SimpleNamespace(pp_size=1))
     rank: Any = KevlarScheduler.__new__(KevlarScheduler)
-    rank.trial = None
+    rank._followed_by_requests = PersistentKVConnector.followed_by_requests
     assert rank.ingest_requests() == [plan, "first", "second"]
     assert rank.ingest_requests() == ["later"]
 
@@ -82,7 +82,7 @@ def test_what_the_next_stage_has_got_early_is_not_sent_again(monkeypatch: pytest
     stage.pp_outputs = "tokens"
     first: list[Any] = []
     stage._received = first
-    stage.let_stages_meet(first)
+    stage._release_next_stage(first)
     assert sent == [first, "tokens"] and stage.pp_outputs is None
     assert getattr(stage, name)(first, **options) == []
     assert getattr(stage, name)([], **options) == ["work"]

@@ -97,7 +97,7 @@ class Incoming:
             _Coming(order.rid, order.room, key, have, room, node, lock, note, receiver, rank.passes_end(), deadline)
         )
 
-    def turn(self) -> list[CopiedKvOutput]:
+    def poll(self) -> list[CopiedKvOutput]:
         """To be called in each step of the scheduler while something comes. Returns what the frontend is to be told."""
         now = time.monotonic()
         states = self._rank.agree([self._state(coming, now) for coming in self._comings])

@@ -67,7 +67,7 @@ class Outgoing:
         deadline = time.monotonic() + ASKED_FOR
         self._sendings.append(_Sending(order.room, sender, pages, node, lock, note, rank.passes_end(), deadline))
 
-    def turn(self) -> list[CopiedKvOutput]:
+    def poll(self) -> list[CopiedKvOutput]:
         """To be called in each step of the scheduler while there is something to send. The other group answers."""
         now = time.monotonic()
         states = self._rank.agree([self._state(sending, now) for sending in self._sendings])

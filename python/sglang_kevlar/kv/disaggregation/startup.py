@@ -25,9 +25,9 @@ from sglang.srt.runtime_context import get_device, get_disagg, get_parallel, get
 from sglang_kevlar.kv.disaggregation.incoming import Incoming
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
 from sglang_kevlar.kv.disaggregation.rank import TransferRank
-from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.kv.transport import mooncake
 from sglang_kevlar.runtime.processes.port_probe import reach
+from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
@@ -125,7 +125,7 @@ def _listen(backend: TransferBackend, host: str, port: Callable[[], int]) -> int
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.02)
-    return -int(least(np.array([-number]))[0])
+    return -int(min_over_ranks(np.array([-number]))[0])
 
 
 def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> TransferRank:
@@ -138,7 +138,7 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
         return query
 
     allocator = scheduler.token_to_kv_pool_allocator
-    rank = TransferRank(None, scheduler.tree_cache, allocator, scheduler.page_size, passes_end, least)
+    rank = TransferRank(None, scheduler.tree_cache, allocator, scheduler.page_size, passes_end, min_over_ranks)
     # SGLang's queue of a role says where in memory which part of the KV is, and makes the manager.
     queue = object.__new__(queue_class)
     queue.scheduler = scheduler

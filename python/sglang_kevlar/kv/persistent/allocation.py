@@ -12,23 +12,13 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from sglang_kevlar.kv.persistent.memory import PoolMemory
+from sglang_kevlar.worker.kv_pools import is_plain_pool as is_plain_pool
+from sglang_kevlar.worker.kv_pools import plain_pool_classes
 
 _FACTORIES = (torch.zeros, torch.empty)
 
 #: the least of each number, over all ranks of the group
 Least = Callable[[np.ndarray], np.ndarray]
-
-
-def _plain_pools() -> tuple[type, ...]:
-    # SGLang is imported on use in this module: a release without these classes still serves, and recomputes KV.
-    from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
-
-    return MHATokenToKVPool, MLATokenToKVPool
-
-
-def is_plain_pool(pool: Any) -> bool:
-    """Whether the pool holds nothing but KV by token."""
-    return type(pool) in _plain_pools()
 
 
 def buffers_of(pool: Any) -> list[torch.Tensor]:
@@ -102,7 +92,7 @@ def pools_in(
         return create_buffers
 
     with ExitStack() as stack:
-        for pool in _plain_pools():
+        for pool in plain_pool_classes():
             stack.enter_context(_replaced(pool, "_create_buffers", in_memory))
         stack.enter_context(sized_as_before(memory, least, size))
         yield

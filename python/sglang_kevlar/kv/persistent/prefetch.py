@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 #: bytes of KV that one step copies, on each rank
 PIECE_BYTES = 8 << 20
 #: seconds between two looks for KV that has not arrived
-LOOK = 0.01
+POLL_INTERVAL_S = 0.01
 
 
 @dataclass
@@ -87,7 +87,7 @@ class KvPrefetcher:
                 self._contexts.append(context)
             else:
                 self._end(context)
-        self._look_at = now + LOOK
+        self._look_at = now + POLL_INTERVAL_S
         return None
 
     def stop(self) -> None:

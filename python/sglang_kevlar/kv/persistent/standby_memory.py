@@ -16,10 +16,7 @@ import torch
 
 from sglang_kevlar.kv.persistent.device_memory import DeviceMemory, DeviceTensors, Piece
 from sglang_kevlar.runtime.processes import persistent_memory
-
-
-class StandbyUnavailableError(Exception):
-    """Why a rank cannot be made while another one serves. That may change."""
+from sglang_kevlar.worker.interfaces import StandbyUnavailableError as StandbyUnavailableError
 
 
 class StandbyMemory:

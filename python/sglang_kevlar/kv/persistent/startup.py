@@ -7,16 +7,14 @@ import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
-import numpy as np
-import torch
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.kv.persistent import speculation
-from sglang_kevlar.kv.persistent.allocation import as_before, in_file, is_plain_pool, pools_in, sized_as_before
+from sglang_kevlar.kv.persistent.allocation import as_before, in_file, pools_in, sized_as_before
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
@@ -24,8 +22,11 @@ from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.persistent.peer_copy import PeerPools
 from sglang_kevlar.kv.persistent.pool import PersistentPool
-from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyMemory, StandbyUnavailableError
+from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyMemory
 from sglang_kevlar.upstream.adapter import flags_api, kv_api
+from sglang_kevlar.worker.collectives import min_over_dp_rank, min_over_ranks
+from sglang_kevlar.worker.interfaces import StandbyUnavailableError
+from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -102,7 +103,7 @@ class PoolStart:
         self._keeper, self._name = paths.kept_descriptors, pool_name(group, rank)
 
     @contextmanager
-    def in_lasting_memory(self, server_args: ServerArgs) -> Iterator[None]:
+    def in_persistent_memory(self, server_args: ServerArgs) -> Iterator[None]:
         """While the scheduler is made."""
         if (reason := why_not(self._plan, server_args)) is not None:
             logger.info("A rank that takes this one's place begins without KV: %s", reason)
@@ -116,14 +117,14 @@ class PoolStart:
             # A pool that is made while another one serves has to be as large, though less memory is free.
             fraction = resolving_view(server_args).mem_fraction_static
             pools = self._pools_in(memory, fraction) if reason is None else None
-            with pools or sized_as_before(memory, least):
+            with pools or sized_as_before(memory, min_over_ranks):
                 yield
         finally:
             memory.close()
 
     def _pools_in(self, memory: PoolMemory, fraction: float) -> AbstractContextManager[None]:
         if not self._plan.on_device:
-            return pools_in(memory, least, in_file(memory))
+            return pools_in(memory, min_over_ranks, in_file(memory))
         if self._turn.ahead:
             self._tensors = BorrowedTensors(self._keeper, self._name, memory.disown, readable=False)
         else:
@@ -132,7 +133,7 @@ class PoolStart:
                 self._tensors.forget()
             memory.prove(False)  # if there is no room for the weights beside the pool, the next rank begins afresh
         room = StandbyMemory(fraction, self._turn.ahead).size if self._plan.makes_next else as_before
-        return pools_in(memory, least, self._tensors.take, "cuda", room)
+        return pools_in(memory, min_over_ranks, self._tensors.take, "cuda", room)
 
     def _open(self) -> PoolMemory:
         try:
@@ -170,19 +171,19 @@ class PoolStart:
                 logger.info("A rank that takes this one's place begins without KV: windows or states on a GPU")
                 return None, None
             try:
-                pool = DevicePool(scheduler, self._memory, self._tensors, owner, least_of_part)
+                pool = DevicePool(scheduler, self._memory, self._tensors, owner, min_over_dp_rank)
             except OSError:  # which the log has
                 return None, None
             owner = pool.owner
         else:
-            pool = HostPool(scheduler, self._memory, owner, least_of_part, auxiliary)
+            pool = HostPool(scheduler, self._memory, owner, min_over_dp_rank, auxiliary)
         if not self._neighbours or not kv_api.has_radix_core(scheduler):
             return pool, None
         neighbours = PeerPools
         if not auxiliary.plain:
             from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools as neighbours
         own = self._memory.description(owner)
-        return pool, neighbours(pool, own, self._neighbours, scheduler.tree_cache, least_of_part)
+        return pool, neighbours(pool, own, self._neighbours, scheduler.tree_cache, min_over_dp_rank)
 
 
 def weight_files(model_path: str) -> list[str]:
@@ -192,29 +193,6 @@ def weight_files(model_path: str) -> list[str]:
     """
     files = sorted(Path(model_path).glob("*")) if os.path.isdir(model_path) else []
     return [f"{file.name} {(status := file.stat()).st_size} {status.st_mtime_ns}" for file in files if file.is_file()]
-
-
-def least(numbers: np.ndarray) -> np.ndarray:
-    """The least of each number, over all ranks of the group."""
-    parallel = get_parallel()
-    return _least(numbers, parallel.world_group, parallel.tp_size * parallel.pp_size)
-
-
-def least_of_part(numbers: np.ndarray) -> np.ndarray:
-    """The least of each number, over all ranks that have the same requests: those of one part of the group, where
-    attention is data-parallel."""
-    parallel = get_parallel()
-    if parallel.attn_dp_size == 1:
-        return least(numbers)
-    return _least(numbers, parallel.attn_tp_group, parallel.attn_tp_size)
-
-
-def _least(numbers: np.ndarray, group: Any, ranks: int) -> np.ndarray:
-    if ranks == 1:
-        return numbers
-    result = torch.from_numpy(numbers.copy())
-    torch.distributed.all_reduce(result, op=torch.distributed.ReduceOp.MIN, group=group.cpu_group)
-    return result.numpy()
 
 
 def _has_encoder(args: ServerArgs) -> bool:

@@ -20,8 +20,9 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_whole
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
+from sglang_kevlar.kv.persistent.peer_copy import PeerPools
+from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
-from sglang_kevlar.kv.persistent.startup import least
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.counters import CountersFile
@@ -45,6 +46,7 @@ from sglang_kevlar.kv.replication.sockets import Network, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
+from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -112,7 +114,14 @@ class CopierOrders:
 class RankShadow:
     """Everything but the threads' inner life is called by the scheduler, on its thread."""
 
-    def __init__(self, scheduler: Scheduler, place: Place, harm: FaultInjector | None = None) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        place: Place,
+        harm: FaultInjector | None = None,
+        pool: PersistentPool | None = None,
+        peers: PeerPools | None = None,
+    ) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
         at = group, epoch, rank = place.group, place.epoch, place.rank
         capacity = min(
@@ -121,7 +130,7 @@ class RankShadow:
         if capacity < 1:
             raise ValueError("--shadow-memory has no room for a single block")
         self._rank = rank
-        self._only_other_launches = _reads_neighbours(scheduler, place.plan)
+        self._only_other_launches = _reads_peer_pools(peers, place.plan)
         self.counters = ShadowCounters(
             ranks=place.sharers, token_bytes=layout.token_bytes, store_capacity_tokens=capacity * layout.block_tokens
         )
@@ -150,8 +159,8 @@ class RankShadow:
         self._sender: ShadowSender | None = None
         self.exporter: Exporter | None = None
         # Orders to damage what is sent come to this process.
-        if scheduler.pool is not None and scheduler.pool.is_readable and harm is None:
-            order = CopyOrder(pool=scheduler.pool.path, layout=layout, ranks=place.sharers)
+        if pool is not None and pool.is_readable and harm is None:
+            order = CopyOrder(pool=pool.path, layout=layout, ranks=place.sharers)
             self._copier = CopierOrders(paths.copy_order(group, epoch, rank), order)
         else:
             bandwidth = args.shadow_bandwidth * 1e6
@@ -273,21 +282,23 @@ def start(
     epoch: int,
     rank: int,
     harm: FaultInjector | None = None,
+    pool: PersistentPool | None = None,
+    peers: PeerPools | None = None,
 ) -> tuple[RankShadow | None, Promoter | None]:
     """The second alone at a rank whose KV another one keeps for it. ``harm``: what damages KV on its way.
 
     None of both when there cannot be a shadow: requests are then computed again at a failover, and the log says why.
     """
-    alone = plan.kevlar.worker_groups == 1 or _reads_neighbours(scheduler, plan)
+    alone = plan.kevlar.worker_groups == 1 or _reads_peer_pools(peers, plan)
     if plan.kevlar.shadow_memory == 0 or (alone and plan.kevlar.advertise is None):
         return None, None
     shadow = promoter = None
     try:
-        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, harm)
+        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, harm, pool, peers)
     except (ValueError, TransportError, keys.ClusterKeyError) as reason:
         logger.warning("KV is not shadowed: %s. A request of a lost worker group is computed again.", reason)
     # Ranks promote KV together.
-    if least(np.array([promoter is not None], np.int64))[0]:
+    if min_over_ranks(np.array([promoter is not None], np.int64))[0]:
         return shadow, promoter
     if shadow is not None:
         shadow.stop()
@@ -295,7 +306,15 @@ def start(
 
 
 def _make(
-    scheduler: Scheduler, plan: LaunchPlan, paths: Paths, group: int, epoch: int, rank: int, harm: FaultInjector | None
+    scheduler: Scheduler,
+    plan: LaunchPlan,
+    paths: Paths,
+    group: int,
+    epoch: int,
+    rank: int,
+    harm: FaultInjector | None,
+    pool: PersistentPool | None,
+    peers: PeerPools | None,
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or ClusterKeyError with the reason why there cannot be a shadow."""
     if not kv_api.has_radix_core(scheduler):
@@ -316,16 +335,16 @@ def _make(
         common_blocks.check()
     if place.keeper != rank:
         return None, _promoter(scheduler, place, None, ShadowCounters())
-    shadow = RankShadow(scheduler, place, harm)
+    shadow = RankShadow(scheduler, place, harm, pool, peers)
     return shadow, shadow.promoter
 
 
-def _reads_neighbours(scheduler: Scheduler, plan: LaunchPlan) -> bool:
+def _reads_peer_pools(peers: PeerPools | None, plan: LaunchPlan) -> bool:
     """Whether groups of one launch need no shadows of each other, because they read KV in each other's pools."""
     # A standby has KV in its pool before it is needed, and knows of it from its shadow store. Faults that are injected
     # into a shadow need one, too.
-    args, neighbours = plan.kevlar, scheduler.neighbours
-    readable = neighbours is not None and neighbours.are_readable
+    args = plan.kevlar
+    readable = peers is not None and peers.are_readable
     return readable and not args.standby_groups and not args.allow_chaos
 
 
@@ -339,7 +358,7 @@ def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
 def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:
     args, plan = place.plan.kevlar, place.plan
     return Promoter(
-        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, least),
+        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, min_over_ranks),
         place.rows,
         place.layout.block_tokens,
         scheduler.req_to_token_pool.req_to_token,

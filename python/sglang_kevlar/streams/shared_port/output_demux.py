@@ -6,17 +6,21 @@ alone sends control requests.
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any, NamedTuple
 
 import msgspec
 import zmq
 from sglang.srt.managers.io_struct import BaseBatchReq, sock_send
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
+from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.journal import frontend_of
 from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.worker.channels import ToDetokenizer
+from sglang_kevlar.worker.interfaces import RankPlugin
 
 
 class FurtherFrontends(NamedTuple):
@@ -34,13 +38,25 @@ def further_frontends(plan: LaunchPlan, paths: Paths, group: int, epoch: int) ->
     return FurtherFrontends([each.outputs(group, epoch) for each in of], [each.requests(group, epoch) for each in of])
 
 
-class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
-    """Leaves out the times of requests where they say nothing. The other processes need longer for them than for the
-    tokens."""
+class SharedPortPlugin(RankPlugin):
+    """Connects a scheduler to all frontends."""
 
-    def send_output(self, output: Any, recv_obj: object = None) -> None:
-        outputs_api.drop_empty_timings(output)
-        super().send_output(output, recv_obj)
+    def __init__(self, further: FurtherFrontends, skips_detokenizer: bool) -> None:
+        """``skips_detokenizer``: frontends get token ids directly from the scheduler (``--skip-tokenizer-init``)."""
+        self._further, self._skips_detokenizer = further, skips_detokenizer
+
+    def wrap_channels(self, channels: Any) -> Any:
+        if channels.send_to_tokenizer.socket is None:
+            return channels  # this rank sends no outputs
+        owners = ToOwners(channels.send_to_tokenizer.socket, self._further)
+        detokenizer: ToDetokenizer | ToOwners = owners if self._skips_detokenizer else channels.send_to_detokenizer
+        if not get_parallel().attn_dp_rank:  # only the first rank receives requests
+            for address in self._further.requests:
+                channels.recv_from_tokenizer.connect(address)
+        return dataclasses.replace(channels, send_to_tokenizer=owners, send_to_detokenizer=detokenizer)
+
+    def start(self, scheduler: Any) -> bool:
+        return False  # the sockets do the rest
 
 
 class ToOwners(SenderWrapper):  # type: ignore[misc]

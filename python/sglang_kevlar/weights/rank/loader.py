@@ -12,21 +12,18 @@ import glob
 import logging
 import re
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import zmq
 from sglang.srt.configs.load_config import LoadFormat
 from sglang.srt.model_executor import model_runner
 from sglang.srt.model_loader import loader as upstream
 from sglang.srt.runtime_context import get_exec, get_model
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
-from sglang_kevlar.cluster import lookup, query
-from sglang_kevlar.cluster.protocol import AskWeightsMessage, BadFrameError, WeightsAtMessage, decode, to_group
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
@@ -54,6 +51,8 @@ _ANSWER, _AGAIN = 5.0, 0.5
 #: where weights came from, besides a group
 FILES, KEPT, CACHE, SHARED = "files", "memory", "weight cache", "shared memory"
 
+#: Given the cluster key, returns the endpoints at which ranks of any host offer this rank's shard, each with its group.
+FindOffers = Callable[[keys.ClusterKey | None], dict[str, int]]
 
 _HOLDS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?) ")
 
@@ -61,8 +60,18 @@ _HOLDS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?) ")
 class StartWeights:
     """Stands in for the function by which upstream's model runner loads a model."""
 
-    def __init__(self, plan: LaunchPlan, paths: Paths, group: int, rank: int, files_first: bool) -> None:
-        """With ``files_first`` the weights are copied only if their files cannot be read."""
+    def __init__(
+        self,
+        plan: LaunchPlan,
+        paths: Paths,
+        group: int,
+        rank: int,
+        files_first: bool,
+        find_remote_offers: FindOffers | None = None,
+    ) -> None:
+        """With ``files_first``, weights are copied from another group only if the files cannot be read. Without
+        ``find_remote_offers``, they are never copied from another host."""
+        self._find_remote_offers = find_remote_offers
         self._plan, self._paths, self._rank, self._files_first = plan, paths, rank, files_first
         try:
             self._key = keys.load(plan.kevlar.cluster_key_file)
@@ -250,27 +259,9 @@ class StartWeights:
 
     def _elsewhere(self) -> dict[str, int]:
         """The same of all groups that a frontend knows, if groups can join it."""
-        if not self._far:
+        if not self._far or self._find_remote_offers is None:
             return {}
-        join, listen_at = self._plan.join, self._plan.kevlar.listen
-        frontends = join.frontends if join is not None else [listen_at] if listen_at is not None else []
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        try:
-            for address in _addresses(frontends):
-                message = AskWeightsMessage(session=query.session(), rank=self._rank)
-                with suppress(query.NoReplyError, keys.ClusterKeyError, BadFrameError, ValueError):
-                    answer = decode(to_group, query.ask(context, address, self._key, message))
-                    if isinstance(answer, WeightsAtMessage):
-                        return {endpoint: group for group, endpoint in answer.endpoints.items() if endpoint}
-            return {}
-        finally:
-            context.destroy(linger=0)
-
-
-def _addresses(names: Sequence[str]) -> Iterator[str]:
-    for name in names:
-        with suppress(OSError):
-            yield from lookup.addresses_of(name)
+        return self._find_remote_offers(self._key)
 
 
 def _why_not(**how: Any) -> str | None:

@@ -1,0 +1,125 @@
+"""The features of a rank process. Those whose package is absent are left out.
+
+Feature modules import SGLang, so they are imported only in functions that run after the rank has loaded SGLang.
+"""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sglang_kevlar.features import is_installed
+from sglang_kevlar.features.messages import wire_types
+from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin
+from sglang_kevlar.worker.rank import EpochFeatures, Rank
+
+if TYPE_CHECKING:
+    from sglang_kevlar.kv.replication.sender import FaultInjector
+    from sglang_kevlar.weights.rank.loader import StartWeights
+
+#: by package: the modules that every rank imports, whatever its flags
+_PRELOADED = {
+    "kv": ("kv.persistent.connector", "kv.replication.connector", "kv.hicache_storage"),
+    "weights": ("weights.rank.plugin", "weights.rank.trainer_tensors"),
+    "cluster": ("cluster.weight_offers",),
+    "streams": ("streams.shared_port.output_demux",),
+}
+
+
+def preload() -> None:
+    for package in filter(is_installed, _PRELOADED):
+        for module in _PRELOADED[package]:
+            import_module(f"sglang_kevlar.{module}")
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(in_place=False)
+    if is_installed("reform"):
+        from sglang_kevlar.reform.policy import IN_PLACE
+
+        parser.add_argument(IN_PLACE, action="store_true", dest="in_place")
+
+
+def serve(rank: Rank, in_place: bool) -> bool:
+    """``in_place``: this process exits with its epoch, even with ``--reform on``."""
+    from sglang_kevlar.worker.messages import register_wire_types
+
+    preload()  # after a cold start, do this before the rank waits for its epoch
+    register_wire_types(*wire_types())
+    weights = _start_weights(rank, files_first=in_place) if is_installed("weights") else None
+    make_features = partial(_epoch_features, rank, weights)
+    if rank.membership.plan.reforms and not in_place and is_installed("reform"):
+        from sglang_kevlar.reform import rank as reform
+
+        return reform.serve(rank, make_features)
+    return rank.serve(make_features)
+
+
+def _start_weights(rank: Rank, files_first: bool) -> StartWeights:
+    from sglang_kevlar.weights.rank import cache_daemon, trainer_tensors
+    from sglang_kevlar.weights.rank.loader import StartWeights
+
+    plan, paths, group = rank.membership.plan, rank.membership.paths, rank.membership.group
+    trainer_tensors.install(paths)
+    if rank.server_args.weight_cache_mode == "client":
+        cache_daemon.prepare(Path(paths.mapped(group, rank.number)))
+    find_remote_offers = None
+    if is_installed("cluster"):
+        from sglang_kevlar.cluster.weight_offers import ask_frontends
+
+        find_remote_offers = partial(ask_frontends, plan, rank.number)
+    return StartWeights(plan, paths, group, rank.number, files_first, find_remote_offers)
+
+
+def _epoch_features(rank: Rank, weights: StartWeights | None, incarnation: Incarnation) -> EpochFeatures:
+    plan, paths, group, epoch = incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch
+    plugins: list[RankPlugin] = []
+    faults: FaultInjector | None = None
+    if weights is not None:
+        from sglang_kevlar.weights.rank.plugin import WeightsPlugin
+
+        plugins.append(WeightsPlugin(weights, incarnation, rank.number))
+    if is_installed("streams"):
+        from sglang_kevlar.streams.shared_port.output_demux import SharedPortPlugin, further_frontends
+
+        if (frontends := further_frontends(plan, paths, group, epoch)) is not None:
+            plugins.append(SharedPortPlugin(frontends, bool(rank.server_args.skip_tokenizer_init)))
+    if plan.kevlar.allow_chaos and is_installed("chaos"):
+        from sglang_kevlar.chaos.fault_injection import FaultInjectionPlugin, FaultInjectionServer
+
+        server = FaultInjectionServer(paths.channel(group, epoch, f"chaos{rank.number}"))
+        plugins.append(FaultInjectionPlugin(server))
+        faults = server.frames
+    connectors = _kv_connectors(incarnation, rank.number, faults) if is_installed("kv") else []
+    return EpochFeatures(connectors, plugins)
+
+
+def _kv_connectors(incarnation: Incarnation, rank: int, faults: FaultInjector | None) -> list[KVConnector]:
+    from sglang_kevlar.kv.hicache_storage import HiCacheStorageConnector
+    from sglang_kevlar.kv.persistent.connector import PeerCopyConnector, PersistentKVConnector
+    from sglang_kevlar.kv.persistent.startup import PoolStart
+    from sglang_kevlar.kv.replication.connector import ReplicationConnector
+
+    plan, paths, group = incarnation.plan, incarnation.paths, incarnation.group
+    weight_fetches: tuple[type, ...] = ()
+    if is_installed("weights"):
+        from sglang_kevlar.weights.messages import FetchWeightsReq
+
+        weight_fetches = (FetchWeightsReq,)
+    connectors: list[KVConnector] = []
+    if plan.transfers_kv:
+        from sglang_kevlar.kv.disaggregation.connector import DisaggregationConnector
+
+        connectors.append(DisaggregationConnector(plan, group))
+    persistent = PersistentKVConnector(PoolStart(plan, paths, group, rank, incarnation), weight_fetches)
+    return [
+        *connectors,
+        HiCacheStorageConnector(weight_fetches),
+        persistent,
+        PeerCopyConnector(persistent),
+        ReplicationConnector(incarnation, rank, persistent, faults),
+    ]

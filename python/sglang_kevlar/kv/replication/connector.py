@@ -1,0 +1,116 @@
+"""Connects a scheduler to KV cache replication (the shadow): it exports this rank's KV, and promotes replicated KV."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from sglang_kevlar.core.group_messages import SHADOW_ENDPOINT
+from sglang_kevlar.kv.messages import ShadowPlanReq
+from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
+from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
+from sglang_kevlar.kv.replication import rank as replication
+from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.lookup import PromoteReq
+from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.rank import RankShadow
+from sglang_kevlar.kv.replication.sender import FaultInjector
+from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.worker.interfaces import Handler, KVConnector
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
+    from sglang.srt.managers.scheduler import Scheduler
+
+
+class ReplicationConnector(KVConnector):
+    exposes_kv = True
+
+    #: None on a rank whose KV is the same as another rank's (MLA): that rank sends and stores it
+    shadow: RankShadow | None = None
+    #: None without `shadow`, and if a copier process exports the KV
+    exporter: Exporter | None = None
+    promoter: Promoter
+
+    def __init__(
+        self, incarnation: Incarnation, rank: int, persistent: PersistentKVConnector, faults: FaultInjector | None
+    ) -> None:
+        """``persistent`` must be before this connector in the scheduler's list. ``faults`` damages what is sent."""
+        self._incarnation, self._rank, self._persistent, self._faults = incarnation, rank, persistent, faults
+
+    def handlers(self) -> Mapping[type, Handler]:
+        # Only `rewrite_messages` makes a `PromoteReq`, and then the connector is active on all ranks.
+        return {PromoteReq: lambda order: self.promoter.apply(order), ShadowPlanReq: self._on_plan}
+
+    def start(self, scheduler: Scheduler) -> bool:
+        incarnation, persistent = self._incarnation, self._persistent
+        place = (incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch, self._rank)
+        self.shadow, promoter = replication.start(scheduler, *place, self._faults, persistent.pool, persistent.peers)
+        if promoter is None:
+            return False
+        self._scheduler, self.promoter = scheduler, promoter
+        if self.shadow is not None:
+            self.exporter = self.shadow.exporter
+            persistent.restores_lazily = False  # promotions are for what the radix tree lacks
+        return True
+
+    def add_init_info(self, info: dict[str, Any]) -> None:
+        if self.shadow is not None:
+            info[SHADOW_ENDPOINT] = self.shadow.endpoint
+
+    def _on_plan(self, plan: ShadowPlanReq) -> None:
+        if self.shadow is not None:
+            self.shadow.follow(plan)
+
+    def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+        if self.shadow is None:
+            return messages
+        if not messages and not self.shadow.awaited and self._may_promote_ahead():
+            return list(self.shadow.promotions_ahead())
+        messages = self.shadow.with_promotions(messages)
+        for reply in self.shadow.awaited.answers():
+            self._scheduler.send_to_frontend(reply)
+        return messages
+
+    def _may_promote_ahead(self) -> bool:
+        """Whether replicated KV can be copied into the pool before a request needs it.
+
+        No request may be running or waiting, and the pool must exist: a paused engine may have released it.
+        """
+        scheduler = self._scheduler
+        paused = scheduler_api.is_paused(scheduler) or scheduler.weight_updater.offload_tags
+        return not paused and bool(scheduler.is_fully_idle())
+
+    def lockstep_types(self) -> tuple[type, ...]:
+        return (PromoteReq,)
+
+    def on_request_started(self, req: Req) -> None:
+        if self.exporter is not None:
+            self.exporter.begin(req)
+
+    def before_result(self, batch: ScheduleBatch, result: Any) -> None:
+        if self.exporter is not None:
+            self.exporter.before_result(batch)
+        self.promoter.auditor.before_result(batch)
+
+    def after_result(self, batch: ScheduleBatch) -> None:
+        if self.exporter is not None:
+            self.exporter.after_result(batch)
+
+    def on_idle(self) -> bool:
+        if self.exporter is not None:
+            self.exporter.idle()
+        if self.shadow is None or not self.shadow.awaited:
+            return False
+        time.sleep(POLL_INTERVAL_S)  # the thread that receives KV needs the GIL meanwhile
+        return True
+
+    def after_flush(self) -> None:
+        if self.shadow is not None:
+            self.shadow.flushed()
+
+    def close(self) -> None:
+        if self.shadow is not None:
+            self.shadow.stop()

@@ -1,0 +1,65 @@
+"""Connects a scheduler to the weights feature: weights that outlive an epoch, and transfers between groups."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from sglang_kevlar.core.group_messages import WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
+from sglang_kevlar.kv.messages import ShadowPlanReq
+from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.weights.messages import FetchWeightsReq, ServeWeightsReq
+from sglang_kevlar.weights.rank.loader import StartWeights
+from sglang_kevlar.weights.rank.transfer import RankWeights
+from sglang_kevlar.worker.interfaces import Handler, RankPlugin
+
+if TYPE_CHECKING:
+    from sglang.srt.managers.scheduler import Scheduler
+
+
+class WeightsPlugin(RankPlugin):
+    changes_model = (FetchWeightsReq,)
+
+    _transfers: RankWeights
+
+    def __init__(self, loader: StartWeights, incarnation: Incarnation, rank: int) -> None:
+        """``loader`` belongs to the process, and may have served earlier epochs."""
+        self._loader, self._incarnation, self._rank = loader, incarnation, rank
+        loader.begin(ahead=incarnation.ahead)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            ServeWeightsReq: lambda request: self._transfers.serve(request),
+            FetchWeightsReq: lambda request: self._transfers.fetch(request),
+            ShadowPlanReq: lambda plan: self._transfers.follow(plan.content),
+        }
+
+    def on_promoted(self) -> None:
+        self._loader.go_on()
+
+    def start(self, scheduler: Scheduler) -> bool:
+        incarnation, loader = self._incarnation, self._loader
+        place = (incarnation.group, incarnation.epoch)
+        self._scheduler = scheduler
+        self._transfers = RankWeights(
+            scheduler, incarnation.plan, incarnation.paths, *place, self._rank, loader.offer(*place), loader.kept
+        )
+        return True
+
+    def add_init_info(self, info: dict[str, Any]) -> None:
+        loader = self._loader
+        name = "" if loader.kept is None else loader.kept.name
+        info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: name}
+
+    def before_messages(self, messages: list[Any]) -> None:
+        self._transfers.before(messages)
+
+    def after_messages(self) -> None:
+        if (reply := self._transfers.turn()) is not None:
+            self._scheduler.send_to_frontend(reply)
+
+    def on_weights_update_failed(self) -> None:
+        self._transfers.failed()
+
+    def close(self) -> None:
+        self._transfers.stop()
