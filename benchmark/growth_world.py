@@ -1,7 +1,7 @@
 """The frontend's real actor over real sockets, with stand-ins for the worker groups, and what its turns cost.
 
 Everything between `submit` and the sockets is the server's own: `core.failover.Failover` with journal, router,
-hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.FrontendGroups`. Of
+hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.WorkerGroups`. Of
 the frontend only upstream's side (HTTP, tokenizer, detokenized text) is missing.
 """
 
@@ -40,17 +40,21 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths  # noqa: E402
 from sglang_kevlar.core.dispatcher import Dispatcher  # noqa: E402
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef  # noqa: E402
+from sglang_kevlar.core.groups import WorkerGroups  # noqa: E402
+from sglang_kevlar.core.journal import Journal  # noqa: E402
 from sglang_kevlar.core.membership import Event, GroupMembership, GroupReady  # noqa: E402
 from sglang_kevlar.core.outages import Outages  # noqa: E402
 from sglang_kevlar.core.routing import RequestRouter  # noqa: E402
+from sglang_kevlar.features.frontend import request_hooks  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import ShadowCounters  # noqa: E402
+from sglang_kevlar.kv.server_plugin import KvPlugin  # noqa: E402
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter  # noqa: E402
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader  # noqa: E402
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups  # noqa: E402
 from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
-from sglang_kevlar.server.groups import FrontendGroups  # noqa: E402
 from sglang_kevlar.server.outcome import RequestOutcome  # noqa: E402
 from sglang_kevlar.server.output_processor import SKIPPED_RID  # noqa: E402
 from sglang_kevlar.server.response_sink import ResponseSink  # noqa: E402
@@ -244,9 +248,9 @@ class Actor(SglangFailover):
 
     def __init__(self, **surroundings: Any) -> None:
         super().__init__(**surroundings)
-        self._send, self._refuse = self.groups.send, self.requests.refuse
+        self._send, self._refuse = self.groups.send, self.dispatcher.refuse
         self.groups.send = self._sends  # type: ignore[method-assign]
-        self.requests.refuse = self._refuses  # type: ignore[method-assign]
+        self.dispatcher.refuse = self._refuses  # type: ignore[method-assign]
 
     def _sends(self, channel: Any, message: Any) -> bool:
         sent = self._send(channel, message)
@@ -268,7 +272,7 @@ def unasked(*what: object) -> None:
     raise AssertionError(f"nothing is wrong with {what}")
 
 
-class Healthy(FrontendGroups):
+class Healthy(WorkerGroups):
     """Only the channels of the groups, whose membership is the benchmark's."""
 
     kill = on_internal_error = staticmethod(unasked)
@@ -285,9 +289,10 @@ class Frontend(ResponseSink):
         self._membership = GroupMembership(args)
         self._epochs = [0] * point.groups
         metrics = NoMetrics()
+        paths = Paths(directory)
         self._actor = Actor(
-            clients=self, groups=Healthy(self.plan, Paths(directory), unasked), plan=self.plan, paths=Paths(directory),
-            incarnation="f", events=FailoverEvents(metrics), metrics=metrics,
+            clients=self, groups=Healthy([LocalGroups(self.plan, paths, unasked)]), plan=self.plan,
+            journal=Journal(args, "f", ""), events=FailoverEvents(metrics), metrics=metrics, hooks=request_hooks(paths),
         )  # fmt: skip
         self._awaited = 0
         self._all_came = asyncio.Event()
@@ -488,7 +493,8 @@ class Watcher:
 
     async def measure(self) -> dict[str, Any]:
         plan = launch_plan(KevlarArgs(worker_groups=self._groups))
-        groups = FrontendGroups(plan, self._paths, self._on_event)
+        kv_status = KvPlugin(plan, self._paths).local_group_status
+        groups = WorkerGroups([LocalGroups(plan, self._paths, self._on_event, [kv_status])])
         groups.start()
         for command in [*(("live", group) for group in range(self._groups)), ("report",)]:
             self._commands.send(command)
@@ -508,7 +514,7 @@ class Watcher:
         groups.close()
         return result
 
-    def _status(self, groups: FrontendGroups, plan: LaunchPlan) -> Callable[[], dict[str, Any]]:
+    def _status(self, groups: WorkerGroups, plan: LaunchPlan) -> Callable[[], dict[str, Any]]:
         """Of a frontend that has run for long, with 32 requests a group."""
         events = FailoverEvents(NoMetrics())
         for count in range(HISTORY):
@@ -519,18 +525,17 @@ class Watcher:
         known = SimpleNamespace(in_flight=requests, hold=())
         known.running = partial(Dispatcher.running, known)
         failover = SimpleNamespace(
-            requests=known,
+            dispatcher=known,
             groups=SimpleNamespace(channels=channels, router=RequestRouter(KevlarArgs()), have_roles=False),
             events=events,
             outages=Outages(),
-            stalls=SimpleNamespace(status=dict),
+            outputs=SimpleNamespace(stalls=SimpleNamespace(record=SimpleNamespace(status=dict))),
         )
         manager = SimpleNamespace(
             paths=Paths("/tmp"),
             groups=groups, failover=failover, plan=plan, started_at=0.0, config_value=lambda name: "default",
-            load_snapshot_reader=GroupLoadReader(channels), kept=SimpleNamespace(status=dict), peers=None, plain=None,
-            published=None,
-            rolling=SimpleNamespace(version_of=lambda weights: None, status=lambda: None),
+            load_snapshot_reader=GroupLoadReader(channels), plugins=(),
+            rolling=SimpleNamespace(version_of=lambda weights: None),
         )  # fmt: skip
         for method in ("_queued", "_weight_version"):
             setattr(manager, method, partial(getattr(KevlarTokenizerManager, method), manager))

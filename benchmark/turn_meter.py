@@ -22,6 +22,7 @@ if __name__ == "__main__":
     # This directory has modules with common names.
     sys.path[0] = os.getcwd()
 
+from sglang_kevlar.features.frontend import plugins
 from sglang_kevlar.server import main as frontend
 
 #: seconds between two looks at the clock: so much of other turns may be counted with a long one
@@ -69,7 +70,7 @@ def main() -> None:
         return begin
 
     frontend.lifespan_with = measured
-    frontend.main()
+    frontend.main(plugins)
 
 
 if __name__ == "__main__":

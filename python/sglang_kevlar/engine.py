@@ -22,6 +22,7 @@ from sglang_kevlar.upstream import patches
 patches.install()
 torchvision_shim.install()
 
+from sglang_kevlar.features.frontend import plugins  # noqa: E402
 from sglang_kevlar.server.engine_launch import GroupsEngine  # noqa: E402
 from sglang_kevlar.server.lang_backend import EngineBackend  # noqa: E402
 from sglang_kevlar.server.main import load_upstream  # noqa: E402
@@ -51,7 +52,10 @@ class Engine(GroupsEngine):
             kwargs.setdefault("log_level", "error")
         self._start_groups(cli.engine_flags(kwargs))
         try:
-            super().__init__(server_args=load_upstream(type(self).plan))
+            cls = type(self)
+            server_args = load_upstream(cls.plan)
+            cls.plugins = plugins(cls.plan, cls.paths)
+            super().__init__(server_args=server_args)
         except BaseException:
             self._stop_groups()
             raise

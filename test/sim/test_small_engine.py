@@ -11,10 +11,10 @@ from small_engine import SmallEngine
 
 from frontend_fakes import AbortReq, VirtualLoop, make_failover, plan, run_virtual, tokenized, tokens_of
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.failover import ResponseSink
-from sglang_kevlar.server.groups import FrontendGroups
 
 LENGTH = 60
 
@@ -53,7 +53,7 @@ def test_a_small_engine_serves_dies_and_comes_back(seed: int) -> None:
 
     async def main() -> None:
         engine = SmallEngine(3, lambda event: failover.on_event(event), answer)
-        groups = FrontendGroups(described, Paths("run"), engine._on_event, plain=engine)
+        groups = WorkerGroups([engine])
         failover = make_failover(
             clients, groups, described, Paths("run"), "i", FailoverEvents(metrics, loop.time, loop.time), metrics
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from types import SimpleNamespace
 from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
@@ -14,6 +13,7 @@ from frontend_fakes import AbortReq, make_failover, plan, tokenized, tokens_of
 from invariants import check_books
 from plain_stand_in import Letters, StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.client_request import ClientRequest
@@ -23,7 +23,6 @@ from sglang_kevlar.router.external.table import named_by_flags
 from sglang_kevlar.router.frontend import FrontendWorkerRegistry
 from sglang_kevlar.router.relay.targets import RelayTargets
 from sglang_kevlar.server.failover import ResponseSink
-from sglang_kevlar.server.groups import FrontendGroups
 
 #: what `PlainWorld.ask` takes that is no sampling parameter
 _FIELDS = (
@@ -51,6 +50,14 @@ class Client:
         self.ended.set()
 
 
+class ExternalGroups(WorkerGroups):
+    """The groups of a router, with their only source at hand."""
+
+    def __init__(self, plain: ExternalWorkers) -> None:
+        super().__init__([plain])
+        self.plain = plain
+
+
 class PlainWorld(ResponseSink):
     def __init__(self, servers: Sequence[StandIn], run_dir: Any, key: str | None = None, **flags: Any) -> None:
         args = KevlarArgs(worker_groups=0, worker_urls=tuple(server.url for server in servers), **flags)
@@ -69,15 +76,15 @@ class PlainWorld(ResponseSink):
         self.headers: list[tuple[bytes, bytes]] = []
         plain = ExternalWorkers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
         self.paths = Paths(str(run_dir))
-        self.groups = FrontendGroups(plan(args), self.paths, self._on_event, None, plain)
+        self.groups = ExternalGroups(plain)
         self.actor = make_failover(
             clients=self, groups=self.groups, plan=plan(args), paths=self.paths,
             incarnation="i", events=self.events, metrics=metrics,
         )  # fmt: skip
 
-        # what `router.frontend` needs of a manager
-        self.failover, self.served_model_name, self.server_args = self.actor, "m", SimpleNamespace(api_key=key)
-        self.servers = FrontendWorkerRegistry(self, plain, RelayTargets(plain.table.groups, self.load))
+        relayed = RelayTargets(plain.table.groups, self.load)
+        self.servers = FrontendWorkerRegistry(self.actor, plain, relayed, self.paths.servers, key, "m")
+        self.failover = self.actor
 
     def _client_request(self, _: str) -> ClientRequest:
         return ClientRequest(self.original, self.client_rid, self.headers)

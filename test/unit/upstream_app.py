@@ -19,8 +19,8 @@ from sglang_kevlar.core.failure import Failure  # noqa: E402
 from sglang_kevlar.server import middleware  # noqa: E402
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of  # noqa: E402
 from sglang_kevlar.server.routing_hints import routing_key  # noqa: E402
-from sglang_kevlar.streams.resumable import endpoints as kept_endpoints  # noqa: E402
 from sglang_kevlar.streams.resumable.registry import ResumableStreams  # noqa: E402
+from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin  # noqa: E402
 
 torchvision_shim.install()
 
@@ -117,8 +117,9 @@ def serving(manager: StubManager, runs: ResumableStreams) -> Iterator[Any]:
     templates.jinja_template_content_format = "string"
     app = http_server.app
     middlewares, routes = list(app.user_middleware), list(app.router.routes)
-    middleware.install(app, runs)
-    kept_endpoints.install(app, runs)
+    plugin = ResumableStreamsPlugin(runs)
+    middleware.install(app, [plugin])
+    plugin.add_routes(app)
     http_server.set_global_state(SimpleNamespace(tokenizer_manager=manager, template_manager=templates))
     app.state.openai_serving_completion = OpenAIServingCompletion(manager, templates)
     app.state.openai_serving_chat = OpenAIServingChat(manager, templates)

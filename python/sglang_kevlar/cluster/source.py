@@ -32,7 +32,6 @@ from sglang_kevlar.core.group_messages import FOR_PROMPTS, KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError, GroupSource, Place, processes
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.kv.replication.status import summary
-from sglang_kevlar.streams.peers.links import PeerLinks
 
 logger = logging.getLogger(__name__)
 
@@ -109,8 +108,8 @@ class GroupSessions(GroupSource):
         first = plan.kevlar.worker_groups + len(plan.kevlar.worker_urls)
         super().__init__(JoinedGroups(plan.kevlar, first), on_event)
         self._identity = identity
-        #: sessions with other frontends, which come through the same listener (--peers)
-        self.links: PeerLinks | None = None
+        #: Sessions with other frontends (--peers) use the same listener. Returns True for an event of such a session.
+        self.on_peer_event: Callable[[SessionEvent], bool] | None = None
         self._ranks = plan.tp_size * plan.pp_size
         self._channels: dict[int, SessionChannel] = {}
         self._plan = plan
@@ -175,7 +174,7 @@ class GroupSessions(GroupSource):
             self.listener.kill(g.session, g.state.epoch, order.cause, planned=order.planned)
 
     def loads(self) -> Iterator[tuple[int, str, LoadSnapshot]]:
-        """See `WorkerGroups.loads`."""
+        """Id, name and load of each group that reports its load."""
         for g in self.table.groups.values():
             if g.session is not None and (load := _load(g, g.lifecycle)) is not None:
                 yield g.id, g.name, load
@@ -202,7 +201,7 @@ class GroupSessions(GroupSource):
 
     def _on_session(self, event: SessionEvent) -> None:
         now = time.monotonic()
-        if self.links is not None and self.links.on_session(event):
+        if self.on_peer_event is not None and self.on_peer_event(event):
             return
         if isinstance(event, OutputsMessage):
             self._outputs(event)

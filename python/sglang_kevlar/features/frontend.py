@@ -1,21 +1,67 @@
-"""The features of a frontend process."""
+"""The features of a frontend process, as a list of `ServerPlugin`.
+
+The imports are inside the functions, because a feature's package may be absent, and because they import SGLang.
+"""
 
 from __future__ import annotations
 
-from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.kv.disaggregation.handoff import Handoffs
-from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
-from sglang_kevlar.kv.replication.plans import ReplicationHooks
-from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
-from sglang_kevlar.server.failover import MakeHooks
-from sglang_kevlar.streams.resumable.hooks import ResumableStreamHooks
+from typing import TYPE_CHECKING
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.features import is_installed
+
+if TYPE_CHECKING:
+    from sglang_kevlar.server.failover import MakeHooks
+    from sglang_kevlar.server.plugin import ServerPlugin
+
+
+def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
+    """The plugins that the flags ask for. Their order is that of routes, middleware, request hooks and startup."""
+    from sglang_kevlar.features.messages import wire_types
+    from sglang_kevlar.worker.messages import register_wire_types
+
+    register_wire_types(*wire_types())
+    args = plan.kevlar
+    found: list[ServerPlugin] = []
+    weights = cluster = None
+    if is_installed("kv"):
+        from sglang_kevlar.kv.server_plugin import KvPlugin
+
+        found.append(KvPlugin(plan, paths))
+    if is_installed("weights"):
+        from sglang_kevlar.weights.server_plugin import WeightsPlugin
+
+        found.append(weights := WeightsPlugin(plan, paths))
+    if is_installed("cluster") and args.listen is not None:
+        from sglang_kevlar.cluster.server_plugin import ClusterPlugin
+
+        found.append(cluster := ClusterPlugin(plan))
+    if is_installed("streams"):
+        from sglang_kevlar.streams.peers.server_plugin import PeersPlugin
+        from sglang_kevlar.streams.resumable.registry import ResumableStreams
+        from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
+        from sglang_kevlar.streams.shared_port.server_plugin import SharedPortPlugin
+
+        runs = ResumableStreams(args.stream_retention, args.stream_memory << 20)
+        found.append(ResumableStreamsPlugin(runs))
+        if plan.frontends > 1:
+            assert weights is not None, "the frontends of a launch share the update log"
+            found.append(SharedPortPlugin(plan, paths, weights))
+        if plan.frontends > 1 or (cluster is not None and args.frontend_name is not None):
+            found.append(PeersPlugin(plan, paths, runs, cluster))
+    if is_installed("router"):
+        from sglang_kevlar.router.server_plugin import ExternalHooksPlugin, RouterPlugin
+
+        found.append(ExternalHooksPlugin())
+        if args.worker_urls or args.only_routes:
+            found.append(RouterPlugin(plan, paths))
+    return found
 
 
 def request_hooks(paths: Paths) -> list[MakeHooks]:
-    return [
-        lambda failover: ReplicationHooks(failover.groups, failover.plan, paths),
-        PdRoles,
-        Handoffs,
-        ResumableStreamHooks,
-        ExternalWorkerHooks,
-    ]
+    """The request hooks of all features, for a failover actor that runs without a tokenizer manager."""
+    from sglang_kevlar.kv.server_plugin import kv_request_hooks
+    from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
+    from sglang_kevlar.streams.resumable.hooks import ResumableStreamHooks
+
+    return [*kv_request_hooks(paths), ResumableStreamHooks, ExternalWorkerHooks]

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
+from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.parser.reasoning_parser import ReasoningParser
 from sglang.srt.runtime_context import get_serving
 
 from sglang_kevlar.config.files import read_json
-from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.dispatcher import RETRY_AFTER, Dispatcher
 from sglang_kevlar.core.drain import RETRY
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import REMOVED
@@ -22,47 +24,50 @@ from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress, named_by_flags
+from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.router.relay.targets import RelayTargets
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.in_flight import SglangRequest
 
-if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
-
-def source_of(manager: KevlarTokenizerManager, on_event: Callable[[Event], None]) -> ExternalWorkers | None:
-    """None if there are no such servers, and none can come."""
-    args = manager.plan.kevlar
-    if not (args.worker_urls or args.only_routes):
-        return None
-
-    def original(wire_rid: str) -> ClientRequest:
-        """The client's request behind an attempt."""
-        requests = manager.failover.dispatcher
-        entry = requests.journal.running(wire_rid)
-        if entry is None or (state := manager.rid_to_state.get(entry.rid)) is None:
-            return ClientRequest()
-        request = requests.in_flight[entry.rid]
-        is_named = request.call is not None and entry.rid in request.call.names
-        headers = () if request.outcome is None else request.outcome.headers
-        return ClientRequest(state.obj, entry.rid if is_named else None, headers)
-
-    if os.path.exists(manager.paths.servers):
-        named = read_json(manager.paths.servers, list[WorkerAddress])
+def source_of(
+    args: KevlarArgs,
+    paths: Paths,
+    server_args: Any,
+    on_event: Callable[[Event], None],
+    model: Callable[[], Model],
+    client_request: Callable[[str], ClientRequest],
+) -> ExternalWorkers:
+    """The workers that an earlier frontend has left in the run directory, or else those of the flags."""
+    if os.path.exists(paths.servers):
+        named = read_json(paths.servers, list[WorkerAddress])
     else:
-        named = named_by_flags(args, manager.server_args.api_key)
-    servers = ExternalWorkers(args, args.worker_groups, named, on_event, lambda: _model(manager), original)
+        named = named_by_flags(args, server_args.api_key)
+    servers = ExternalWorkers(args, args.worker_groups, named, on_event, model, client_request)
     if not args.only_routes:
-        ours = manager.server_args
-        servers.own_model = {"model_path": ours.model_path, "served_model_name": ours.served_model_name}
+        servers.own_model = {"model_path": server_args.model_path, "served_model_name": server_args.served_model_name}
     return servers
 
 
-async def take_over(manager: KevlarTokenizerManager, app: Any, server: WorkerAddress, differs: str) -> None:
+def client_request_of(wire_rid: str, dispatcher: Dispatcher[SglangRequest], states: Mapping[str, Any]) -> ClientRequest:
+    """The client's request behind an attempt. ``states``: SGLang's ``rid_to_state``."""
+    entry = dispatcher.journal.running(wire_rid)
+    if entry is None or (state := states.get(entry.rid)) is None:
+        return ClientRequest()
+    request = dispatcher.in_flight[entry.rid]
+    is_named = request.call is not None and entry.rid in request.call.names
+    headers = () if request.outcome is None else request.outcome.headers
+    return ClientRequest(state.obj, entry.rid if is_named else None, headers)
+
+
+async def take_over(
+    failover: SglangFailover, side: WorkerCompatibility, app: Any, server: WorkerAddress, differs: str
+) -> None:
     """A server comes when all others are gone. ``differs``: why it cannot go on with their answers; empty if it can.
 
     What waits ends with an error if it has begun there, or if this server would read it in another way.
     """
-    side, groups = manager.plain, manager.failover.groups
-    assert side is not None
+    groups = failover.groups
     known = side.unread
     await side.compare_with(app, server)
 
@@ -73,36 +78,46 @@ async def take_over(manager: KevlarTokenizerManager, app: Any, server: WorkerAdd
 
     why = f"its servers are gone, and {server.url}, which took their place, cannot go on with it"
     failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER)
-    await manager.failover.refuse_running(is_lost, failure)
+    await failover.refuse_running(is_lost, failure)
 
 
 class FrontendWorkerRegistry(WorkerRegistry):
     """Gives the requests of servers that leave to the others."""
 
-    def __init__(self, manager: KevlarTokenizerManager, plain: ExternalWorkers, relayed: RelayTargets) -> None:
-        super().__init__(plain, manager.paths.servers, manager.server_args.api_key)
-        self.model = manager.served_model_name
-        self._manager, self._relayed = manager, relayed
+    def __init__(
+        self,
+        failover: SglangFailover,
+        plain: ExternalWorkers,
+        relayed: RelayTargets,
+        file: str,
+        key: str | None,
+        model: str,
+    ) -> None:
+        """``relayed`` counts the requests that bypass ``failover``. See `WorkerRegistry` for the others."""
+        super().__init__(plain, file, key)
+        self.model = model
+        self._failover, self._relayed = failover, relayed
 
     def load(self, server: ExternalWorker) -> int:
-        return self._manager.load(server.id) + self._relayed.running(server)
+        journaled = self._failover.groups.router.groups.get(server.id)
+        return (0 if journaled is None else journaled.requests) + self._relayed.running(server)
 
     def route(self) -> None:
-        self._manager.failover.route()
+        self._failover.route()
 
     def empty(self, server: ExternalWorker) -> None:
-        self._manager.failover.spawn(self._empty(server))
+        self._failover.spawn(self._empty(server))
 
     async def _empty(self, server: ExternalWorker) -> None:
         """What cannot go on elsewhere ends there."""
         while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
-            if not await self._manager.failover.drainer.move_away(server.id) and not self._relayed.running(server):
+            if not await self._failover.drainer.move_away(server.id) and not self._relayed.running(server):
                 self.plain.forget(server)
                 return
             await asyncio.sleep(RETRY)
 
 
-def _model(manager: KevlarTokenizerManager) -> Model:
+def model_of(manager: TokenizerManager) -> Model:
     tokenizer, name = manager.tokenizer, get_serving().reasoning_parser
     ends = set(manager.model_config.hf_eos_token_id or ())
     ends |= set(getattr(tokenizer, "additional_stop_token_ids", None) or ())

@@ -12,7 +12,6 @@ import logging
 from typing import Any
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
-from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +26,8 @@ def is_required(host: str, args: KevlarArgs) -> bool:
 
 def install(app: Any, plan: LaunchPlan, server_args: Any, announce: bool) -> None:
     """To be called when the application has all its routes. ``announce``: log a line if routes will be refused."""
+    from sglang_kevlar.upstream.adapter import http_api
+
     http_api.keep_key_check_outermost(app)
     refusal = f"Admin routes are off: other hosts can reach this server, and it has no admin key. {_WAY_OUT}"
     in_force = http_api.set_admin_key_rule(is_required(server_args.host, plan.kevlar), refusal)

@@ -1,4 +1,4 @@
-"""What operators ask of a frontend: its status, other weights, and to drain, restart and probe worker groups."""
+"""What operators ask of a frontend: its status, and to drain, restart and probe worker groups."""
 
 from __future__ import annotations
 
@@ -6,30 +6,25 @@ import asyncio
 import contextvars
 import time
 import uuid
+from collections.abc import Sequence
 from typing import Any
 
 import fastapi
 from sglang.srt.managers.io_struct import (
+    ConfigureLoggingReq,
     EmbeddingReqInput,
     GenerateReqInput,
-    UnloadLoRAAdapterReqInput,
-    UpdateWeightFromDiskReqInput,
 )
-from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
-from sglang_kevlar.kv.disaggregation.handoff import Handoffs
-from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_answer
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.groups import FrontendGroups
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
+from sglang_kevlar.server.fan_out import RefusedCallError
+from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.version import __version__
-from sglang_kevlar.weights import control_guards
-from sglang_kevlar.weights.rolling_state import RollingState
-from sglang_kevlar.weights.rolling_update import RollingWeights
 
 #: the group that a health probe must go to, or None to let the router choose
 probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
@@ -38,10 +33,11 @@ probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probe
 class AdminMixin(frontend_api.TokenizerManager):
     """The part of `KevlarTokenizerManager` that clients do not need."""
 
-    groups: FrontendGroups
+    plugins: Sequence[ServerPlugin]
+    groups: WorkerGroups
     failover: SglangFailover
-    others: SiblingFrontends | None
-    rolling: RollingState
+    others: Siblings | None
+    rolling: Rollout
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         """The JSON of GET /kevlar/history."""
@@ -62,24 +58,25 @@ class AdminMixin(frontend_api.TokenizerManager):
             group["grace_left_s"] = group["moves_in_s"] = known.moves_in(time.monotonic())  # the latter is older
             outage = self.failover.outages.last.get(group["id"])
             group["last_outage"] = None if outage is None else outage.rounded()
-        return {
+        status = {
             "version": __version__,
             "upstream": self.plan.upstream,
             "uptime_s": round(time.monotonic() - self.started_at, 3),
             "held": len(self.failover.dispatcher.hold),
             "groups": groups,
             "full_disks": full_disks.find(self.paths.run_dir),
-            "weights": self.rolling.status(),
-            "published": None if self.published is None else self.published.status(),
-            "kept": self.kept.status(),
-            "frontends": [] if self.peers is None else self.peers.records.status(),
+            "weights": None,
+            "published": None,
+            "kept": None,
+            "frontends": [],
             "failovers": self.failover.events.history(),
             "standstills": self.failover.outputs.stalls.record.status(),
-            "unprotected": None if self.plain is None else self.plain.status(),
-            "hand_overs": self.failover.hook(Handoffs).record.status()
-            if self.failover.hook(PdRoles).is_configured
-            else None,
+            "unprotected": None,
+            "hand_overs": None,
         }
+        for plugin in self.plugins:  # the empty fields above belong to features, and exist without them too
+            status.update(plugin.status())
+        return status
 
     def _weight_version(self, lifecycle: GroupLifecycle) -> Any:
         return self.rolling.version_of(lifecycle.weights) or self.config_value("weight_version")
@@ -171,68 +168,18 @@ class AdminMixin(frontend_api.TokenizerManager):
             if rid in self.rid_to_state:
                 self.abort_request(rid)
 
-    # ---- weights -------------------------------------------------------------------------------------------------
+    # ---- mistakes that SGLang would answer with 500 --------------------------------------------------------------
 
-    async def take_over_changes(self) -> None:
-        """Take over the weights' name and the adapters from what another frontend has changed.
+    async def _execute_profile(self, req: Any) -> Any:
+        """For example, stopping a profile that was not started."""
+        try:
+            return await super()._execute_profile(req)
+        except RuntimeError as error:
+            raise RefusedCallError("profile", str(error)) from error
 
-        The groups have these changes, but upstream's part of this process does not know of them yet.
-        """
-        self.name_weights()
-        registry = self.lora_registry
-        wanted = {ref.lora_name: ref for ref in get_lora().lora_paths or ()}
-        for change in self.changes.adapters:
-            wanted.pop(change.lora_name, None)
-            if not isinstance(change, UnloadLoRAAdapterReqInput):
-                wanted[change.lora_name] = change.to_ref()
-        for name, ref in registry.get_all_adapters().items():
-            if name not in wanted or wanted[name].lora_id != ref.lora_id:
-                await registry.unregister(name)
-        for name in wanted.keys() - registry.get_all_adapters().keys():
-            await registry.register(wanted[name])
-            self.lora_ref_cache[name] = wanted[name]
-
-    def name_weights(self) -> None:
-        """Tell upstream's part of this process with which weights requests begin."""
-        weights, version = self.changes.weights, self.changes.weight_version
-        if weights is not None:
-            self._update_model_path_info(weights.model_path, weights.load_format)
-        self._update_weight_version_if_provided(version)
-        if self.mm_processor is not None:
-            self.mm_processor.clear_preprocess_cache()
-
-    def _update_weight_version_if_provided(self, weight_version: str | None) -> None:
-        super()._update_weight_version_if_provided(weight_version)
-        if weight_version is not None:
-            self.policy_versions.publish(weight_version)
-
-    async def _wait_for_model_update_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, Any]:
-        answers = await self._control.update_weights_from_disk(obj)
-        success = all(answer.success for answer in answers)
-        if success:
-            self._update_model_path_info(obj.model_path, obj.load_format)
-        if len(answers) == 1:
-            return success, answers[0].message, answers[0].num_paused_requests
-        return (
-            success,
-            " | ".join(answer.message for answer in answers),
-            [answer.num_paused_requests for answer in answers],
-        )
-
-    async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
-        """Begin to load weights from disk into one group after the other.
-
-        Raises the errors of `RollingWeights.start`.
-        """
-        self.auto_create_handle_loop()
-        control_guards.refuse_writing(request)
-        assert isinstance(self.rolling, RollingWeights), "another frontend than the first one was asked"
-        if self.others is not None and self.others.changing:
-            raise fastapi.HTTPException(409, "another change of weights is under way")
-        if self.is_pause:
-            raise fastapi.HTTPException(409, "generation is paused: requests would not end")
-        if request.load_format is None:
-            request.load_format = self.config_value("load_format")
-        if (reason := await control_guards.why_not_loadable(request)) is not None:
-            raise fastapi.HTTPException(400, reason)
-        self.rolling.start(request, self.config_value("weight_version"), grace)
+    def configure_logging(self, obj: ConfigureLoggingReq) -> None:
+        """For example, a log level that does not exist."""
+        try:
+            super().configure_logging(obj)
+        except (TypeError, ValueError) as error:
+            raise RefusedCallError("configure_logging", str(error)) from error

@@ -15,7 +15,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.outcome import SCOPE_KEY
-from sglang_kevlar.streams.peers.forward import pieces
 
 #: most bytes of one body, unless --max-payload-size says otherwise
 MOST = 512 << 20
@@ -25,6 +24,25 @@ LARGE = 16 << 20
 MOST_TOGETHER = 4 << 30
 #: seconds after which a client that found no room may try again
 RETRY_AFTER = 5
+
+
+async def pieces(receive: Receive) -> AsyncIterator[bytes]:
+    """The request's body as it comes. It ends early if the client leaves."""
+    more = True
+    while more:
+        message = await receive()
+        yield message.get("body", b"")
+        more = message["type"] == "http.request" and message.get("more_body", False)
+
+
+def again(body: bytes, receive: Receive) -> Receive:
+    """Like ``receive`` before the body was read."""
+    pending: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
+
+    async def replay() -> Message:
+        return pending.pop() if pending else await receive()
+
+    return replay
 
 
 class BodyBudget:

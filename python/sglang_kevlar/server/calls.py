@@ -8,16 +8,13 @@ back, so that one call that takes more than it gives back makes every later unlo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
 
 from sglang.srt.lora.lora_registry import LoRARegistry
 
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.server.in_flight import SglangRequest
-
-if TYPE_CHECKING:
-    from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 
 #: seconds between two looks whether an adapter is still used
 LOOK = 0.02
@@ -107,11 +104,16 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
     """Upstream's registry of LoRA adapters, which looks at what is under way where upstream counts."""
 
     def __init__(
-        self, adapters: Any, calls: ActiveCalls, call: Callable[[], Call | None], others: SiblingFrontends | None
+        self,
+        adapters: Any,
+        calls: ActiveCalls,
+        call: Callable[[], Call | None],
+        on_unused: Callable[[str], Awaitable[None]] | None,
     ) -> None:
-        """``call`` returns the call that takes an adapter. ``others``: the other frontends of this launch."""
+        """``call`` returns the call that takes an adapter. ``on_unused`` is awaited with the id of an adapter that is
+        being unloaded, once no request of this frontend uses it."""
         super().__init__(adapters)
-        self._others = others
+        self._on_unused = on_unused
         self._under_way = calls
         self._call = call
         #: how many calls are just taking adapters, whose ids are not known yet
@@ -134,8 +136,8 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
         while self._taking or self._under_way.use(lora_id):
             await asyncio.sleep(LOOK)
         self._counters.pop(lora_id, None)
-        if self._others is not None:
-            await self._others.too("forget_adapter", lora_id)
+        if self._on_unused is not None:
+            await self._on_unused(lora_id)
 
 
 class WorkersAdapters(AdapterRegistry):

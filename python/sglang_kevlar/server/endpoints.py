@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse, Response
 from sglang.srt.environ import envs
-from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 
-from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
+from sglang_kevlar.config.plan import DRAIN_GRACE
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.server.probe_paths import FRONTEND_READY as FRONTEND_READY
 from sglang_kevlar.upstream.adapter import http_api
-
-if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
 logger = logging.getLogger(__name__)
 
@@ -36,9 +32,26 @@ HEALTH_ROUTES = {"/ready": "ready", "/health": "health_generate", "/health_gener
 _TELLING = {"/server_info": "server_info", "/get_server_info": "get_server_info"}
 _KEYS = ("api_key", "admin_api_key", "ssl_keyfile_password")
 
-#: This path says whether this frontend takes requests, even when no group serves. It begins with /ready, so upstream's
-#: key check lets it through, and --admin-port leaves it on the clients' port.
-FRONTEND_READY = "/ready/frontend"
+
+class AdminApi(Protocol):
+    """What the endpoints need of the tokenizer manager. `server.admin_mixin` documents the methods."""
+
+    gracefully_exit: bool
+    server_status: ServerStatus
+
+    def serves(self) -> bool: ...
+
+    async def probe_groups(self, timeout: float) -> dict[int, bool]: ...
+
+    def kevlar_status(self) -> dict[str, Any]: ...
+
+    def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]: ...
+
+    async def drain_group(self, group: int, grace: float) -> None: ...
+
+    async def undrain_group(self, group: int) -> None: ...
+
+    async def restart_group(self, group: int) -> None: ...
 
 
 async def first_answer(probes: Mapping[int, Awaitable[bool]], timeout: float) -> dict[int, bool]:
@@ -73,7 +86,7 @@ class HealthCheck:
     share its result, so many probes at once do not load the groups.
     """
 
-    def __init__(self, source: KevlarTokenizerManager, timeout: float) -> None:
+    def __init__(self, source: AdminApi, timeout: float) -> None:
         self._source = source
         self._timeout = timeout
         self._probe: asyncio.Task[bool] | None = None
@@ -109,7 +122,7 @@ class HealthCheck:
         return True
 
 
-def install(app: FastAPI, source: KevlarTokenizerManager, health_timeout: float) -> None:
+def install(app: FastAPI, source: AdminApi, health_timeout: float) -> None:
     """Add our routes to upstream's app, and replace upstream's health routes.
 
     ``health_timeout`` is upstream's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError when upstream's health routes are not
@@ -148,7 +161,7 @@ def install(app: FastAPI, source: KevlarTokenizerManager, health_timeout: float)
     dashboard.install(app)
 
     async def drain(group: int, query: Mapping[str, str]) -> None:
-        await source.drain_group(group, _grace(query))
+        await source.drain_group(group, grace_of(query))
 
     async def undrain(group: int, query: Mapping[str, str]) -> None:
         await source.undrain_group(group)
@@ -159,16 +172,6 @@ def install(app: FastAPI, source: KevlarTokenizerManager, health_timeout: float)
     for act in (drain, undrain, restart):
         maintain = _maintenance(act.__name__, act)
         http_api.add_admin_route(app, f"/kevlar/groups/{{group}}/{act.__name__}", maintain, methods=["POST"])
-
-    async def weights(request: Request) -> Response:
-        try:
-            update, grace = _weight_update(await request.body())
-            await source.roll_weights(update, grace)
-        except HTTPException as error:
-            return _error(error)
-        return JSONResponse({"action": "weights", "model_path": update.model_path}, HTTPStatus.ACCEPTED)
-
-    http_api.add_admin_route(app, "/kevlar/weights", weights, changes_weights=True, methods=["POST"])
 
 
 def tell_of_server(app: FastAPI, ranks: Callable[[], int]) -> None:
@@ -229,7 +232,7 @@ def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
         routes.remove(route)
 
 
-def _grace(given: Mapping[str, Any], default: float = DRAIN_GRACE) -> float:
+def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE) -> float:
     """How many seconds requests may end where they are. ``deadline`` is an older name. Raises HTTPException."""
     value = given.get("grace", given.get("deadline"))
     try:
@@ -239,30 +242,6 @@ def _grace(given: Mapping[str, Any], default: float = DRAIN_GRACE) -> float:
     if not 0 <= seconds <= MAX_GRACE:
         raise HTTPException(400, f"grace: must be 0 to {MAX_GRACE:g} seconds, got {str(value)[:64]!r}")
     return seconds
-
-
-def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
-    """Read the body of POST /kevlar/weights. Raises HTTPException.
-
-    Returns the update, and how many seconds running requests have to end with the old weights.
-    """
-    try:
-        fields = json.loads(body)
-    except ValueError as error:
-        raise HTTPException(400, f"the body is not JSON: {error}") from error
-    if not isinstance(fields, dict):
-        raise HTTPException(400, "the body must be a JSON object")
-    grace = _grace(fields, WEIGHTS_GRACE)
-    known = ("model_path", "load_format", "weight_version")
-    if unknown := sorted(fields.keys() - {*known, "grace", "deadline"}):
-        raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there are {', '.join(known)} and grace")
-    if not fields.get("model_path"):
-        raise HTTPException(400, "model_path is missing: where the weights are")
-    fields = {name: fields[name] for name in known if name in fields}
-    for name, value in fields.items():
-        if not isinstance(value, str) and (value is not None or name == "model_path"):
-            raise HTTPException(400, f"{name}: must be a string, got {str(value)[:64]!r}")
-    return UpdateWeightFromDiskReqInput(**fields), grace
 
 
 _Act: TypeAlias = Callable[[int, Mapping[str, str]], Awaitable[None]]
@@ -275,11 +254,11 @@ def _maintenance(action: str, act: _Act) -> Callable[[str, Request], Awaitable[R
                 raise HTTPException(404, f"there is no worker group {group[:64]!r}")
             await act(int(group), request.query_params)
         except HTTPException as error:
-            return _error(error)
+            return error_response(error)
         return JSONResponse({"group": int(group), "action": action}, HTTPStatus.ACCEPTED)
 
     return maintain
 
 
-def _error(error: HTTPException) -> Response:
+def error_response(error: HTTPException) -> Response:
     return own_refusal(Failure(error.status_code, str(error.detail), "invalid"))

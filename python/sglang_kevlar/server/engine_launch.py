@@ -7,7 +7,7 @@ import functools
 import logging
 import os
 import pickle
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import msgspec
@@ -16,90 +16,55 @@ import zmq
 from sglang.srt.entrypoints.engine import SchedulerInitResult, init_tokenizer_manager
 from sglang.srt.server_args import PortArgs, ServerArgs
 
-from sglang_kevlar.cluster.protocol import StateMessage
-from sglang_kevlar.cluster.sessions.link import Event, Joined
-from sglang_kevlar.cluster.source import RETRY, listener_of
 from sglang_kevlar.config.plan import LaunchPlan, Paths, instance_id
 from sglang_kevlar.core.group_messages import GroupReportMessage
-from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
 from sglang_kevlar.runtime.bootstrap import port_args
+from sglang_kevlar.server.plugin import ServerPlugin, StartupWatch
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 from sglang_kevlar.upstream.adapter import frontend_api
 
 logger = logging.getLogger(__name__)
 
-#: Seconds to wait for a message from one kind of group before looking for one from another.
-POLL = 0.05
+#: how long to wait for one kind of worker group before checking the others
+POLL_INTERVAL_S = 0.05
 
 
-class FirstGroup:
-    """Looks for a group that is ready, and logs what groups of other hosts do meanwhile. Ours say so themselves."""
+def wait_for_first_group(paths: Paths, watches: Sequence[StartupWatch]) -> Mapping[str, Any]:
+    """The ``init_info`` of the first worker group that is ready: one of this host, or one that ``watches`` find.
 
-    def __init__(self) -> None:
-        self.init_info: dict[str, Any] | None = None
-        self._decoder = msgspec.msgpack.Decoder(GroupReportMessage)
-        self._names: dict[str, str] = {}
-        self._said: dict[str, tuple[int, str]] = {}
-
-    def on_report(self, frame: bytes) -> None:
-        """A group of this host has sent a report."""
-        try:
-            report = self._decoder.decode(frame)
-        except msgspec.DecodeError as error:
-            logger.warning("ignored a malformed group report: %s", error)
-            return
-        if report.phase == "ready" and report.init_info is not None:
-            self.init_info = report.init_info
-
-    def on_session(self, event: Event) -> None:
-        """A group of another host has joined, or has changed."""
-        if isinstance(event, Joined):
-            self._names[event.session] = event.identity.name
-        if isinstance(event, Joined | StateMessage):
-            state = event.state
-            self._on_phase(self._names[event.session], state.epoch, state.phase, state.cause, state.init_info)
-
-    def _on_phase(self, group: str, epoch: int, phase: str, cause: str, init_info: dict[str, Any] | None) -> None:
-        if self._said.get(group) != (epoch, phase):
-            self._said[group] = (epoch, phase)
-            why = f": {cause}" if cause and phase == "down" else ""
-            logger.info("worker group %s (epoch %d): %s%s", group, epoch, phase, why)
-        if phase == "ready" and init_info is not None:
-            self.init_info = init_info
-
-
-def wait_for_first_group(plan: LaunchPlan, paths: Paths, key: str | None) -> Mapping[str, Any]:
-    """The ``init_info`` of the first group that reports that it is ready. ``key``: the one of --api-key.
-
-    Upstream's launch sequence needs it before there is an event loop. This waits without a limit: when no group can
-    start, the launcher notices, and ends this process, too. Sessions with other hosts end when this returns. Their
-    groups then connect again, to `cluster.source`.
+    SGLang's launch sequence needs it before there is an event loop. There is no timeout: if no group can start, the
+    launcher notices and ends this process too. Closes the watches.
     """
-    if plan.init_info is not None:
-        return plan.init_info
-    first, kevlar = FirstGroup(), plan.kevlar
-    plain = FirstWorkerProbe(kevlar.worker_urls, kevlar.worker_api_key or key) if kevlar.worker_urls else None
     context = zmq.Context()
-    listener = None if plan.kevlar.listen is None else listener_of(plan, first.on_session)
     try:
         socket = context.socket(zmq.ROUTER)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(paths.control.removeprefix("ipc://"))
         socket.bind(paths.control)
-        while first.init_info is None:
-            if socket.poll(0 if listener is not None else None if plain is None else int(POLL * 1000)):
-                first.on_report(socket.recv_multipart()[-1])
-            elif listener is not None:
-                listener.poll(POLL)
-            if plain is not None and (info := plain.first()) is not None:
-                return init_info(info)
-        return first.init_info
+        while True:
+            timeout_s = POLL_INTERVAL_S
+            if socket.poll(0 if watches else None):
+                if (init_info := _init_info_of(socket.recv_multipart()[-1])) is not None:
+                    return init_info
+                timeout_s = 0.0
+            for watch in watches:
+                if (init_info := watch.poll(timeout_s)) is not None:
+                    return init_info
+                timeout_s = 0.0
     finally:
-        if plain is not None:
-            plain.stop()
-        if listener is not None:
-            listener.close("the frontend is about to serve", RETRY)
+        for watch in reversed(watches):
+            watch.close()
         context.destroy(linger=0)
+
+
+def _init_info_of(frame: bytes) -> Mapping[str, Any] | None:
+    """Read the report of a group of this host. Returns None unless the group is ready."""
+    try:
+        report = msgspec.msgpack.decode(frame, type=GroupReportMessage)
+    except msgspec.DecodeError as error:
+        logger.warning("ignored a malformed group report: %s", error)
+        return None
+    return report.init_info if report.phase == "ready" else None
 
 
 class GroupsEngine(frontend_api.Engine):
@@ -107,16 +72,21 @@ class GroupsEngine(frontend_api.Engine):
 
     plan: ClassVar[LaunchPlan]
     paths: ClassVar[Paths]
+    plugins: ClassVar[Sequence[ServerPlugin]] = ()
 
     @classmethod
-    def launch(cls, server_args: ServerArgs, plan: LaunchPlan, paths: Paths) -> tuple[Any, ...]:
+    def launch(
+        cls, server_args: ServerArgs, plan: LaunchPlan, paths: Paths, plugins: Sequence[ServerPlugin]
+    ) -> tuple[Any, ...]:
         """Returns ``(tokenizer manager, template manager, port args, scheduler init result, watchdog)``."""
-        cls.plan, cls.paths = plan, paths
+        cls.plan, cls.paths, cls.plugins = plan, paths, plugins
         return cls._launch_subprocesses(server_args)[:5]
 
     @classmethod
     def _launch_subprocesses(cls, server_args: ServerArgs, **_: Any) -> tuple[Any, ...]:
-        manager_class = functools.partial(KevlarTokenizerManager, plan=cls.plan, paths=cls.paths)
+        for plugin in cls.plugins:
+            plugin.before_launch(server_args)
+        manager_class = functools.partial(KevlarTokenizerManager, plan=cls.plan, paths=cls.paths, plugins=cls.plugins)
         with _already_checked():
             return super()._launch_subprocesses(
                 server_args,
@@ -136,7 +106,11 @@ class GroupsEngine(frontend_api.Engine):
         infos: list[dict[str, Any]] = []
 
         def wait_for_ready() -> None:
-            infos.append(dict(wait_for_first_group(cls.plan, cls.paths, server_args.api_key)))
+            if cls.plan.init_info is not None:
+                infos.append(dict(cls.plan.init_info))
+                return
+            watches = [watch for plugin in cls.plugins if (watch := plugin.startup_watch(server_args)) is not None]
+            infos.append(dict(wait_for_first_group(cls.paths, watches)))
 
         return SchedulerInitResult(scheduler_infos=infos, wait_for_ready=wait_for_ready), []
 

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection
+from typing import Any, Protocol
 
 from fastapi import HTTPException
 
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.worker.messages import RefusedReqOutput
-
-if TYPE_CHECKING:
-    from sglang_kevlar.server.control_requests import ControlRequests
 
 GroupEpoch = tuple[int, int]
 
@@ -58,6 +56,24 @@ class GroupLostError(HTTPException):
         super().__init__(500, f"{name}: worker group {groups} was lost while it did this; no other is asked")
 
 
+class Broadcaster(Protocol):
+    """What a `GroupCommunicator` needs of `ControlRequests`, which documents the methods."""
+
+    timeout: float
+
+    async def ready(self, name: str, request: Any) -> None: ...
+
+    def turns(self, request: Any) -> list[Collection[GroupEpoch]]: ...
+
+    def broadcast(self, request: Any, members: Collection[GroupEpoch] | None = None) -> set[GroupEpoch]: ...
+
+    def ended(self, request: Any) -> None: ...
+
+    def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool: ...
+
+    def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None: ...
+
+
 class GroupCommunicator:
     """Stands in for upstream's FanOutCommunicator, which counts anonymous answers and waits for ever.
 
@@ -68,7 +84,7 @@ class GroupCommunicator:
     get it.
     """
 
-    def __init__(self, name: str, control: ControlRequests) -> None:
+    def __init__(self, name: str, control: Broadcaster) -> None:
         """``control`` says which groups to ask, sends to them, and deals with those that fail."""
         self._name = name
         self._control = control

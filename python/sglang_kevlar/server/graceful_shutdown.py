@@ -16,10 +16,8 @@ from sglang_kevlar.server import connections
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.middleware import end_unanswered
-from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.resumable.run import Run
+from sglang_kevlar.server.plugin import ServerPlugin
 
 logger = logging.getLogger(__name__)
 
@@ -28,12 +26,6 @@ _NEXT = 1.0
 #: seconds after which a client should try again: by then another server may have taken this one's place
 RETRY_AFTER = 5
 _ENDING = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER)
-_GOES_ON = Failure(
-    503,
-    "this server is shutting down, and another one goes on with the answer: ask again with the same Idempotency-Key",
-    "shutdown",
-    1,
-)
 
 
 def refuse_while_ending(ending: bool, outcome: RequestOutcome | None) -> None:
@@ -47,43 +39,40 @@ def refuse_while_ending(ending: bool, outcome: RequestOutcome | None) -> None:
 
 
 class GracefulShutdown:
-    """What a frontend still has to answer when it was told to end."""
+    """Drains the requests of a frontend that was told to shut down."""
 
     def __init__(
-        self,
-        failover: SglangFailover,
-        kept: ResumableStreams,
-        passed: Sequence[RelayedResponses],
-        generating: Callable[[], int],
-        seconds: float,
+        self, failover: SglangFailover, plugins: Sequence[ServerPlugin], generating: Callable[[], int], seconds: float
     ) -> None:
-        """``passed``: answers of others. ``generating``: how many calls are under way,
-        but for those in ``kept``. ``seconds``: --drain-timeout."""
+        """``generating`` returns how many calls are in flight, without those that ``plugins`` count.
+        ``seconds``: --drain-timeout."""
         self._failover = failover
-        self._kept = kept
-        self._passed = passed
+        self._plugins = plugins
+        self._passed = [each for plugin in plugins if (each := plugin.relayed_responses()) is not None]
         self._generating = generating
         self._seconds = seconds
-        #: runs with which other frontends go on
-        self._left: list[Run] = []
+        #: ids of the requests that other frontends resume
+        self._handed_over: set[str] = set()
 
     async def end(self) -> None:
         """Return when all requests have ended. Those that take too long end with an error that says why."""
-        self._kept.drain()
+        for plugin in self._plugins:
+            plugin.begin_drain()
         connections.close_after_next()
         for passing in self._passed:
             passing.refuse(_ENDING)
         if not await self._ended_within(self._seconds):
             await self._cut()
             await self._ended_within(LAST_ANSWERS / 2)
-        self._leave()
+        self._hand_over()
+        for plugin in self._plugins:
+            await plugin.end_drain()
 
     def tell(self) -> None:
         """Tell clients that other frontends go on, or that nobody does. To be called when the others have heard that
         this one ends, and no group answers it any more."""
-        for run in self._left:
-            run.goes_on_elsewhere = _GOES_ON
-            run.wake()
+        for plugin in self._plugins:
+            plugin.on_stopped()
         end_unanswered(_ENDING)
 
     async def _ended_within(self, seconds: float) -> bool:
@@ -91,7 +80,8 @@ class GracefulShutdown:
         said, last_seen = 0, -_NEXT
         while True:
             now = time.monotonic()
-            requests = self._generating() + self._kept.needed_here + sum(map(len, self._passed))
+            requests = self._generating() + sum(map(len, self._passed))
+            requests += sum(plugin.count_draining() for plugin in self._plugins)
             if requests:
                 last_seen = now
             elif not connections.are_open() or now - last_seen >= _NEXT:
@@ -104,17 +94,16 @@ class GracefulShutdown:
             await asyncio.sleep(0.1)
 
     async def _cut(self) -> None:
-        self._leave()
+        self._hand_over()
         why = f"the server was shut down, and the answer had not ended {self._seconds:g} s later: ask again"
         failure = Failure(503, why, "shutdown", RETRY_AFTER)
         for passing in self._passed:
             passing.cut(failure)
-        left = {run.kept.rid for run in self._left}
-        await self._failover.refuse_running(lambda entry: entry.rid not in left, failure)
+        await self._failover.refuse_running(lambda entry: entry.rid not in self._handed_over, failure)
 
-    def _leave(self) -> None:
-        """Compute nothing more of what other frontends go on with."""
-        for run in self._kept.for_others:
-            run.leave()
-            self._failover.abort(AbortReq(rid=run.kept.rid))
-            self._left.append(run)
+    def _hand_over(self) -> None:
+        """Stop computing the requests that other frontends resume."""
+        for plugin in self._plugins:
+            for rid in plugin.hand_over():
+                self._failover.abort(AbortReq(rid=rid))
+                self._handed_over.add(rid)

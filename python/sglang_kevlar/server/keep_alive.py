@@ -13,7 +13,7 @@ import time
 from starlette.types import Message, Send
 
 from sglang_kevlar.core.loop_budget import PerTickLimiter
-from sglang_kevlar.streams.resumable.run import RID_HEADER
+from sglang_kevlar.server.request_ids import RID_HEADER
 
 #: An outage stalls all streams at the same moment. So many get a keep-alive in one iteration of the event loop.
 AT_ONCE = 64

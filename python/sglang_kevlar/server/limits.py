@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from sglang.srt.utils.auth import AuthLevel
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -20,7 +19,6 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.midstream_errors import StartedResponse
-from sglang_kevlar.upstream.adapter import http_api
 
 #: seconds after which a client may try again that found no room
 RETRY_AFTER = 1
@@ -121,6 +119,10 @@ class _TimedAnswer(StartedResponse):
 
 def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
     """Add the middleware to upstream's application, when that has all its routes and other middleware."""
+    from sglang.srt.utils.auth import AuthLevel
+
+    from sglang_kevlar.upstream.adapter import http_api
+
     operators = frozenset(route.path for route in app.routes if http_api.auth_level(route) is not AuthLevel.NORMAL)
     for middleware in app.user_middleware:
         if middleware.cls is BodyLimit:

@@ -1,8 +1,8 @@
-"""The frontend process, which answers clients.
+"""The frontend process, which serves clients.
 
-It runs upstream's HTTP application, and keeps the client connections and the journal. It uses no GPU and has no model.
-The launcher starts it beside the worker groups: so clients stay connected when a group dies, and when the frontend
-dies, the next one finds its groups running.
+It runs SGLang's HTTP application, and holds the client connections and the journal. It uses no GPU and loads no model.
+The launcher starts it next to the worker groups, so clients stay connected when a group crashes, and when the frontend
+crashes, its replacement finds the groups still running.
 """
 
 from __future__ import annotations
@@ -29,25 +29,27 @@ from sglang_kevlar.runtime.processes.status import StatusWriter
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
+    from sglang_kevlar.server.plugin import ServerPlugin, Service
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
-#: Python's own threshold makes a collection of nearly every step of 4,000 streams, which takes a third of the CPU time.
-#: The second number lets each collection look at few objects, because all streams stand still meanwhile: 0.3 s for a
-#: million.
+#: With Python's default threshold, nearly every decode step of 4,000 streams triggers a collection, which takes a third
+#: of the CPU time. The second number keeps each collection small, because all streams stall meanwhile: 0.3 s for a
+#: million objects.
 GC_THRESHOLD = (200_000, 1, 2000)
 
-#: So many things may wait in threads at the same time, such as for trainers, network disks and names of hosts. Python's
-#: own number is 6 on two cores, and addresses of servers would not be found while 6 trainers do not come.
-THREADS = 200
+#: Size of the default executor, whose threads wait for trainers, network disks and DNS. Python's default is 6 on two
+#: cores, so 6 absent trainers would block the name resolution of workers.
+EXECUTOR_THREADS = 200
 
 
-def main() -> None:
+def main(make_plugins: Callable[[LaunchPlan, Paths], Sequence[ServerPlugin]]) -> None:
+    """``make_plugins`` is called after SGLang has been imported and checked."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--status-fd", type=int, required=True)
-    parser.add_argument("--sockets", type=int, nargs="*", default=[], help="where clients wait already")
-    parser.add_argument("--number", type=int, default=0, help="which of the launch's frontends this is")
-    parser.add_argument("--turn-fd", type=int, help="another frontend serves until a byte comes from here")
+    parser.add_argument("--sockets", type=int, nargs="*", default=[], help="descriptors of inherited listening sockets")
+    parser.add_argument("--number", type=int, default=0, help="index of this frontend in its launch")
+    parser.add_argument("--turn-fd", type=int, help="stay a standby until a byte arrives on this descriptor")
     args = parser.parse_args()
     gc.disable()  # `serve` enables the garbage collector again when everything is imported
     paths, status = Paths(args.run_dir, args.number), StatusWriter(args.status_fd)
@@ -57,8 +59,9 @@ def main() -> None:
     from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
     try:
-        turn = partial(wait_for_turn, args.turn_fd)
-        serve(plan, paths, load_upstream(plan), lambda: status.send({"status": "ready"}), args.sockets, turn)
+        server_args = load_upstream(plan)
+        on_ready, wait = partial(status.send, {"status": "ready"}), partial(wait_for_promotion, args.turn_fd)
+        serve(plan, paths, server_args, make_plugins(plan, paths), on_ready, args.sockets, wait)
     except UpstreamMismatchError as mismatch:
         # This status tells the launcher not to try again, since the installed SGLang will not change.
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr, flush=True)
@@ -69,21 +72,21 @@ def main() -> None:
 
 
 def load_upstream(plan: LaunchPlan) -> ServerArgs:
-    """Import SGLang, check that it and our changes to it are as expected, and load the arguments of the launcher."""
+    """Import SGLang, check its release and our patches, and load the launcher's arguments."""
     name_semaphores(f"kevlar-{plan.launch_id}-frontend")
     server_args = import_upstream(plan, computes=False)
     check_upstream("frontend")
     return server_args
 
 
-def wait_for_turn(turn_fd: int | None) -> None:
-    """See `runtime.launcher.standby_frontend`."""
+def wait_for_promotion(turn_fd: int | None) -> None:
+    """In a standby frontend, block until the launcher promotes it (`runtime.launcher.standby_frontend`)."""
     if turn_fd is None:
         return
-    with more_expendable():  # than the frontend that serves
+    with more_expendable():  # the OOM killer should prefer the standby to the active frontend
         may_serve = os.read(turn_fd, 1)
     if not may_serve:
-        os._exit(0)  # the launcher has gone
+        os._exit(0)  # the launcher has exited
     os.close(turn_fd)
 
 
@@ -91,22 +94,18 @@ def serve(
     plan: LaunchPlan,
     paths: Paths,
     server_args: ServerArgs,
+    plugins: Sequence[ServerPlugin],
     on_ready: Callable[[], None],
     inherited: Sequence[int] = (),
-    turn: Callable[[], None] = lambda: None,
+    wait_until_active: Callable[[], None] = lambda: None,
 ) -> None:
     """Serve until the HTTP server was told to stop and all requests have ended.
 
-    ``on_ready`` is called after the server's warm-up. ``inherited``: sockets that listen already. ``turn`` returns when
-    this process may serve.
+    ``on_ready`` is called after the server's warm-up. ``inherited``: descriptors of sockets that listen already.
+    ``wait_until_active`` is called after the slow imports, and returns when this process may serve.
     """
     from sglang.srt.entrypoints import http_server
 
-    from sglang_kevlar.router import frontend
-    from sglang_kevlar.router.discovery import routes
-    from sglang_kevlar.router.discovery.pod_watch import watches_of
-    from sglang_kevlar.router.external import tls
-    from sglang_kevlar.router.relay import middleware as pass_through
     from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
     from sglang_kevlar.server import (
         admin_key,
@@ -114,6 +113,7 @@ def serve(
         endpoints,
         event_publishers,
         limits,
+        listen_sockets,
         middleware,
         probe_paths,
         refused_routes,
@@ -123,67 +123,45 @@ def serve(
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
     from sglang_kevlar.server.startup_banner import log_startup_banner
-    from sglang_kevlar.streams.resumable import endpoints as kept_endpoints
-    from sglang_kevlar.streams.shared_port import forwarding as passing
-    from sglang_kevlar.streams.shared_port import ports
     from sglang_kevlar.upstream import contract
-    from sglang_kevlar.weights import trainer_routes
-    from sglang_kevlar.weights.published import PublishedWeights
 
-    turn()
-    tls.use(plan.kevlar)
-    manager, templates, port_args, init_result, watchdog = GroupsEngine.launch(server_args, plan, paths)
-    app = manager.app = http_server.app
+    wait_until_active()
+    args = plan.kevlar
+    manager, templates, port_args, init_result, watchdog = GroupsEngine.launch(server_args, plan, paths, plugins)
+    app = http_server.app
     connections.install()
-    ClientConnections.install(app, plan.kevlar.stream_keep_alive)
+    ClientConnections.install(app, args.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.server import fast_path_hooks
 
         fast_path_hooks.install()
-    middleware.install(app, manager.kept)
+    middleware.install(app, plugins)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
-    endpoints.tell_of_server(app, manager.groups.ranks)
-    if not plan.kevlar.only_routes:
-        trainer_routes.install(app, manager)
+    endpoints.tell_of_server(app, manager.count_ranks)
+    if not args.only_routes:
         refused_routes.install(app)
-    kept_endpoints.install(app, manager.kept)
-    pods: list[Any] = []
-    if (servers := manager.groups.plain) is not None:
-        choose = manager.failover.groups.router.for_unread
-        known, pairs = servers.table.groups, servers.pairs
-        manager.plain = pass_through.install(app, plan, manager.metrics, known, manager.load, choose, pairs)
-        servers.on_other_model = partial(frontend.take_over, manager, app)
-        if plan.kevlar.only_routes:
-            servers.on_join, servers.on_change = manager.plain.joins, manager.plain.follow_workers
-            if not plan.unread.all:
-                manager.plain.vocab_size = manager.model_config.vocab_size
-            if not plan.unread.all and contract.holds_or_warn("settings-reload"):
-                from sglang_kevlar.router.relay.reload import reload_settings
-
-                manager.plain.reload = partial(reload_settings, manager)
-            coming = frontend.FrontendWorkerRegistry(manager, servers, manager.plain.relay.servers)
-            routes.install(app, coming)
-            pods = watches_of(plan.kevlar, coming)
+    for plugin in plugins:
+        plugin.add_routes(app)
     admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
-    limits.install(app, plan.kevlar, manager.metrics)
-    request_ids.install(app, plan.kevlar)
-    probe_paths.install(app, plan.kevlar.only_routes)
-    event_publishers.install(plan.kevlar.worker_groups * plan.attention_parts)
-    passed_on: ports.PrivatePort | None = None
-    if manager.others is not None:
-        stores_responses = bool(server_args.enable_response_store)
-        passing.install(app, manager.others, paths.sessions, stores_responses, plan.kevlar.max_payload_size)
-        passed_on = ports.PrivatePort(app, paths.passed_on)
-    if manager.others is not None or inherited:
-        ports.share_port([socket.socket(fileno=each) for each in inherited])
-    admin_port = AdminPort(app, plan, server_args) if plan.kevlar.admin_port else None
-    metrics_port = MetricsPort(app, plan, server_args) if plan.kevlar.prometheus_port else None
-    if (folder := plan.kevlar.published_weights) is not None and paths.frontend == 0:
-        manager.published = PublishedWeights(folder, manager)
-    requests = Repeated(1.0, lambda: count_requests(manager)) if server_args.enable_metrics else None
-    maybe = (passed_on, admin_port, metrics_port, manager.published, requests, *pods, beats(paths))
-    beside = [each for each in maybe if each is not None]
-    app.router.lifespan_context = lifespan_with(app.router.lifespan_context, manager, beside)
+    limits.install(app, args, manager.metrics)
+    request_ids.install(app, args)
+    probe_paths.install(app, args.only_routes)
+    event_publishers.install(args.worker_groups * plan.attention_parts)
+    for plugin in plugins:
+        plugin.wrap_app(app)
+    if plan.frontends > 1 or inherited:
+        listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])
+    optional = (
+        *(listener for plugin in plugins for listener in plugin.listeners(app)),
+        AdminPort(app, plan, server_args) if args.admin_port else None,
+        MetricsPort(app, plan, server_args) if args.prometheus_port else None,
+        *(service for plugin in plugins for service in plugin.services()),
+        Repeated(1.0, lambda: count_requests(manager, plugins)) if server_args.enable_metrics else None,
+        *(service for plugin in plugins for service in plugin.discovery_services()),
+        beats(paths),
+    )
+    services = [each for each in optional if each is not None]
+    app.router.lifespan_context = lifespan_with(app.router.lifespan_context, manager, services, plugins)
     collect_garbage(server_args.gc_threshold)
 
     def ready() -> None:
@@ -191,7 +169,7 @@ def serve(
             log_startup_banner(server_args, plan.kevlar, manager, templates)
         on_ready()
 
-    others_warm_up = {"execute_warmup_func": without_warm_up} if plan.kevlar.only_routes else {}
+    warmup = {"execute_warmup_func": skip_warmup} if plan.kevlar.only_routes else {}
     http_server._setup_and_run_http_server(
         server_args,
         manager,
@@ -200,22 +178,21 @@ def serve(
         init_result.scheduler_infos,
         watchdog,
         launch_callback=ready,
-        **others_warm_up,
+        **warmup,
     )
 
 
-def count_requests(manager: KevlarTokenizerManager) -> None:
-    """Bring the metric up to date that says how many requests each group has."""
-    servers, passing = manager.groups.plain, manager.plain
-    count = {group: manager.load(group) for group, *_ in manager.groups.states()}
-    if servers is not None and passing is not None:
-        for group in count.keys() & servers.table.groups.keys():
-            count[group] += passing.relay.servers.running(servers.table.groups[group])
-    manager.metrics.requests(count)
+def count_requests(manager: KevlarTokenizerManager, plugins: Sequence[ServerPlugin]) -> None:
+    """Update the gauge of how many requests each worker group has."""
+    counts = {
+        group: manager.load(group) + sum(plugin.count_relayed(group) for plugin in plugins)
+        for group in manager.groups.ids()
+    }
+    manager.metrics.requests(counts)
 
 
-def without_warm_up(server_args: ServerArgs) -> bool:
-    """Upstream's warm-up, without the requests that make a server ready: others have served for long."""
+def skip_warmup(server_args: ServerArgs) -> bool:
+    """Replaces SGLang's warm-up in a router, whose workers are warm already: only wait until the port is open."""
     from sglang.srt.entrypoints import http_server
     from sglang.srt.managers.tokenizer_manager import ServerStatus
 
@@ -236,53 +213,51 @@ def is_listening(server_args: ServerArgs) -> bool:
 
 def collect_garbage(threshold: list[int] | None) -> None:
     """Enable the garbage collector. ``threshold`` is the user's (--gc-threshold), or None."""
-    # Nothing that exists now is garbage. The collector would need so long to look at all of it that streams would stall
-    # and leases of other hosts would run out.
+    # Nothing that exists now is garbage. Scanning all of it would take so long that streams would stall and the leases
+    # of other hosts would expire.
     gc.freeze()
     gc.set_threshold(*(threshold or GC_THRESHOLD))
     gc.enable()
 
 
-def lifespan_with(upstreams: Callable[[Any], Any], manager: Any, beside: Sequence[Any]) -> Callable[[Any], Any]:
-    """The application's lifespan: upstream's, and ours around it. ``beside``: what runs as long as the first port."""
+def lifespan_with(
+    inner: Callable[[Any], Any], manager: Any, services: Sequence[Service], plugins: Sequence[ServerPlugin] = ()
+) -> Callable[[Any], Any]:
+    """Wrap SGLang's lifespan ``inner``. ``services`` run as long as the main port is open."""
     from sglang.srt.entrypoints import http_server
 
     @contextlib.asynccontextmanager
     async def lifespan(app: Any) -> AsyncIterator[Any]:
-        asyncio.get_running_loop().set_default_executor(_EndsAtOnce(THREADS))
-        # Upstream starts this loop at the first request. Ours also follows the groups, so it has to start at once.
+        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor(EXECUTOR_THREADS))
+        # SGLang starts this loop at the first request. Ours also tracks the worker groups, so it has to start now.
         manager.auto_create_handle_loop()
-        async with upstreams(app) as state:
-            if manager.plain is not None:
-                await manager.plain.compare(app)
-            for each in beside:
-                each.start()
+        async with inner(app) as state:
+            for plugin in plugins:
+                await plugin.on_app_started(app)
+            for service in services:
+                service.start()
             yield state
-            http_server.requests = _EndsThread()
-            for each in beside:
-                await each.close()
-        if manager.plain is not None:
-            await manager.plain.close()
-        if manager.peers is not None:
-            await manager.peers.close()
-        if manager.others is not None:
-            await manager.others.close()
+            http_server.requests = _ExitWarmupThread()
+            for service in services:
+                await service.close()
+        for plugin in reversed(plugins):
+            await plugin.close()
 
     return lifespan
 
 
-class _EndsAtOnce(ThreadPoolExecutor):
-    """Does not hold up the end of the event loop, as for a trainer that never comes, or a copy of a checkpoint."""
+class _NonBlockingExecutor(ThreadPoolExecutor):
+    """Does not delay shutdown for a thread that waits for an absent trainer or copies a checkpoint."""
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=True)
 
 
-class _EndsThread:
-    """Replaces the name ``requests`` in upstream's module while the server ends.
+class _ExitWarmupThread:
+    """Replaces the name ``requests`` in SGLang's module during shutdown.
 
-    Upstream waits for the thread of its warm-up, which goes on asking a server that has just started. That took up to
-    two minutes.
+    SGLang joins its warm-up thread, which keeps polling a server that was stopped right after its start, for up to two
+    minutes.
     """
 
     def __getattr__(self, name: str) -> Any:

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 from fastapi.exceptions import RequestValidationError
@@ -40,8 +41,7 @@ from sglang_kevlar.server.error_formats import (
 )
 from sglang_kevlar.server.midstream_errors import StartedResponse, is_stream
 from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
-from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.server.plugin import ServerPlugin
 
 logger = logging.getLogger(__name__)
 
@@ -266,11 +266,11 @@ async def _internal_error(request: Request, error: Exception) -> Response:
     return refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
 
 
-def install(app: Any, kept: ResumableStreams) -> None:
+def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     """Add the middleware to upstream's app. To be called before the app serves.
 
     `OutcomeMiddleware` is inside upstream's middleware, so that CORS headers, key check and metrics apply to its
-    responses, too. `ResumableStreamMiddleware` goes around it, so that kept responses have their errors in the right
+    responses, too. The plugins' middleware goes around it, and so sees errors in their final
     form. `BodyLimit` is inside both.
 
     Raises RuntimeError when the app lacks an endpoint whose error form we know.
@@ -294,6 +294,7 @@ def install(app: Any, kept: ResumableStreams) -> None:
     for middleware in app.user_middleware:
         if middleware.cls is CORSMiddleware:
             middleware.kwargs["expose_headers"] = EXPOSED_HEADERS
-    app.user_middleware.append(Middleware(ResumableStreamMiddleware, runs=kept, routes=routes))
+    for plugin in plugins:
+        app.user_middleware.extend(plugin.response_middleware(routes))
     app.user_middleware.append(Middleware(OutcomeMiddleware))
     app.user_middleware.append(Middleware(BodyLimit, routes=routes))

@@ -5,12 +5,11 @@ Upstream's endpoint code is between the two, and would lose the reason of a fail
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.streams.resumable.progress import Progress
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.fast_path import FastPathStream
@@ -18,8 +17,25 @@ if TYPE_CHECKING:
 #: key of the `RequestOutcome` in the ASGI scope
 SCOPE_KEY = "kevlar"
 
-#: Key in the ASGI messages of a kept request's stream. The value is `Progress.offset` at the time of the message.
+#: Key in the ASGI messages of a kept request's stream. The value is `StreamProgress.offset` at the time of the message.
 OFFSET_KEY = "kevlar.offset"
+
+
+class StreamProgress(Protocol):
+    """The progress of a request that outlives its connection (`streams.resumable.progress`)."""
+
+    #: how many tokens the endpoint has got, in all choices together
+    offset: int
+
+    @property
+    def recorded(self) -> object | None:
+        """The outputs that a lost frontend had recorded; None for a new request."""
+
+    def name(self, obj: Any) -> None:
+        """Give SGLang's request object the stream's id, unless the client chose an id."""
+
+    def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
+        """Wrap the outputs of a generate call, to record each before the endpoint gets it."""
 
 
 @dataclass(slots=True)
@@ -53,7 +69,7 @@ class RequestOutcome:
     #: bytes of the features of all images, video and audio in the HTTP request (`server.media`)
     media: int = 0
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
-    kept: Progress | None = None
+    kept: StreamProgress | None = None
     #: the way of its tokens past the endpoint, if the endpoint has nothing to do with them
     direct: FastPathStream | None = None
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, GenerateReqInput
 from sglang.srt.managers.tokenizer_manager import ReqState
@@ -17,14 +17,11 @@ from sglang.srt.runtime_context import get_observability
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.output_processor import SKIPPED_RID
+from sglang_kevlar.server.plugin import Rollout
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.server.tracing import redirect_span
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.upstream.state import unlisted_attributes
-from sglang_kevlar.weights.rolling_state import RollingState
-
-if TYPE_CHECKING:
-    from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
@@ -72,9 +69,9 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
     """The part of `KevlarTokenizerManager` that `core.output_processor` and `core.dispatcher` call for each request."""
 
     failover: SglangFailover
-    rolling: RollingState
-    #: None without external workers
-    plain: WorkerCompatibility | None = None
+    rolling: Rollout
+    #: whether requests may have `InFlight.worker_meta`; set by the feature whose workers send it
+    has_worker_meta = False
 
     @cached_property
     def _unrestored_state(self) -> str:
@@ -84,7 +81,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
-        marked = self.failover.dispatcher.redirected or self.rolling.under_way or self.plain is not None
+        marked = self.failover.dispatcher.redirected or self.rolling.under_way or self.has_worker_meta
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
             # Upstream calls `update_request_meta_info`, where we add to the answers, only if there is such a value.
             batch.customized_info = {}

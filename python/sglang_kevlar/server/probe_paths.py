@@ -10,7 +10,9 @@ from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sglang_kevlar.server.endpoints import FRONTEND_READY
+#: This path says whether this frontend takes requests, even when no group serves. It begins with /ready, so upstream's
+#: key check lets it through, and --admin-port leaves it on the clients' port.
+FRONTEND_READY = "/ready/frontend"
 
 _SAME = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}
 #: Who restarts a router for its servers' sake ends the requests that wait for one. Upstream's servers say at this path

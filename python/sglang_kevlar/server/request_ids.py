@@ -15,6 +15,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 
+#: the header with the id of a resumable stream
+RID_HEADER = b"x-kevlar-request-id"
+
 HEADER = b"x-request-id"
 #: where ids are looked for if no header is named
 USUAL = ("x-request-id", "x-correlation-id", "x-trace-id", "request-id")

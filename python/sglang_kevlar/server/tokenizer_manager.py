@@ -1,7 +1,7 @@
-"""Connects upstream's TokenizerManager to several worker groups instead of one scheduler.
+"""Connects SGLang's TokenizerManager to several worker groups instead of one scheduler.
 
-This is where the frontend meets SGLang. Upstream's endpoints call the manager, upstream's code tokenizes requests and
-makes responses, and the overridden methods below send requests to `core.failover` and take outputs from it.
+SGLang's endpoints call the manager, and SGLang's code tokenizes requests and builds responses. The methods overridden
+here send requests to `core.failover` and take outputs from it. Features join through `server.plugin`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -41,18 +41,17 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.journal import Journal, mark_of
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.core.weights_name import AT_START
-from sglang_kevlar.features.frontend import request_hooks
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
-from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes
-from sglang_kevlar.router import frontend
-from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
+from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes, shadow_gauges
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.server import large_batches, schema_cache
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
 from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, WorkersAdapters
@@ -62,7 +61,6 @@ from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_while_ending
-from sglang_kevlar.server.groups import FrontendGroups
 from sglang_kevlar.server.large_batches import LargeBatches, endings, refuse_too_many_answers
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
@@ -70,34 +68,22 @@ from sglang_kevlar.server.message_validation import InvalidRequestError, check_r
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
+from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, first_result, overriding
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.tokenizer_threads import TokenizerOfThread
-from sglang_kevlar.streams.peers import startup as peers
-from sglang_kevlar.streams.peers.takeover import PeerTakeover
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.metrics import SharedMetrics
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.weights import control_guards
-from sglang_kevlar.weights.published import PublishedWeights
-from sglang_kevlar.weights.rolling_update import RollingWeights
-from sglang_kevlar.weights.trainer_groups import ProcessGroups
-from sglang_kevlar.weights.update_lock import UpdateLock
-from sglang_kevlar.weights.update_log import UpdateLog
-from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError
-from sglang_kevlar.worker.messages import CloseSessionsReq, register_wire_types
+from sglang_kevlar.worker.messages import CloseSessionsReq
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
 
-#: Groups do not answer these control requests, and do not differ afterwards. They concern the frontend, too.
-_FROM_ANY = (ConfigureLoggingReq, FreezeGCReq)
+#: Control requests without a reply that change no output. They also apply to each frontend, so each one sends them.
+_FROM_ANY_FRONTEND = (ConfigureLoggingReq, FreezeGCReq)
 
-#: seconds between two updates of the metrics about KV
-KV_METRICS_INTERVAL = 2.0
+#: how often the gauges of the worker groups are updated
+METRICS_INTERVAL_S = 2.0
 
-#: Upstream's code runs between `generate_request` and `_dispatch_to_scheduler`, and passes none of our objects on. So
+#: SGLang's code runs between `generate_request` and `_dispatch_to_scheduler`, and passes none of our objects on, so
 #: these variables carry them. The first is the outcome of the HTTP request, or None for Engine and internal requests.
 _current_outcome: contextvars.ContextVar[RequestOutcome | None] = contextvars.ContextVar("outcome", default=None)
 
@@ -106,55 +92,52 @@ _current_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("cal
 
 
 class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
-    """Upstream's tokenizer manager, with `Failover` in place of the sockets to a scheduler."""
+    """SGLang's tokenizer manager, with `Failover` in place of the sockets to a scheduler."""
 
     tokenizer = TokenizerOfThread()
 
-    def __init__(self, server_args: ServerArgs, port_args: PortArgs, *, plan: LaunchPlan, paths: Paths) -> None:
+    def __init__(
+        self,
+        server_args: ServerArgs,
+        port_args: PortArgs,
+        *,
+        plan: LaunchPlan,
+        paths: Paths,
+        plugins: Sequence[ServerPlugin] = (),
+    ) -> None:
+        """
+        Args:
+            server_args: SGLang's arguments.
+            port_args: SGLang's socket addresses; its constructor needs them, and none is used.
+            plan: the launch that this frontend belongs to.
+            paths: this frontend's files in the run directory.
+            plugins: the features.
+        """
         self.plan = plan
         self.paths = paths
+        self.plugins = plugins
+        self._call_checkers = overriding(plugins, ServerPlugin.check_call)
+        self._call_gates = overriding(plugins, ServerPlugin.admit_call)
         self.started_at = time.monotonic()
-        #: the calls under way, but for those in `kept`, each with the HTTP request that it ends with
+        #: Calls in flight, each with the HTTP request that it ends with. Resumable streams are not included.
         self._generating: dict[int, RequestOutcome | None] = {}
-        self._is_ending = False
-        #: requests with an Idempotency-Key, which outlive their connection
-        self.kept = ResumableStreams(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
-        #: the HTTP application, or None in an Engine
-        self.app: Any = None
-        #: lets requests pass through to plain servers; None without any
-        self.plain = None
-        #: loads weights that a trainer publishes; None without --published-weights
-        self.published: PublishedWeights | None = None
-        self.process_groups = ProcessGroups(paths, plan.kevlar.control_timeout)
-        #: the other frontends; None without any, and until this one serves
-        self.peers: PeerTakeover | None = None
-        #: the other frontends of this launch, or None if there is only one
-        self.others = SiblingFrontends(self, plan, paths) if plan.frontends > 1 else None
-        from sglang_kevlar.features.messages import wire_types
-
-        register_wire_types(*wire_types())
+        self._is_draining = False
+        #: of the frontends of a launch, only the first sends control requests to the groups
+        self._is_first = paths.frontend == 0
         super().__init__(server_args, port_args)
-        if self.changes.content != AT_START:
-            # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for them.
-            self.initial_weights_loaded = True
         self.long_prompts = LongPrompts(self)
         self.calls = ActiveCalls(self.failover.dispatcher.in_flight)
-        registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
-        self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, self.others)
-        in_flight = self.failover.dispatcher.in_flight
-        self.model_update_lock = UpdateLock(_current_call.get, in_flight, self._control.weights_are_lost)
-        transport = server_args.mm_feature_transport
         self.failover.model = ModelFacts(
             is_diffusion=server_args.dllm_algorithm is not None, has_encoder=self.model_config.is_encoder_decoder
         )
-        owner = "" if self.others is None else f"{paths.frontend}."
-        self._media = MediaMemory(plan.launch_id, plan.kevlar.media_memory << 20, transport, owner)
-        is_first = self.others is None or self.others.is_first
-        self.policy_versions = PolicyVersions(
-            self.config_value("weight_version"), self.paths.versions, is_first, plan.kevlar.hold_queue
+        owner = "" if plan.frontends == 1 else f"{paths.frontend}."
+        self._media = MediaMemory(
+            plan.launch_id, plan.kevlar.media_memory << 20, server_args.mm_feature_transport, owner
         )
-        #: for updates of weights that begin and end with one call (`control_calls`)
-        self.whole_updates = asyncio.Lock()
+        self._attach_plugins()
+        registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
+        on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")
+        self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, on_unused)
         if contract.holds_or_warn("endpoint-threads"):
             from sglang_kevlar.server import endpoint_threads
 
@@ -164,61 +147,63 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         if not contract.holds_or_warn("large-batches"):
             large_batches.switch_off()
 
-    # ---- instead of upstream's sockets ---------------------------------------------------------------------------
+    def _attach_plugins(self) -> None:
+        frontend = Frontend(
+            manager=self,
+            failover=self.failover,
+            groups=self.groups,
+            local_groups=self._local_groups,
+            calls=self.calls,
+            current_call=_current_call.get,
+            count_ranks=self.count_ranks,
+            metrics=self.metrics,
+        )
+        for plugin in self.plugins:
+            plugin.attach(frontend)
+        self.others = first_result(plugin.siblings() for plugin in self.plugins)
+        self.rolling = first_result(plugin.rollout() for plugin in self.plugins) or Rollout()
+
+    # ---- in place of SGLang's sockets ----------------------------------------------------------------------------
 
     def init_ipc_channels(self, port_args: PortArgs) -> None:
-        """Make `Failover` instead of upstream's sockets.
-
-        Each group has a channel of its own (`runtime.monitor.channels`).
-        """
+        """Build `Failover` instead of SGLang's sockets. Each worker group gets a channel of its own."""
         self.recv_from_detokenizer = None
         self.send_to_scheduler = None
         self.tokenizer_ipc_name = None
-        groups = range(self.plan.kevlar.worker_groups)
+        plan, plugins = self.plan, self.plugins
         metrics = NoMetrics()
         if self.enable_metrics:
-            metrics = PrometheusMetrics(groups) if self.others is None else SharedMetrics(groups, self.paths)
+            groups = range(plan.kevlar.worker_groups)
+            metrics = first_result(plugin.make_metrics(groups) for plugin in plugins) or PrometheusMetrics(groups)
             self.count_tokens = self._count_tokens
         self.metrics = metrics
-        self.identity = peers.identity_of(self.plan, self.server_args)
-        servers = frontend.source_of(self, self._on_membership)
-        self.groups = FrontendGroups(self.plan, self.paths, self._on_membership, self.identity, servers)
-        # It must differ from that of every other frontend, because groups tell the frontends' requests apart by it.
+        feature_status = [plugin.local_group_status for plugin in plugins]
+        self._local_groups = LocalGroups(plan, self.paths, self._on_membership, feature_status)
+        sources = [plugin.group_source(self.server_args, self._on_membership) for plugin in plugins]
+        self.groups = WorkerGroups([self._local_groups, *(source for source in sources if source is not None)])
+        # Unique among all frontends, because worker groups tell the requests of different frontends apart by it.
         incarnation = f"{os.getpid():x}{uuid.uuid4().hex[:8]}"
-        journal = Journal(self.plan.kevlar, incarnation, "" if self.others is None else mark_of(self.paths.frontend))
-        events, hooks = FailoverEvents(metrics), request_hooks(self.paths)
-        self.failover = SglangFailover(self, self.groups, self.plan, journal, events, metrics, hooks)
+        journal = Journal(plan.kevlar, incarnation, "" if plan.frontends == 1 else mark_of(self.paths.frontend))
+        journal.weights = AT_START
+        hooks = [make for plugin in plugins for make in plugin.request_hooks()]
+        self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels)
 
     def init_communicators(self) -> None:
         super().init_communicators()
-        at_start = frozenset(ref.lora_name for ref in get_lora().lora_paths or ())
-        self.changes = UpdateLog(at_start, self.paths.changes)
-        args = self.plan.kevlar
-        self._control = ControlRequests(
-            self.failover,
-            self.groups,
-            self.changes,
-            self.plan.tp_size,
-            args.control_timeout,
-            self.metrics,
-            self.plan.attention_parts,
-            self.plan.pp_size,
+        plan, failover, flush = self.plan, self.failover, self._flush_stored_kv
+        control = first_result(plugin.make_control_requests(failover, self.metrics, flush) for plugin in self.plugins)
+        self._control = control or ControlRequests(
+            failover, flush, plan.kevlar.control_timeout, plan.attention_parts, plan.pp_size
         )
-        self.failover.journal.weights = self.changes.content
-        if self.others is not None and not self.others.is_first:
-            self.rolling = Follower(self, self.others.first.calls)
-        else:
-            parts = (self.failover, self.groups, self._control, self.changes, args.control_timeout)
-            self.rolling = RollingWeights(*parts, self.name_weights, self.others)
         specs = [(spec[0], spec[1]) for spec in _COMMUNICATOR_SPECS]
-        for name, answer in [*specs, ("update_weights_from_disk", UpdateWeightFromDiskReqOutput)]:
-            setattr(self, f"{name}_communicator", self._control.communicator(name, answer))
+        for name, reply_type in [*specs, ("update_weights_from_disk", UpdateWeightFromDiskReqOutput)]:
+            setattr(self, f"{name}_communicator", self._control.communicator(name, reply_type))
 
     def auto_create_handle_loop(self) -> None:
-        """Upstream calls this at each call, and starts `handle_loop` at the first. Raises RuntimeError in a later call
-        from another event loop, which would wait for ever."""
+        """SGLang calls this for every call, and starts `handle_loop` the first time. Raises RuntimeError for a later
+        call from another event loop, which would hang."""
         if self.event_loop is not None and asyncio.get_running_loop() is not self.event_loop:
             raise RuntimeError(
                 "this Engine belongs to the event loop of its first call, and was called from another one: make all "
@@ -227,29 +212,27 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         super().auto_create_handle_loop()
 
     async def handle_loop(self) -> None:
-        if self.changes.inherited:
-            logger.info("taking over the changes that an earlier frontend made at run time")
-            await self.take_over_changes()
-            self.is_pause = self.changes.paused
+        for plugin in self.plugins:
+            await plugin.restore()
         self.groups.start()
-        if self.others is not None:
-            await self.others.start()
-            self.peers = peers.start_beside(self.plan, self.paths, self.kept, self.app)
-        elif self.identity is not None and self.groups.sessions is not None:
-            self.peers = peers.start(self.plan, self.identity, self.groups.sessions, self.kept, self.app)
+        for plugin in self.plugins:
+            await plugin.start()
         self.asyncio_tasks.add(asyncio.create_task(self.history.watch()))
         if self.enable_metrics:
-            self.asyncio_tasks.add(asyncio.create_task(self._watch_kv()))
+            self.asyncio_tasks.add(asyncio.create_task(self._update_metrics()))
         await self.failover.run()
 
-    async def _watch_kv(self) -> None:
+    async def _update_metrics(self) -> None:
         while True:
             self.metrics.keep(self.groups.ids())
-            for group, gauges in self.groups.kv_gauges():
-                self.metrics.kv(group, gauges)
-            for group, name, load in self.groups.loads():
-                self.metrics.load(group, name, self.served_model_name, load)
-            await asyncio.sleep(KV_METRICS_INTERVAL)
+            for group in self.groups.snapshot():
+                if group["shadow"] is not None:
+                    self.metrics.kv(group["id"], shadow_gauges(group["shadow"]))
+                if group["kv"] is not None:
+                    self.metrics.kv(group["id"], {f"kv_{name}": count for name, count in group["kv"].items()})
+            for plugin in self.plugins:
+                plugin.update_metrics()
+            await asyncio.sleep(METRICS_INTERVAL_S)
 
     # ---- requests ------------------------------------------------------------------------------------------------
 
@@ -258,22 +241,26 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     ) -> AsyncGenerator[Any]:
         outcome = outcome_of(request)
         try:
-            if request is not None:  # a program may ask its own Engine for as much as it likes
+            if request is not None:  # the limit does not apply to an offline Engine
                 refuse_too_many_answers(obj)
-            control_guards.refuse_while_released(self.changes)
+            for plugin in self._call_checkers:
+                plugin.check_call(obj)
             check_call(obj, self.failover.sessions, self.lora_registry if self.enable_lora else None)
         except Exception:
             if outcome is not None:
                 outcome.is_unsafe = True
             raise
         self.keep_allowed_labels(obj)
-        refuse_while_ending(self._is_ending, outcome)
+        refuse_while_ending(self._is_draining, outcome)
         _current_outcome.set(outcome)
         if request is not None and outcome is not None and not obj.background:
             if outcome.end_with_client is not None:
                 outcome.end_with_client()
-            request.is_disconnected = _goes_on  # type: ignore[method-assign]
-        wish = await self.policy_versions.admit(request)
+            request.is_disconnected = _never_disconnected  # type: ignore[method-assign]
+        checks = []
+        for plugin in self._call_gates:
+            if (check := await plugin.admit_call(request)) is not None:
+                checks.append(check)
         if outcome is not None and outcome.kept is not None:
             outcome.kept.name(obj)
         call = self.calls.begins(obj.rid)
@@ -281,7 +268,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         stream = super().generate_request(obj, request)
         if outcome is not None and outcome.kept is not None:
             stream = outcome.kept.watch(stream)
-        elif outcome is not None and outcome.direct is not None and wish is None and not self.crash_dump_folder:
+        elif outcome is not None and outcome.direct is not None and not checks and not self.crash_dump_folder:
             repeats = not self.incremental_streaming_output
             journal = self.failover.journal
             stream = outcome.direct.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
@@ -290,17 +277,13 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         try:
             async for output in stream:
                 call.answered = True
-                if wish is not None and request is not None:
-                    self.policy_versions.check(wish, output, request)
+                if checks:
+                    self._check_output(checks, output, outcome)
                 yield output
-        except VersionChangedError:
-            for rid in [] if outcome is None else list(outcome.rids):
-                self.failover.abort(AbortReq(rid=rid))
-            raise
         except MISREAD as error:
             if call.weights is not None:
                 raise
-            # No request was submitted yet, so upstream's code failed at a value in the client's request.
+            # No request was submitted yet, so SGLang's code failed on a value in the client's request.
             raise _refused(InvalidRequestError(misread(error))) from error
         finally:
             self._generating.pop(id(call), None)
@@ -308,8 +291,18 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.calls.ended(call)
             await stream.aclose()
 
+    def _check_output(self, checks: Iterable[OutputCheck], output: Any, outcome: RequestOutcome | None) -> None:
+        try:
+            for check in checks:
+                check(output)
+        except InvalidRequestError:
+            for rid in [] if outcome is None else list(outcome.rids):
+                self.failover.abort(AbortReq(rid=rid))
+            raise
+
     def _count_generating(self) -> int:
-        """An endpoint that raises leaves its generator open until the next garbage collection. That does not count."""
+        """An endpoint that raises leaves its generator open until the next garbage collection. Such a call is not
+        counted."""
         return sum(outcome is None or not outcome.has_ended for outcome in self._generating.values())
 
     async def _tokenize_one_request(self, obj: GenerateReqInput | EmbeddingReqInput) -> Any:
@@ -343,18 +336,18 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.failover.abort(obj)
         elif isinstance(obj, OpenSessionReqInput):
             try:
-                if self.others is not None:
+                if self.plan.frontends > 1:
                     Path(self.paths.sessions).touch()
                 self.failover.sessions.open(obj)
-            except OSError as error:  # raised here, it would let upstream take the session for one that is being opened
+            except OSError as error:  # if raised here, SGLang would consider the session to be opening forever
                 self.session_futures[obj.session_id].set_exception(error)
         elif isinstance(obj, CloseSessionReqInput):
             self.failover.sessions.close(obj)
         elif isinstance(obj, ShutdownReq):
-            pass  # the launcher ends the groups, when this process has ended
-        elif isinstance(obj, _FROM_ANY):
+            pass  # the launcher stops the groups after this process has exited
+        elif isinstance(obj, _FROM_ANY_FRONTEND):
             self._control.tell(obj)
-        elif self.others is None or self.others.is_first:
+        elif self._is_first:
             self._control.broadcast(obj)
         else:
             raise fastapi.HTTPException(501, f"{type(obj).__name__}: needs --tokenizer-worker-num 1")
@@ -374,7 +367,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     def _submit(self, request: Any, pinned_group: int | None = None) -> None:
         call, state = _current_call.get(), self.rid_to_state.get(request.rid)
         if state is not None:
-            state.event = OutputEvent()  # nobody waits for output before this
+            state.event = OutputEvent()  # safe to replace: no task waits for output yet
         if (outcome := _current_outcome.get()) is not None:
             outcome.submitted = True
         self.failover.submit(request, outcome, pinned_group, call)
@@ -382,27 +375,26 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.failover.abort(AbortReq(rid=request.rid))
 
     def abort_request(self, rid: str = "", abort_all: bool = False) -> None:
-        # The answers of a call with several texts or `n` > 1 have other ids than the one that the client gave.
-        upstreams = super().abort_request
-        for part in [] if abort_all else self.calls.abort(rid, self.rid_to_state):
-            endings.enter(partial(upstreams, part))
-        upstreams(rid, abort_all)
+        # The requests of a batch, or of a call with `n` > 1, have other ids than the one that the client gave.
+        abort_one = super().abort_request
+        for sub_rid in [] if abort_all else self.calls.abort(rid, self.rid_to_state):
+            endings.enter(partial(abort_one, sub_rid))
+        abort_one(rid, abort_all)
 
     def create_abort_task(self, obj: Any) -> None:
-        """Upstream looks after each stream whether it has ended. `OutcomeMiddleware` ends it when its client leaves."""
+        """Not needed: `OutcomeMiddleware` ends a stream when its client disconnects."""
 
     async def _handle_abort_finish_reason(self, out: Json, state: ReqState, is_stream: bool) -> Json | None:
-        # A router's client gets a refusal in the worker's form. SGLang raises it for a request that does not stream.
-        is_routed = self.plan.kevlar.only_routes
-        if out["meta_info"]["finish_reason"].pop(REFUSED_AT_ONCE, False) and is_routed:
-            is_stream = False
+        for plugin in self.plugins:
+            if plugin.is_immediate_refusal(out["meta_info"]["finish_reason"]):
+                is_stream = False  # SGLang then raises the error instead of streaming it
         aborted: Json | None = await super()._handle_abort_finish_reason(out, state, is_stream)
         outcome = _current_outcome.get()
-        if aborted is None or outcome is None or outcome.delivered or is_routed:
+        if aborted is None or outcome is None or outcome.delivered or self.plan.kevlar.only_routes:
             return aborted
         reason = aborted["meta_info"]["finish_reason"]
         if reason["status_code"] == 400:
-            # The client of a stream has got nothing yet, so it can be told like others, for example of a wrong grammar.
+            # The stream has sent nothing yet, so its client can get a real 400, for example for an invalid grammar.
             for sibling in list(outcome.rids):
                 self.failover.abort(AbortReq(rid=sibling))
             raise _refused(InvalidRequestError(reason["message"]))
@@ -412,7 +404,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self._dispatch_to_scheduler(obj)
 
     async def open_session(self, obj: OpenSessionReqInput, request: fastapi.Request | None = None) -> str | None:
-        """Like a request, this waits for a group, and goes to another one if that is lost."""
+        """Like a request, this waits for a worker group, and retries on another group if the first one is lost."""
         session_id: str | None
         try:
             async with asyncio.timeout(OPEN_TIMEOUT):
@@ -427,7 +419,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         except TimeoutError:
             raise fastapi.HTTPException(503, f"no worker group has opened it for {OPEN_TIMEOUT:g} s") from None
 
-    # ---- what `Failover` says of groups (`ResponseSink`) -----------------------------------------------------------
+    # ---- calls from `Failover` (`ResponseSink`) --------------------------------------------------------------------
 
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         if not self._control.answer((group, epoch), reply):
@@ -438,10 +430,10 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         for session, opening in self.session_futures.items():
             if self.failover.sessions.is_in(session, group, epoch) and not opening.done():
                 opening.set_exception(ConnectionError("its worker group was lost"))
-        if self.others is not None:
-            self.failover.spawn(self.others.judge(group, epoch))  # it runs when the loss has been dealt with
+        for plugin in self.plugins:
+            plugin.on_group_lost(group, epoch)
         if self.enable_metrics:
-            # Otherwise /metrics would go on showing the last values of the dead ranks.
+            # Otherwise /metrics would keep showing the last values of the crashed ranks.
             forget_dead_processes(self.paths.prometheus)
 
     async def discard_kv(self, _: None = None) -> str | None:
@@ -453,17 +445,28 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         except fastapi.HTTPException as error:
             return str(error.detail)
 
-    async def prepare_group(self, channel: Channel) -> str | None:
-        if isinstance(self.rolling, Follower):
-            await self.rolling.prepare(channel)
-            return None
-        if not channel.remote:
-            # Nobody knows those of an earlier frontend any more, and their KV would stay for ever.
-            self.failover.groups.send(channel, CloseSessionsReq())
-        self._control.continue_pipeline(channel)
-        return await self._control.prepare(channel)
+    def _flush_stored_kv(self, serving: Collection[int]) -> None:
+        for plugin in self.plugins:
+            plugin.flush_stored_kv(serving)
 
-    # ---- groups, and the end ------------------------------------------------------------------------------------
+    async def prepare_group(self, channel: Channel) -> str | None:
+        if self._is_first:
+            if not channel.remote:
+                # The sessions of an earlier frontend are unreachable, and would hold their KV forever.
+                self.failover.groups.send(channel, CloseSessionsReq())
+            self._control.continue_pipeline(channel)
+            if (reason := await self._control.prepare(channel)) is not None:
+                return reason
+        for plugin in self.plugins:
+            await plugin.prepare_group(channel)
+        return None
+
+    # ---- groups and shutdown ------------------------------------------------------------------------------------
+
+    def count_ranks(self) -> int:
+        """How many ranks all worker groups have, including lost ones."""
+        local = self.plan.tp_size * self.plan.pp_size * len(self._local_groups.table.groups)
+        return local + sum(plugin.count_ranks() for plugin in self.plugins)
 
     def _on_membership(self, event: Event) -> None:
         self.failover.on_event(event)
@@ -472,28 +475,21 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     async def sigterm_watchdog(self) -> None:
         """After a SIGTERM, wait until all requests have ended, then stop the HTTP server.
 
-        The launcher sent the signal, and ends the groups when this process has ended.
+        The launcher sent the signal, and stops the worker groups after this process has exited.
         """
         while not self.gracefully_exit:
             await asyncio.sleep(0.25)
-        relay = None if self.plain is None else self.plain.relay
-        passed = [each.under_way for each in (self.peers, relay) if each is not None]
-        # Upstream counts `rid_to_state` here, but every request with n > 1 leaves an entry in it for ever.
-        seconds = self.plan.kevlar.drain_timeout
-        if self.groups.sessions is not None:
-            self.groups.sessions.listener.sessions.ending = True
-        last = GracefulShutdown(self.failover, self.kept, passed, self._count_generating, seconds)
-        self._is_ending = True
-        await last.end()
-        if self.peers is not None:
-            await self.peers.close()
+        # SGLang counts `rid_to_state` here, but every request with n > 1 leaves an entry in it forever.
+        shutdown = GracefulShutdown(self.failover, self.plugins, self._count_generating, self.plan.kevlar.drain_timeout)
+        self._is_draining = True
+        await shutdown.end()
         self.stop()
-        last.tell()
+        shutdown.tell()
         if self._server_stop_hook is not None:
             self._server_stop_hook()
 
     def stop(self) -> None:
-        """End all tasks and threads of this object. The groups go on running."""
+        """Stop all tasks and threads of this object. The worker groups keep running."""
         for task in self.asyncio_tasks:
             task.cancel()
         self.long_prompts.threads.close()
@@ -501,16 +497,13 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.groups.close()
 
 
-control_guards.install(KevlarTokenizerManager)
-
-
-async def _goes_on() -> bool:
-    """Upstream asks after each output whether the client has left, at 0.1 ms. The endpoint would have ended then."""
+async def _never_disconnected() -> bool:
+    """Saves SGLang's disconnect check after each output (0.1 ms). The middleware cancels the endpoint instead."""
     return False
 
 
 def _refused(error: InvalidRequestError) -> InvalidRequestError:
     if (outcome := _current_outcome.get()) is not None:
-        # Upstream may have begun a stream by now. With this outcome, the middleware sends a real error response.
+        # SGLang may have begun a stream by now. With this outcome, the middleware sends a real error response.
         outcome.fail(Failure(400, str(error), "invalid"))
     return error

@@ -7,7 +7,6 @@ end its scheduler.
 from __future__ import annotations
 
 import asyncio
-import functools
 import json
 import math
 import time
@@ -21,11 +20,9 @@ from sglang.srt.constants import GPU_MEMORY_ALL_TYPES, GPU_MEMORY_TYPE_WEIGHTS
 from sglang.srt.managers.io_struct import (
     BeginWeightUpdateReqInput,
     CheckWeightsReqInput,
-    ConfigureLoggingReq,
     EndWeightUpdateReqInput,
     FlushCacheReqInput,
     InitWeightsUpdateGroupReqInput,
-    PauseGenerationReqInput,
     ReleaseMemoryOccupationReqInput,
     ResumeMemoryOccupationReqInput,
     SlowDownReqInput,
@@ -33,22 +30,17 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromTensorReqInput,
 )
-from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_exec, get_memory, get_model
 
 from sglang_kevlar.runtime.processes.port_probe import reach
-from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
+from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.weights import trainer_groups
-from sglang_kevlar.weights.pulled import INDEX, newest
-from sglang_kevlar.weights.update_log import FOR_TRAINER, UpdateLog, changes_weights
+from sglang_kevlar.weights.pulled import INDEX
+from sglang_kevlar.weights.update_log import UpdateLog, changes_weights
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
-#: methods of upstream whose calls are allowed while a weight update goes from group to group
-_WHILE_ROLLING = ("check_weights", "init_weights_update_group", "slow_down")
 #: methods that change weights, and say in their answer why they failed
 WEIGHTS = (
     "begin_weight_update",
@@ -58,19 +50,9 @@ WEIGHTS = (
     "update_weights_from_ipc",
     "update_weights_from_tensor",
 )
-_OTHERS = (
-    "load_lora_adapter",
-    "load_lora_adapter_from_tensors",
-    "pause_generation",
-    "release_memory_occupation",
-    "resume_memory_occupation",
-    "unload_lora_adapter",
-)
 #: seconds that a trainer has to listen where the ranks are to meet it
 TRAINER_TIMEOUT = 30.0
 _LOOK = 0.2
-#: updates that SGLang takes only between `begin_weight_update` and `end_weight_update`
-_BETWEEN = ("update_weights_from_distributed", "update_weights_from_tensor")
 #: flags for caches that find KV by its tokens alone, and outlive a flush
 _EXTERNAL_CACHES = ("enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker")
 
@@ -132,90 +114,6 @@ def _weight_files(folder: Path) -> list[Path]:
     return [file for file in sorted(folder.glob("*.safetensors")) if not file.name.startswith("consolidated")]
 
 
-def install(manager: type[KevlarTokenizerManager]) -> None:
-    """Wrap upstream's methods for control calls."""
-    for name in (*_WHILE_ROLLING, *WEIGHTS, *_OTHERS):
-        setattr(manager, name, _begun_and_ended(_checked(name)) if name in _BETWEEN else _checked(name))
-    manager.update_weights_from_distributed = trainer_groups.received_first(manager.update_weights_from_distributed)
-    manager.destroy_weights_update_group = trainer_groups.destroy_weights_update_group
-    manager._execute_profile = _execute_profile
-    manager.configure_logging = _configure_logging
-
-
-async def _execute_profile(self: KevlarTokenizerManager, req: Any) -> Any:
-    """Upstream answers 500 when a profile is stopped that was not started."""
-    try:
-        return await TokenizerManager._execute_profile(self, req)
-    except RuntimeError as error:
-        raise RefusedCallError("profile", str(error)) from error
-
-
-def _configure_logging(self: KevlarTokenizerManager, obj: ConfigureLoggingReq) -> None:
-    """Upstream answers 500 to a level that does not exist."""
-    try:
-        TokenizerManager.configure_logging(self, obj)
-    except (TypeError, ValueError) as error:
-        raise RefusedCallError("configure_logging", str(error)) from error
-
-
-def _checked(name: str) -> Any:
-    upstreams = getattr(trainer_groups if name == "init_weights_update_group" else TokenizerManager, name)
-
-    @functools.wraps(upstreams)
-    async def checked(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> Any:
-        refuse_writing(obj)
-        if name not in _WHILE_ROLLING:
-            self.rolling.refuse_if_under_way()
-        if isinstance(obj, UpdateWeightFromDiskReqInput):
-            obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network disk may take its time
-        if self.others is None or self.others.is_first:
-            if (reason := await why_refused(obj, self.changes, self.plan.kevlar.hang_timeout)) is not None:
-                if name not in WEIGHTS:
-                    raise RefusedCallError(name, reason)
-                return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)
-            memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
-            if isinstance(obj, memory) and not _leaves_some(obj, self.changes):
-                return None
-            if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and self.changes.paused:
-                # A group that is paused in place ends no request, and upstream would wait for their ends for ever.
-                await upstreams(self, PauseGenerationReqInput(mode="retract"))
-        if self.others is not None:
-            return await self.others.change(name, obj, lambda: upstreams(self, obj, *args, **kwargs))
-        return await upstreams(self, obj, *args, **kwargs)
-
-    return checked
-
-
-def _begun_and_ended(update: Any) -> Any:
-    """Begin and end an update whose trainer does not. Those made for an older SGLang never do, such as slime."""
-
-    @functools.wraps(update)
-    async def whole(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
-        if self.changes.trainer_ends_update:
-            return await update(self, obj, *args, **kwargs)
-        async with self.whole_updates:
-            if not self.changes.update_open:  # else an earlier frontend has begun it, and was lost
-                begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
-                done, reason = await _in_spite_of_a_loss(self.begin_weight_update, begin)
-                if not done:
-                    return False, reason
-            try:
-                done, reason = await update(self, obj, *args, **kwargs)
-            finally:
-                ended, why = await _in_spite_of_a_loss(self.end_weight_update, EndWeightUpdateReqInput())
-        return done and ended, reason if ended or not done else why
-
-    return whole
-
-
-async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
-    """One loss of a group may be chance. At the second, the request is to blame."""
-    try:
-        return await call(request)
-    except GroupLostError:
-        return await call(request)
-
-
 async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> str | None:
     """Why the groups cannot follow the request after these ``changes``, or None if they can.
 
@@ -263,7 +161,7 @@ async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
     return await asyncio.to_thread(why_unreadable, request.model_path)
 
 
-def _leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog) -> bool:
+def leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog) -> bool:
     """Leave out what is done already. Returns whether anything is left.
 
     Trainers send these calls again, and a scheduler ends that is to release or resume memory twice.

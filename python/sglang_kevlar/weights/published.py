@@ -19,7 +19,7 @@ from sglang_kevlar.config.plan import WEIGHTS_GRACE
 from sglang_kevlar.weights.pulled import VERSION, is_delta
 
 if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+    from sglang_kevlar.weights.admin import WeightsAdmin
 
 logger = logging.getLogger(__name__)
 
@@ -58,9 +58,9 @@ def read_marker(text: str) -> Publication | None:
 class PublishedWeights:
     """Runs as long as the server serves (`main.serve`)."""
 
-    def __init__(self, folder: str, manager: KevlarTokenizerManager) -> None:
+    def __init__(self, folder: str, admin: WeightsAdmin) -> None:
         self._folder = Path(folder)
-        self._manager = manager
+        self._admin = admin
         self._task: asyncio.Task[None] | None = None
         self._taken: Publication | None = None
         self._error: str | None = None
@@ -100,7 +100,7 @@ class PublishedWeights:
             self._note(None)
             return True
         publication, path = found
-        changes = self._manager.changes
+        changes = self._admin.changes
         if changes.weights is None or (changes.weights.model_path, changes.weight_version) != (
             path,
             publication.version,
@@ -131,22 +131,21 @@ class PublishedWeights:
 
     def _is_alone(self) -> bool:
         """Whether no second group serves, nor will soon."""
-        groups = self._manager.groups
-        if len(groups.ids()) == 1:
+        if self._admin.count_groups() == 1:
             return True
-        if sum(channel.lifecycle.is_up_to_date for channel in self._manager.failover.groups.channels.values()) > 1:
+        if self._admin.count_up_to_date() > 1:
             self._alone_since = None
             return False
         self._alone_since = self._alone_since or time.monotonic()
         return time.monotonic() - self._alone_since > PATIENCE
 
     async def _all_at_once(self, update: UpdateWeightFromDiskReqInput) -> str | None:
-        done, reason, _ = await self._manager.update_weights_from_disk(update, None)
+        done, reason, _ = await self._admin.manager.update_weights_from_disk(update, None)
         return None if done else reason
 
     async def _one_by_one(self, update: UpdateWeightFromDiskReqInput) -> str | None:
-        await self._manager.roll_weights(update, WEIGHTS_GRACE)
-        while self._manager.rolling.under_way:
+        await self._admin.roll_weights(update, WEIGHTS_GRACE)
+        while self._admin.rolling.under_way:
             await asyncio.sleep(LOOK)
-        status = self._manager.rolling.status()
+        status = self._admin.rolling.status()
         return None if status is None else status["error"]

@@ -1,6 +1,6 @@
 """A weight update that goes from group to group, as each frontend sees it.
 
-`rolling_weights` carries it out. With several frontends the first one does that, and the others follow
+`weights.rolling_update` carries it out. With several frontends the first one does that, and the others follow
 (`shared_port.follower`).
 """
 
@@ -16,14 +16,16 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
-from sglang_kevlar.server.control_requests import ROLLING
+from sglang_kevlar.server.plugin import Rollout
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.weights.rolling_plan import Progress
 
+ROLLING = "a weight update goes from group to group; see `weights` in /kevlar/status"
 
-class RollingState:
+
+class RollingState(Rollout):
     """What requests notice of an update. Call its methods on the event loop's thread only."""
 
     def __init__(self, failover: SglangFailover, name_weights: Callable[[], None]) -> None:

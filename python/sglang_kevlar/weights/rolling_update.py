@@ -11,17 +11,19 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
-from sglang_kevlar.server.control_requests import NO_ANSWER, ControlRequests, spoiled
-from sglang_kevlar.server.groups import FrontendGroups
+from sglang_kevlar.server.control_requests import NO_ANSWER, spoiled
+from sglang_kevlar.server.plugin import Siblings
+from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_plan import (
     Done,
     InUse,
@@ -38,7 +40,6 @@ from sglang_kevlar.weights.update_log import UpdateLog
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
-    from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +47,23 @@ logger = logging.getLogger(__name__)
 POLL = 0.05
 #: seconds that a group has to end requests after they were refused
 REFUSED = 30.0
+
+
+class WeightSiblings(Siblings, Protocol):
+    """What changes of the weights need of the other frontends of this launch."""
+
+    @property
+    def changing(self) -> bool:
+        """Whether a change of all groups' weights is under way."""
+
+    async def change(self, name: str, request: Any, do: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the tokenizer manager's method ``name``, which is ``do`` in this process, in the first frontend."""
+
+    async def tell(self, name: str, *arguments: Any) -> dict[int, Any]:
+        """Call a method in all other frontends."""
+
+    async def have_all_catch_up(self) -> InUse:
+        """Let the other frontends take over all changes. Returns what they still need of the old weights."""
 
 
 class _UpdateError(Exception):
@@ -58,12 +76,12 @@ class RollingWeights(RollingState):
     def __init__(
         self,
         failover: SglangFailover,
-        groups: FrontendGroups,
-        control: ControlRequests,
+        groups: WorkerGroups,
+        control: ReplayingControlRequests,
         changes: UpdateLog,
         timeout: float,
         name_weights: Callable[[], None],
-        others: SiblingFrontends | None = None,
+        others: WeightSiblings | None = None,
     ) -> None:
         """``timeout`` is how many seconds to wait for a group. ``others``: the other frontends of this launch."""
         super().__init__(failover, name_weights)

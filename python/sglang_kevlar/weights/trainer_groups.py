@@ -7,21 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import sys
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
-from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, forget, kill_recorded, record, spawn
 from sglang_kevlar.weights.trainer_protocol import Broadcast, JoinTrainer, Outcome
-
-if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
 #: seconds that the processes have to answer, in addition to the time that they wait for the trainer
 GRACE = 10.0
@@ -123,50 +118,3 @@ class ProcessGroups:
         finally:
             if writer is not None:
                 writer.close()
-
-
-# ---- in place of upstream's methods, and around them
-
-
-async def init_weights_update_group(self: KevlarTokenizerManager, obj: Any, request: Any = None) -> tuple[bool, str]:
-    count = min(self.groups.ranks(), obj.world_size - obj.rank_offset)
-    backends = {"auto": ["gloo"], "on": ["gloo", "nccl"], "off": []}[self.plan.kevlar.trainer_members]
-    if obj.backend not in backends or not self.groups.are_here or count < 1:
-        await self.process_groups.leave(obj.group_name)
-        return await TokenizerManager.init_weights_update_group(self, obj, request)
-    self._control.update_groups.forget(obj.group_name)
-    devices = [gpu for group in self.plan.gpu_ids for gpu in group][:count] if obj.backend == "nccl" else []
-    reason = await self.process_groups.join(obj, count, devices)
-    if reason is not None:
-        return False, f"Failed to initialize custom process group: {reason}"
-    return True, "Succeeded to initialize custom process group."
-
-
-async def destroy_weights_update_group(self: KevlarTokenizerManager, obj: Any, request: Any = None) -> tuple[bool, str]:
-    if not self.process_groups.has(obj.group_name):
-        return await TokenizerManager.destroy_weights_update_group(self, obj, request)
-    await self.process_groups.leave(obj.group_name)
-    return True, "Succeeded to destroy custom process group."
-
-
-def received_first(update: Any) -> Any:
-    """The trainer waits until everybody has its broadcast. So that comes first, whatever becomes of the update."""
-
-    async def receive_and_update(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
-        async with self.process_groups.received(obj) as reason:
-            if reason is None and self.process_groups.has(obj.group_name) and not self.groups.are_here:
-                reason = "a worker group of another host has come since; the process group has to be made anew"
-            if reason is not None:
-                return False, f"Failed to receive weights: {reason}"
-            return await update(self, obj, *args, **kwargs)
-
-    @functools.wraps(update)
-    async def received(self: KevlarTokenizerManager, obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
-        if self.others is not None and not self.others.is_first:
-            return await update(self, obj, *args, **kwargs)
-        # Shielded: the ranks go on reading if the caller leaves.
-        updating = asyncio.ensure_future(receive_and_update(self, obj, *args, **kwargs))
-        updating.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(updating)
-
-    return received

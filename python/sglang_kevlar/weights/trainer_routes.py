@@ -1,21 +1,29 @@
-"""Endpoints that trainers' own builds of SGLang have, and the released one lacks."""
+"""POST /kevlar/weights, and the endpoints that trainers' own builds of SGLang have and the released one lacks."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException, Request
 from pydantic import BaseModel
-from sglang.srt.managers.io_struct import BeginWeightUpdateReqInput, EndWeightUpdateReqInput
+from sglang.srt.managers.io_struct import (
+    BeginWeightUpdateReqInput,
+    EndWeightUpdateReqInput,
+    UpdateWeightFromDiskReqInput,
+)
 from starlette.responses import JSONResponse, Response
 
+from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.server.endpoints import error_response, grace_of
 from sglang_kevlar.upstream.adapter import http_api
 from sglang_kevlar.weights.pulled import PullError, pull
 
 if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+    from sglang_kevlar.weights.admin import WeightsAdmin
 
 
 class PostProcess(BaseModel):
@@ -29,8 +37,49 @@ class Pull(BaseModel):
     target_version: int
 
 
-def install(app: FastAPI, manager: KevlarTokenizerManager) -> None:
-    base = Path(manager.server_args.model_path)
+def install(app: FastAPI, admin: WeightsAdmin, for_trainers: bool = True) -> None:
+    """``for_trainers``: false in a router, whose workers have these routes or not."""
+
+    async def weights(request: Request) -> Response:
+        try:
+            update, grace = _weight_update(await request.body())
+            await admin.roll_weights(update, grace)
+        except HTTPException as error:
+            return error_response(error)
+        return JSONResponse({"action": "weights", "model_path": update.model_path}, HTTPStatus.ACCEPTED)
+
+    http_api.add_admin_route(app, "/kevlar/weights", weights, changes_weights=True, methods=["POST"])
+    if for_trainers:
+        _install_for_trainers(app, admin)
+
+
+def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
+    """Read the body of POST /kevlar/weights. Raises HTTPException.
+
+    Returns the update, and how many seconds running requests have to end with the old weights.
+    """
+    try:
+        fields = json.loads(body)
+    except ValueError as error:
+        raise HTTPException(400, f"the body is not JSON: {error}") from error
+    if not isinstance(fields, dict):
+        raise HTTPException(400, "the body must be a JSON object")
+    grace = grace_of(fields, WEIGHTS_GRACE)
+    known = ("model_path", "load_format", "weight_version")
+    if unknown := sorted(fields.keys() - {*known, "grace", "deadline"}):
+        raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there are {', '.join(known)} and grace")
+    if not fields.get("model_path"):
+        raise HTTPException(400, "model_path is missing: where the weights are")
+    fields = {name: fields[name] for name in known if name in fields}
+    for name, value in fields.items():
+        if not isinstance(value, str) and (value is not None or name == "model_path"):
+            raise HTTPException(400, f"{name}: must be a string, got {str(value)[:64]!r}")
+    return UpdateWeightFromDiskReqInput(**fields), grace
+
+
+def _install_for_trainers(app: FastAPI, admin: WeightsAdmin) -> None:
+    manager = admin.manager
+    base = str(manager.server_args.model_path)
 
     async def post_process_weights(order: PostProcess) -> Response:
         """SGLang 0.5.23 does the same when an update begins, and when it ends."""
@@ -42,11 +91,11 @@ def install(app: FastAPI, manager: KevlarTokenizerManager) -> None:
         return _answer(done, said)
 
     async def pull_weights(order: Pull) -> Response:
-        loaded = manager.changes.weights
+        loaded = admin.changes.weights
         source, local = Path(order.source_dir), Path(order.local_checkpoint_dir)
         in_use = [] if loaded is None else [loaded.model_path]
         try:
-            await asyncio.to_thread(pull, source, local, base, order.target_version, in_use)
+            await asyncio.to_thread(pull, source, local, Path(base), order.target_version, in_use)
         except (PullError, OSError, LookupError, ValueError) as error:
             return _answer(False, f"pull_weights: {error}")
         return _answer(True, "Success")

@@ -115,8 +115,8 @@ def test_another_model_takes_over_and_no_answer_goes_on_there(tmp_path) -> None:
         async def compare_with(_: Any, server: WorkerAddress) -> None:
             compared.append((server.url, len(world.actor.groups.router.groups)))
 
-        world.plain = SimpleNamespace(compare_with=compare_with, unread=Unparsed())
-        world.groups.plain.on_other_model = partial(take_over, world, None)
+        compatibility: Any = SimpleNamespace(compare_with=compare_with, unread=Unparsed())
+        world.groups.plain.on_other_model = partial(take_over, world.actor, compatibility, None)
         await world.serving(1)
         other = await StandIn(info={"model_path": "other"}).start()
         other.differs = True
@@ -191,9 +191,8 @@ def test_the_next_frontend_finds_the_same_servers(tmp_path) -> None:
         await calls.ask("DELETE", f"/workers/{routes.id_of(servers[0].url)}")
         await calls.add(f"{servers[1].url}/")
         await calls.add(servers[2].url, api_key="theirs")
-        manager: Any = SimpleNamespace(plan=SimpleNamespace(kevlar=world.args), paths=world.paths)
-        found = source_of(manager, lambda event: None)
-        assert found is not None
+        unused: Any = None
+        found = source_of(world.args, world.paths, unused, lambda event: None, unused, unused)
         assert [g.named for g in found.table.groups.values()] == [
             WorkerAddress(servers[1].url, None),
             WorkerAddress(servers[2].url, "theirs"),

@@ -45,8 +45,8 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 
 from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
-from sglang_kevlar.server.control_requests import ControlRequests  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
+from sglang_kevlar.weights.control_replay import ReplayingControlRequests  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
 from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
 from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
@@ -63,7 +63,7 @@ class World:
         self.journal = SimpleNamespace(weights="0")
         #: this object is the fake of `ConnectedGroups`, too
         self.groups = self
-        self.requests = SimpleNamespace(journal=self.journal, in_flight={})
+        self.dispatcher = SimpleNamespace(journal=self.journal, in_flight={})
         self.sent: list[tuple[int, Any]] = []
         self.killed: list[tuple[int, int]] = []
         #: each time when the KV of dead groups was flushed, the groups that served
@@ -73,13 +73,13 @@ class World:
         #: groups have nothing to do, and say so at once
         self.idle = True
         self.changes = UpdateLog(frozenset())
-        self.control = ControlRequests(
+        self.worker_groups = SimpleNamespace(
+            kill=lambda group, epoch, why: self.killed.append((group, epoch)),
+            ids=lambda: sorted(self.known or self.channels),
+        )
+        self.control = ReplayingControlRequests(
             self,  # type: ignore[arg-type]
-            SimpleNamespace(  # type: ignore[arg-type]
-                kill=lambda group, epoch, why: self.killed.append((group, epoch)),
-                forget_kv=self.flushed.append,
-                ids=lambda: sorted(self.known or self.channels),
-            ),
+            self.flushed.append,
             self.changes,
             tp_size=2,
             timeout=timeout,
@@ -381,11 +381,11 @@ def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch)
     async def script(w: World) -> None:
         release = w.control.communicator("release", ReleaseMemoryOccupationReqOutput)
         w.channel(0), w.channel(1)
-        w.requests.in_flight["a"] = SimpleNamespace(ended=False)
+        w.dispatcher.in_flight["a"] = SimpleNamespace(ended=False)
         with pytest.raises(HTTPException, match="release: requests still run; nothing was changed") as refused:
             await release(ReleaseMemoryOccupationReqInput())
         assert refused.value.status_code == 400 and not w.sent and not w.changes.replay()
-        w.requests.in_flight["a"].ended = True
+        w.dispatcher.in_flight["a"].ended = True
         task = await begin(release(ReleaseMemoryOccupationReqInput()))
         for group in (0, 1):
             w.answer(group, ReleaseMemoryOccupationReqOutput(**({} if IS_0_5 else {"success": True, "message": ""})))

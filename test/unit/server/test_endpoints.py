@@ -21,6 +21,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 from sglang_kevlar.server.admin_port import is_operators  # noqa: E402
 from sglang_kevlar.server.endpoints import FRONTEND_READY, first_answer, install, remove_routes, tell_of_server  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
+from sglang_kevlar.weights import trainer_routes  # noqa: E402
 
 TIMEOUT = 0.3
 
@@ -96,6 +97,7 @@ def upstream_app() -> FastAPI:
 def serve(source: Source, **keys: str | None) -> FastAPI:
     app = upstream_app()
     install(app, source, TIMEOUT)
+    trainer_routes.install(app, source, for_trainers=False)
     if keys:
         http_api.check_keys(app, api_key=keys.get("api_key"), admin_api_key=keys.get("admin_api_key"))
     return app

@@ -47,7 +47,7 @@ def test_it_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> No
         for name, value in {"server_args": args, "warmup_thread_kwargs": {"server_args": args}}.items():
             monkeypatch.setattr(app, name, value, raising=False)
         monkeypatch.setattr(app, "is_single_tokenizer_mode", True, raising=False)
-        manager: Any = SimpleNamespace(auto_create_handle_loop=lambda: None, plain=None, peers=None, others=None)
+        manager: Any = SimpleNamespace(auto_create_handle_loop=lambda: None)
 
         async def start_and_end() -> None:
             async with lifespan_with(http_server.lifespan, manager, [port])(app):

@@ -17,9 +17,11 @@ from test_relay import frontend
 from sglang_kevlar.server import connections, graceful_shutdown
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.server.plugin import ServerPlugin
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
 
 
 def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,7 +31,7 @@ def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch)
         w.submit("short"), w.submit("long")
         began = w.loop.time()
         running = w.actor.dispatcher.in_flight
-        last = GracefulShutdown(w.actor, ResumableStreams(60, 1 << 20), [], lambda: len(running), 60.0)
+        last = GracefulShutdown(w.actor, [], lambda: len(running), 60.0)
         waiting = asyncio.ensure_future(last.end())
         await w.output(0, (w.wire("short"), [1], "x", {"type": "length"}))
         await waiting
@@ -61,9 +63,7 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
         monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         monkeypatch.setattr(connections, "are_open", lambda: True)
         generating = [1, 0, 0, 1, 1, 0]
-        last = GracefulShutdown(
-            w.actor, ResumableStreams(60, 1 << 20), [], lambda: generating.pop(0) if generating else 0, 60.0
-        )
+        last = GracefulShutdown(w.actor, [], lambda: generating.pop(0) if generating else 0, 60.0)
         began = w.loop.time()
         await last.end()
         assert not generating and 1 < w.loop.time() - began < 3
@@ -75,6 +75,14 @@ def test_a_request_of_a_frontend_that_has_ended_is_not_new() -> None:
     outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
     graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is None
+
+
+class Relaying(ServerPlugin):
+    def __init__(self, responses: RelayedResponses) -> None:
+        self._responses = responses
+
+    def relayed_responses(self) -> RelayedResponses:
+        return self._responses
 
 
 class Groups:
@@ -95,7 +103,9 @@ class Groups:
 
 async def end(node: Node, seconds: float, groups: Any) -> None:
     """As `KevlarTokenizerManager.sigterm_watchdog` does."""
-    last = GracefulShutdown(groups, node.runs, [node.peers.under_way], lambda: 0, seconds)
+    last = GracefulShutdown(
+        groups, [ResumableStreamsPlugin(node.runs), Relaying(node.peers.under_way)], lambda: 0, seconds
+    )
     await last.end()
     await node.peers.close()
     node.hangs()  # its sessions end
@@ -158,7 +168,7 @@ def test_what_passes_through_from_a_plain_server() -> None:
             await begun.until(lambda answer: answer.events)
             silent = ours.begin("/generate", {"text": "silent"})
             await eventually(lambda: len(server.asked) == 2)
-            last = GracefulShutdown(Groups(), ResumableStreams(60, 1 << 20), [ours.relay.under_way], lambda: 0, 0.3)
+            last = GracefulShutdown(Groups(), [Relaying(ours.relay.under_way)], lambda: 0, 0.3)
             ending = asyncio.ensure_future(last.end())
             await asyncio.sleep(0)
             assert (await ours.ask("/generate", {"text": "new"})).status == 503

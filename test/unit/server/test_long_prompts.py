@@ -28,16 +28,22 @@ def text_of(characters: int, seed: int = 1) -> str:
     return " ".join(chance.choices(WORDS, k=characters // 3))[:characters]
 
 
-def manager_of(model: Path, run_dir: Path, **flags: Any) -> Any:
+def manager_of(model: Path, run_dir: Path, with_features: bool = True, **flags: Any) -> Any:
     from sglang.srt.runtime_context import publish
     from sglang.srt.server_args import PortArgs, ServerArgs
 
+    from sglang_kevlar.features.frontend import plugins
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+    from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
     args = ServerArgs(model_path=str(model), device="cpu", dtype="float32", **flags)
     publish(args, role="tokenizer")
-    held = KevlarArgs(worker_groups=1, hold_queue=10_000)
-    manager = KevlarTokenizerManager(args, PortArgs.init_new(args), plan=plan(held), paths=Paths(str(run_dir)))
+    launch, paths = plan(KevlarArgs(worker_groups=1, hold_queue=10_000)), Paths(str(run_dir))
+    features = plugins(launch, paths) if with_features else []
+    manager = KevlarTokenizerManager(args, PortArgs.init_new(args), plan=launch, paths=paths, plugins=features)
+    for plugin in features:
+        if isinstance(plugin, WeightsPlugin):  # for tests to inspect
+            manager.changes, manager.policy_versions = plugin.admin.changes, plugin.admin.policy_versions
     set_context_length(manager, manager.model_config.context_len)
     return manager
 

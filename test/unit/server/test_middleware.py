@@ -12,7 +12,6 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.error_formats import Framing, error_body
 from sglang_kevlar.server.middleware import HOLD_BYTES, HOLD_MESSAGES, OutcomeMiddleware, end_unanswered, install
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 NO_GROUP = Failure(503, "request r1: no worker group became ready within 60 s", "no_group", retry_after=5)
 SSE = b"text/event-stream; charset=utf-8"
@@ -409,4 +408,4 @@ def test_install_names_the_endpoint_that_moved() -> None:
     from fastapi import FastAPI
 
     with pytest.raises(RuntimeError, match="anthropic_v1_messages"):
-        install(FastAPI(), ResumableStreams(60, 1 << 20))
+        install(FastAPI())

@@ -42,6 +42,12 @@ from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.weights.update_log import UpdateLog
 
 
+def siblings_of(paths: Paths, frontends: int, journal: Any = None) -> SiblingFrontends:
+    plan: Any = SimpleNamespace(frontends=frontends, kevlar=KevlarArgs())
+    unused: Any = SimpleNamespace(rolling=None)
+    return SiblingFrontends(plan, paths, unused, unused, unused, journal)
+
+
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
 @pytest.mark.parametrize("number", [0, 1, 15])
 def test_a_wire_id_names_its_frontend_whatever_the_client_chose(rid: str, number: int) -> None:
@@ -87,8 +93,7 @@ def test_frontends_ask_each_other_for_suspects(
     def frontend(number: int, epoch: int, suspects: int) -> SiblingFrontends:
         journal = Journal(KevlarArgs(), "i", mark_of(number))
         journal.blamed[0] = epoch, [journal.open(str(rid), 1, 1) for rid in range(suspects)]
-        manager: Any = SimpleNamespace(failover=SimpleNamespace(requests=SimpleNamespace(journal=journal)))
-        return SiblingFrontends(manager, SimpleNamespace(frontends=2), Paths(str(tmp_path), number))  # type: ignore[arg-type]
+        return siblings_of(Paths(str(tmp_path), number), 2, journal)
 
     asking, asked = frontend(0, 3, here), frontend(1, *(there or (0, 0)))
 
@@ -97,7 +102,7 @@ def test_frontends_ask_each_other_for_suspects(
 
     monkeypatch.setattr(asking, "tell", tell)
     asyncio.run(asking.judge(0, 3))
-    suspects = asking._manager.failover.journal.blamed[0][1]
+    suspects = asking._journal.blamed[0][1]
     assert [one.only_suspect for one in suspects] == [to_blame] * here == [one.alone for one in suspects]
 
 
@@ -284,8 +289,7 @@ def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests()
 
     async def main(directory: str) -> None:
         paths = [Paths(directory, number) for number in range(3)]
-        manager: Any = SimpleNamespace(plan=SimpleNamespace(kevlar=KevlarArgs()))
-        others = SiblingFrontends(manager, SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
+        others = siblings_of(paths[0], 3)
         stuck: list[asyncio.StreamWriter] = []
         still = await asyncio.start_unix_server(lambda _, writer: stuck.append(writer), paths[1].calls)
         servers = [frontend(2, paths[2], stands_still_at_the_end=True)]
@@ -330,7 +334,7 @@ def test_nobody_waits_for_a_frontend_that_stands_still(path: str, status: int, t
 
     async def main() -> None:
         paths = [Paths(str(tmp_path), number) for number in range(3)]
-        others = SiblingFrontends(SimpleNamespace(), SimpleNamespace(frontends=3), paths[0])  # type: ignore[arg-type]
+        others = siblings_of(paths[0], 3)
         still = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
         other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
         middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
@@ -368,7 +372,7 @@ def test_bodies_are_bounded_and_kept_for_nobody_without_a_key(path: str, status:
         answered.append(message.get("status"))
 
     async def main() -> None:
-        others = SiblingFrontends(SimpleNamespace(), SimpleNamespace(frontends=2), Paths(str(tmp_path), 1))  # type: ignore[arg-type]
+        others = siblings_of(Paths(str(tmp_path), 1), 2)
         sessions = tmp_path / "sessions"
         sessions.touch()
         middleware = Forwarding(app, others, RouteTable([], stores_responses=False), str(sessions), BodyBudget(5000))
@@ -414,7 +418,7 @@ def test_a_frontend_without_descriptors_takes_a_group_a_little_later() -> None:
             raise problem
 
     changes = SimpleNamespace(read_again=read_again, has_all=lambda group, epoch: True, content="new")
-    follower = Follower(MagicMock(changes=changes), "nowhere")
+    follower = Follower(MagicMock(), MagicMock(changes=changes), "nowhere")
     channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, lifecycle=lifecycle(0, 1))
     asyncio.run(follower.prepare(channel))
     assert channel.lifecycle.weights == "new"

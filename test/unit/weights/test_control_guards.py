@@ -239,7 +239,7 @@ def test_memory_is_released_and_resumed_once(released: str, call: Any, left: lis
     if released:
         changes.record(release(*released.split()))
     call = type(call)(tags=call.tags)
-    assert control_guards._leaves_some(call, changes) is bool(left) and call.tags == left
+    assert control_guards.leaves_some(call, changes) is bool(left) and call.tags == left
 
 
 def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:

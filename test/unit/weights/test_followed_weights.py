@@ -28,10 +28,10 @@ class Two:
         self.first, self.second = first, World(first.loop, KevlarArgs(worker_groups=2))
         self.control = Control(first)
         changes = SimpleNamespace(content="old", has_all=lambda group, epoch: True, read_again=self.read_again)
-        manager: Any = SimpleNamespace(
-            failover=self.second.actor, changes=changes, name_weights=lambda: None, take_over_changes=self.nothing
+        weights: Any = SimpleNamespace(
+            manager=None, changes=changes, name_weights=lambda: None, take_over_changes=self.nothing
         )
-        self.changes, self.followed = changes, Follower(manager, "nowhere")
+        self.changes, self.followed = changes, Follower(self.second.actor, weights, "nowhere")
         rest: Any = SimpleNamespace(have_all_catch_up=self.catch_up, tell=self.tell)
         groups: Any = first.groups
         parts: Any = (first.actor, groups, self.control, self.control, 600.0, lambda: None, rest)
@@ -133,10 +133,10 @@ def test_an_update_ends_as_soon_as_both_have_refused_what_lost_its_group(run: An
 
 def test_a_frontend_that_says_nothing_may_need_everything(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(siblings, "PATIENCE", 0.1)
-    manager: Any = SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None), is_pause=False)
+    manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
 
     async def main() -> None:
-        all_of_them = SiblingFrontends(manager, SimpleNamespace(frontends=3), Paths(str(tmp_path)))  # type: ignore[arg-type]
+        all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None, None)
         assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
         silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
         answer = await all_of_them.have_all_catch_up()

@@ -43,16 +43,15 @@ class Manager:
         self.bad: set[str] = set()
         self.loaded: list[tuple[str, str]] = []
         self.changes = SimpleNamespace(weights=None, weight_version=None)
-        self.groups = SimpleNamespace(ids=lambda: list(range(self.known)))
-        self.failover = SimpleNamespace(groups=self)
+        self.manager = self
         self.rolling = SimpleNamespace(under_way=False, status=lambda: {"error": self.error})
         self.error: str | None = None
 
-    @property
-    def channels(self) -> dict[int, Any]:
-        return {
-            n: SimpleNamespace(lifecycle=SimpleNamespace(is_up_to_date=n < self.serving)) for n in range(self.known)
-        }
+    def count_groups(self) -> int:
+        return self.known
+
+    def count_up_to_date(self) -> int:
+        return min(self.serving, self.known)
 
     async def roll_weights(self, update: Any, deadline: float) -> None:
         if self.serving < 2:

@@ -6,15 +6,16 @@ import json
 import uuid
 from collections import Counter
 from http import HTTPStatus
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 from sglang_kevlar.config.address_flags import usable_key, worker_url
-from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.table import ExternalWorker, TooManyWorkersError, WorkerAddress
-from sglang_kevlar.upstream.adapter import http_api
+
+if TYPE_CHECKING:
+    from sglang_kevlar.router.discovery.registry import WorkerRegistry
 
 PATH = "/workers"
 #: what a caller may say that a server is; the server says it itself
@@ -32,6 +33,7 @@ class _RefusedError(Exception):
 
 def install(app: FastAPI, servers: WorkerRegistry) -> None:
     """Add the routes. Whoever may call them names servers, to which the requests of all clients go."""
+    from sglang_kevlar.upstream.adapter import http_api
 
     async def answer(request: Request) -> JSONResponse:
         try:

@@ -23,11 +23,10 @@ from sglang_kevlar.router.relay.first_try import FirstTry
 from sglang_kevlar.router.relay.proxy import Relay
 from sglang_kevlar.router.relay.route_table import Endpoint, Handling, RouteTable, unread_field
 from sglang_kevlar.router.relay.targets import RelayTarget, RelayTargets
-from sglang_kevlar.server.body_limit import BodyBudget
+from sglang_kevlar.server.body_limit import BodyBudget, again
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.middleware import in_openai_form
 from sglang_kevlar.server.routing_hints import chosen_group, routing_key
-from sglang_kevlar.streams.peers.forward import again
 
 _KEY = b"x-smg-routing-key"
 

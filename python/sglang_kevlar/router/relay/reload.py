@@ -13,18 +13,22 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.parser.template_manager import TemplateManager
 from sglang.srt.runtime_context import get_context, get_serving
 
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.upstream.adapter import flags_api
 
 _SOURCE = "sglang_kevlar.workers"
 
 
-async def reload_settings(manager: Any, values: Mapping[str, Any]) -> None:
+async def reload_settings(
+    manager: Any, calls: ActiveCalls, app: Any, workers: ExternalWorkers, values: Mapping[str, Any]
+) -> None:
     """Parse requests with these settings from now on, and read the chat template again.
 
     The caller relays every new request that depends on the settings until this function returns. If it raises, the
     previous settings stay in force.
     """
-    await manager.calls.wait_for_current()  # a response must not change its parser halfway
+    await calls.wait_for_current()  # a response must not change its parser halfway
     own_template = await asyncio.to_thread(_template_of_model, manager)
     context, tokenizer, templates = get_context(), manager.tokenizer, TemplateManager()
     values = {name: flags_api.current_value(name, value) for name, value in values.items()}
@@ -41,8 +45,8 @@ async def reload_settings(manager: Any, values: Mapping[str, Any]) -> None:
     # The tokenizer manager caches some settings in attributes of the same name.
     vars(manager).update({name: value for name, value in values.items() if name in vars(manager)})
     http_server.get_global_state().template_manager = templates
-    _rebuild_handlers(manager.app.state._state, templates)
-    manager.groups.plain.renew_model()
+    _rebuild_handlers(app.state._state, templates)
+    workers.renew_model()
 
 
 def _template_of_model(manager: Any) -> Any:

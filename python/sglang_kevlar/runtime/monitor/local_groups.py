@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -13,7 +13,6 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import Event, Group, GroupReady
-from sglang_kevlar.kv.persistent.memory import read_counts
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
@@ -22,9 +21,17 @@ from sglang_kevlar.version import __version__
 
 
 class LocalGroups(GroupMonitor):
-    def __init__(self, plan: LaunchPlan, paths: Paths, on_event: Callable[[Event], None]) -> None:
+    def __init__(
+        self,
+        plan: LaunchPlan,
+        paths: Paths,
+        on_event: Callable[[Event], None],
+        feature_status: Sequence[Callable[[int, int], dict[str, Any]]] = (),
+    ) -> None:
+        """``feature_status``: each returns further fields of /kevlar/status for a group and its epoch."""
         super().__init__(paths, plan.kevlar, on_event)
         self._plan = plan
+        self._feature_status = feature_status
         self._host = plan.kevlar.host_label or ""
         self.shadows = ShadowReader(plan, paths)
         self._context_of_groups: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -81,14 +88,15 @@ class LocalGroups(GroupMonitor):
         return GroupChannel(sockets, lifecycle, place, load, tells_plans=self._paths.frontend == 0)
 
     def describe(self, group: Group) -> dict[str, Any]:
-        # What the ranks had not to compute is the same for all of them. None: their KV does not outlive them.
-        counts = read_counts(self._paths.pool(group.id, self._plan.ranks[0]))
-        return {
+        status = {
             **super().describe(group),
             "name": str(group.id),
             "host": self._host,
             "version": __version__,
             "link": "local",
-            "shadow": self.shadows.status(group.id, group.epoch),
-            "kv": None if counts is None else {"kept_tokens": counts.kept, "copied_tokens": counts.copied},
+            "shadow": None,
+            "kv": None,
         }
+        for feature_status in self._feature_status:
+            status.update(feature_status(group.id, group.epoch))
+        return status

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterable, AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterable, Coroutine, Iterable
 from typing import Any
 
 import aiohttp
-from starlette.types import Message, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 from yarl import URL
 
 #: A frontend puts this header, with its name, into a request that it passes on. The receiver must not pass it on again.
@@ -186,22 +186,3 @@ async def left(receive: Receive) -> None:
     """Returns when the client has left. The body of its request must have been read."""
     while (await receive())["type"] != "http.disconnect":
         pass
-
-
-async def pieces(receive: Receive) -> AsyncIterator[bytes]:
-    """The request's body as it comes. It ends early if the client leaves."""
-    more = True
-    while more:
-        message = await receive()
-        yield message.get("body", b"")
-        more = message["type"] == "http.request" and message.get("more_body", False)
-
-
-def again(body: bytes, receive: Receive) -> Receive:
-    """Like ``receive`` before the body was read."""
-    pending: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
-
-    async def replay() -> Message:
-        return pending.pop() if pending else await receive()
-
-    return replay

@@ -10,7 +10,7 @@ import functools
 import logging
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -30,9 +30,6 @@ from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined, NotJ
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 
-if TYPE_CHECKING:
-    from sglang_kevlar.streams.peers.records import PeerRecords
-
 logger = logging.getLogger(__name__)
 
 #: Messages are sent together in payloads of at most this many bytes, unless one message is longer.
@@ -42,6 +39,16 @@ _EPOCH = 0
 _STATE = GroupState(epoch=_EPOCH, phase="ready")
 #: seconds after which an address is dialled again where a frontend was that is to dial this one: another may have it
 DIAL_AGAIN = 60.0
+
+
+class PeerHandler(Protocol):
+    """Is told what happens on the sessions (`streams.peers.records`)."""
+
+    def joined(self, peer: Identity) -> None: ...
+
+    def arrived(self, name: str, messages: list[PeerMessage]) -> None: ...
+
+    def left(self, name: str) -> None: ...
 
 
 class PeerLinks:
@@ -54,7 +61,7 @@ class PeerLinks:
         configuration: Configuration,
         cluster_key: ClusterKey | None,
         listener: Listener,
-        handler: PeerRecords,
+        handler: PeerHandler,
         tick: float = TICK,
         service: str | None = None,
     ) -> None:

@@ -110,7 +110,7 @@ def start(
     others = {name: at for name, at in addresses.items() if name != identity.name}
     key = keys.load(args.cluster_key_file)
     peers = _connect(plan, identity, others, plan.configuration, key, sessions.listener, runs, app, service=service)
-    sessions.links = peers.links
+    sessions.on_peer_event = peers.links.on_session
     peers.links.start()
     return peers
 

@@ -101,4 +101,5 @@ class ResumableStreamHooks(RequestHooks):
 
 def _progress_of(request: InFlight) -> Progress | None:
     outcome = request.outcome
-    return outcome.kept if isinstance(outcome, RequestOutcome) else None
+    # This runs for each output row, so the type is not checked: only `Run.begin` sets `kept`.
+    return outcome.kept if isinstance(outcome, RequestOutcome) else None  # type: ignore[return-value]

@@ -22,9 +22,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.error_formats import refusal
+from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.retention import NO_ROOM, REQUEST_OVERHEAD, Gone, NoCapacityError, RidTakenError
-from sglang_kevlar.streams.resumable.run import RID_HEADER, AlreadyAnsweredError, MovedAwayError, Reader, Run
+from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Reader, Run
 from sglang_kevlar.streams.resumable.sse import RID, BadEventIdError, digest_of, parse_id
 
 KEY_HEADER = b"idempotency-key"

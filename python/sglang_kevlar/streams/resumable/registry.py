@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from starlette.types import ASGIApp, Scope
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Recorded
@@ -14,10 +14,27 @@ from sglang_kevlar.streams.resumable.run import ABORT_GRACE, Run
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords
-    from sglang_kevlar.streams.peers.takeover import PeerTakeover
 
 #: seconds between two looks for what has expired
 SWEEP = 0.5
+
+
+class PeerLookup(Protocol):
+    """Finds a run that another frontend has or had. `PeerTakeover.find` documents the parameters."""
+
+    async def find(
+        self,
+        here: Run | Gone | None,
+        identity: tuple[str, str] | None,
+        rid: str | None,
+        principal: str,
+        last_id: str | None,
+        begun: bool,
+        scope: Scope,
+        body: bytes,
+        receive: Receive,
+        send: Send,
+    ) -> Run | Gone | None: ...
 
 
 class ResumableStreams:
@@ -28,7 +45,7 @@ class ResumableStreams:
         #: the application that answers kept requests: all middleware and endpoints inside `ResumableStreamMiddleware`
         self.endpoints: ASGIApp | None = None
         #: the other frontends, or None without --peers
-        self.elsewhere: PeerTakeover | None = None
+        self.elsewhere: PeerLookup | None = None
         #: records the runs for the other frontends, or None without --peers
         self.recorder = recorder
         self._runs: dict[Kept, Run] = {}

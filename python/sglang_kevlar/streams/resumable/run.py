@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.midstream_errors import StartedResponse
 from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
+from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RID_HEADER = b"x-kevlar-request-id"
 #: A client that is behind gets at most this many bytes in one message.
 PIECE = 64 << 10
 #: seconds that an endpoint has to end, after it was told that its client has gone

@@ -17,7 +17,8 @@ from sglang_kevlar.weights.rolling_plan import InUse, Progress
 from sglang_kevlar.weights.rolling_state import RollingState
 
 if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+    from sglang_kevlar.server.failover import SglangFailover
+    from sglang_kevlar.weights.admin import WeightsAdmin
 
 #: seconds between two looks whether the first frontend has brought a group up to date
 LOOK = 0.02
@@ -26,11 +27,12 @@ LOOK = 0.02
 class Follower(RollingState):
     """Takes over what the first frontend has changed, which is in the run directory (`weights.update_log`)."""
 
-    def __init__(self, manager: KevlarTokenizerManager, first: str) -> None:
+    def __init__(self, failover: SglangFailover, weights: WeightsAdmin, first: str) -> None:
         """``first``: where the first frontend answers calls."""
-        super().__init__(manager.failover, manager.name_weights)
-        self._manager = manager
-        self._changes = manager.changes
+        super().__init__(failover, weights.name_weights)
+        self._weights = weights
+        self._manager = weights.manager
+        self._changes = weights.changes
         self._first = first
         #: how far weights are that go from group to group now
         self._progress: Progress | None = None
@@ -43,7 +45,7 @@ class Follower(RollingState):
         """
         self._changes.read_again()
         if progress is None:
-            await self._manager.take_over_changes()
+            await self._weights.take_over_changes()
             begins_with, other = self._changes.content, None
         else:
             self.old, self._versions = progress.old, progress.versions

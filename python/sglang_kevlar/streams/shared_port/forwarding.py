@@ -18,10 +18,11 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure, RefusedError
-from sglang_kevlar.server.body_limit import BodyBudget
-from sglang_kevlar.server.endpoints import FRONTEND_READY, HEALTH_ROUTES
+from sglang_kevlar.server.body_limit import BodyBudget, again, pieces
+from sglang_kevlar.server.endpoints import HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.streams.peers.forward import UnreachableError, again, pieces, relay
+from sglang_kevlar.server.probe_paths import FRONTEND_READY
+from sglang_kevlar.streams.peers.forward import UnreachableError, relay
 from sglang_kevlar.streams.shared_port.ports import PASSED_ON, address_of
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import http_api

@@ -27,7 +27,11 @@ from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.rolling_plan import InUse
 
 if TYPE_CHECKING:
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+    from sglang.srt.managers.tokenizer_manager import TokenizerManager
+
+    from sglang_kevlar.core.groups import WorkerGroups
+    from sglang_kevlar.core.journal import Journal
+    from sglang_kevlar.weights.admin import WeightsAdmin
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +49,21 @@ _UNKNOWN = InUse(1, None)
 class SiblingFrontends:
     """The other frontends of this launch, as one of them sees them."""
 
-    def __init__(self, manager: KevlarTokenizerManager, plan: LaunchPlan, paths: Paths) -> None:
+    def __init__(
+        self,
+        plan: LaunchPlan,
+        paths: Paths,
+        manager: TokenizerManager,
+        weights: WeightsAdmin,
+        groups: WorkerGroups,
+        journal: Journal,
+    ) -> None:
+        """The other frontends call methods of ``manager`` and of the rolling update in ``weights``. They ask about
+        drained ``groups``, and about the requests in ``journal`` that may have crashed a group."""
+        self._plan = plan
+        self._weights = weights
+        self._groups = groups
+        self._journal = journal
         self.is_first = paths.frontend == 0
         self._manager = manager
         self._paths = paths
@@ -58,7 +76,7 @@ class SiblingFrontends:
 
     def _method(self, name: str) -> Any:
         """What other frontends call: methods of this class, of `Follower`, and of the tokenizer manager."""
-        parts = (self, getattr(self._manager, "rolling", None), self._manager)
+        parts = (self, self._weights.rolling, self._manager)
         return next(getattr(part, name) for part in parts if hasattr(part, name))
 
     async def start(self) -> None:
@@ -130,7 +148,7 @@ class SiblingFrontends:
 
     def drained(self) -> dict[int, float]:
         """The groups that are drained, and in how many seconds their requests move."""
-        now, known = time.monotonic(), map(self._manager.groups.known, self._manager.groups.ids())
+        now, known = time.monotonic(), map(self._groups.known, self._groups.ids())
         return {g.id: seconds for g in known if g is not None and (seconds := g.moves_in(now)) is not None}
 
     # ---- changes -------------------------------------------------------------------------------------------------
@@ -162,7 +180,7 @@ class SiblingFrontends:
 
         The launcher ends those that do not go on.
         """
-        patience = self._manager.plan.kevlar.control_timeout
+        patience = self._plan.kevlar.control_timeout
         try:
             async with asyncio.timeout(patience):
                 while TimeoutError in map(type, (await self._ask_all("drained")).values()):
@@ -192,8 +210,7 @@ class SiblingFrontends:
 
     async def have_all_catch_up(self) -> InUse:
         """Let the others take over all changes. Returns what they still need of weights that are being replaced."""
-        manager = self._manager
-        answers = (await self._ask_all("catch_up", manager.rolling.progress(), manager.is_pause)).values()
+        answers = (await self._ask_all("catch_up", self._weights.rolling.progress(), self._manager.is_pause)).values()
         # The requests of a frontend that is gone have ended with it.
         there = [answer for answer in answers if not isinstance(answer, FrontendGoneError)]
         return InUse.by_all(_UNKNOWN if isinstance(answer, BaseException) else answer for answer in there)
@@ -207,13 +224,13 @@ class SiblingFrontends:
 
     async def judge(self, group: int, epoch: int) -> None:
         """If this frontend has the only request that may have ended the group, note that."""
-        _, blamed = self._manager.failover.journal.blamed.get(group, (epoch, []))
+        _, blamed = self._journal.blamed.get(group, (epoch, []))
         if len(blamed) == 1 and not any((await self.tell("suspects", group, epoch)).values()):
-            self._manager.failover.journal.confirm_only_suspect(blamed[0])
+            self._journal.confirm_only_suspect(blamed[0])
 
     async def suspects(self, group: int, epoch: int) -> int:
         """How many requests of this frontend may have ended the group."""
-        blamed = self._manager.failover.journal.blamed
+        blamed = self._journal.blamed
         for _ in range(LOOKS):
             if (lost := blamed.get(group)) is not None and lost[0] >= epoch:
                 return len(lost[1]) if lost[0] == epoch else 0

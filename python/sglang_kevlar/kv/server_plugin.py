@@ -1,0 +1,50 @@
+"""The frontend's part in KV cache persistence, replication and PD disaggregation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.kv.disaggregation.handoff import Handoffs
+from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
+from sglang_kevlar.kv.persistent.memory import disown, read_counts
+from sglang_kevlar.kv.replication.plans import ReplicationHooks
+from sglang_kevlar.kv.replication.status import ShadowReader
+from sglang_kevlar.server.failover import MakeHooks
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin
+
+
+def kv_request_hooks(paths: Paths) -> list[MakeHooks]:
+    return [lambda failover: ReplicationHooks(failover.groups, failover.plan, paths), PdRoles, Handoffs]
+
+
+class KvPlugin(ServerPlugin):
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._ranks = plan.ranks
+        self._paths = paths
+        self._shadows = ShadowReader(plan, paths)
+
+    def request_hooks(self) -> Sequence[MakeHooks]:
+        return kv_request_hooks(self._paths)
+
+    def attach(self, frontend: Frontend) -> None:
+        self._local_groups = frontend.local_groups
+        self._roles = frontend.failover.hook(PdRoles)
+        self._handoffs = frontend.failover.hook(Handoffs)
+
+    def flush_stored_kv(self, serving: Collection[int]) -> None:
+        for group in self._local_groups.table.groups.keys() - set(serving):
+            for rank in self._ranks:
+                disown(self._paths.pool(group, rank))
+
+    def status(self) -> dict[str, Any]:
+        return {"hand_overs": self._handoffs.record.status() if self._roles.is_configured else None}
+
+    def local_group_status(self, group: int, epoch: int) -> dict[str, Any]:
+        # All ranks of a group have the same counts. There are none without a persistent KV cache.
+        counts = read_counts(self._paths.pool(group, self._ranks[0]))
+        return {
+            "shadow": self._shadows.status(group, epoch),
+            "kv": None if counts is None else {"kept_tokens": counts.kept, "copied_tokens": counts.copied},
+        }

@@ -1,0 +1,138 @@
+"""Makes external workers (--worker-urls, /workers) worker groups of this frontend, and relays requests to them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from fastapi import FastAPI
+from sglang.srt.server_args import ServerArgs
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.group_source import GroupSource
+from sglang_kevlar.core.membership import Event
+from sglang_kevlar.router.discovery import routes
+from sglang_kevlar.router.discovery.pod_watch import watches_of
+from sglang_kevlar.router.external import tls
+from sglang_kevlar.router.external.client_request import ClientRequest
+from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
+from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
+from sglang_kevlar.router.external.model import Model
+from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
+from sglang_kevlar.router.frontend import FrontendWorkerRegistry, client_request_of, model_of, source_of, take_over
+from sglang_kevlar.router.relay import middleware
+from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
+from sglang_kevlar.server.failover import MakeHooks
+from sglang_kevlar.server.midstream_errors import RelayedResponses
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, StartupWatch
+from sglang_kevlar.upstream import contract
+
+
+class ExternalHooksPlugin(ServerPlugin):
+    """Needed without external workers too: its placement hint also makes routing prefer groups with capacity."""
+
+    def request_hooks(self) -> Sequence[MakeHooks]:
+        return [ExternalWorkerHooks]
+
+
+class RouterPlugin(ServerPlugin):
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._plan = plan
+        self._paths = paths
+        #: None until the HTTP application is built, and in an Engine
+        self._compatibility: WorkerCompatibility | None = None
+        self._pod_watches: Sequence[Service] = ()
+
+    def before_launch(self, server_args: ServerArgs) -> None:
+        tls.use(self._plan.kevlar)
+
+    def startup_watch(self, server_args: ServerArgs) -> StartupWatch | None:
+        args = self._plan.kevlar
+        return _FirstWorker(args.worker_urls, args.worker_api_key or server_args.api_key) if args.worker_urls else None
+
+    def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
+        args = self._plan.kevlar
+        self._workers = source_of(args, self._paths, server_args, on_event, self._model, self._client_request)
+        return self._workers
+
+    def _model(self) -> Model:
+        return model_of(self._manager)
+
+    def _client_request(self, wire_rid: str) -> ClientRequest:
+        return client_request_of(wire_rid, self._failover.dispatcher, self._manager.rid_to_state)
+
+    def attach(self, frontend: Frontend) -> None:
+        self._manager, self._failover = frontend.manager, frontend.failover
+        self._calls, self._metrics = frontend.calls, frontend.metrics
+
+    def add_routes(self, app: FastAPI) -> None:
+        plan, manager, workers = self._plan, self._manager, self._workers
+        choose = self._failover.groups.router.for_unread
+        compatibility = self._compatibility = middleware.install(
+            app, plan, self._metrics, workers.table.groups, manager.load, choose, workers.pairs
+        )
+        manager.has_worker_meta = True
+        workers.on_other_model = partial(take_over, self._failover, compatibility, app)
+        if not plan.kevlar.only_routes:
+            return
+        workers.on_join, workers.on_change = compatibility.joins, compatibility.follow_workers
+        if not plan.unread.all:
+            compatibility.vocab_size = manager.model_config.vocab_size
+        if not plan.unread.all and contract.holds_or_warn("settings-reload"):
+            from sglang_kevlar.router.relay.reload import reload_settings
+
+            compatibility.reload = partial(reload_settings, manager, self._calls, app, workers)
+        registry = FrontendWorkerRegistry(
+            self._failover,
+            workers,
+            compatibility.relay.servers,
+            self._paths.servers,
+            manager.server_args.api_key,
+            manager.served_model_name,
+        )
+        routes.install(app, registry)
+        self._pod_watches = watches_of(plan.kevlar, registry)
+
+    def discovery_services(self) -> Sequence[Service]:
+        return self._pod_watches
+
+    async def on_app_started(self, app: FastAPI) -> None:
+        assert self._compatibility is not None
+        await self._compatibility.compare(app)
+
+    def is_immediate_refusal(self, finish_reason: dict[str, Any]) -> bool:
+        """A router's client gets a refusal in the form in which the worker has sent it."""
+        return finish_reason.pop(REFUSED_AT_ONCE, False) and self._plan.kevlar.only_routes
+
+    def status(self) -> dict[str, Any]:
+        return {} if self._compatibility is None else {"unprotected": self._compatibility.status()}
+
+    def count_relayed(self, group: int) -> int:
+        worker = self._workers.table.groups.get(group)
+        if worker is None or self._compatibility is None:
+            return 0
+        return self._compatibility.relay.servers.running(worker)
+
+    def relayed_responses(self) -> RelayedResponses | None:
+        return None if self._compatibility is None else self._compatibility.relay.under_way
+
+    async def close(self) -> None:
+        if self._compatibility is not None:
+            await self._compatibility.close()
+
+
+class _FirstWorker:
+    """Waits for the first external worker that answers."""
+
+    def __init__(self, urls: Sequence[str], key: str | None) -> None:
+        self._probe = FirstWorkerProbe(urls, key)
+
+    def poll(self, timeout_s: float) -> Mapping[str, Any] | None:
+        time.sleep(timeout_s)  # the probe runs in a thread
+        info = self._probe.first()
+        return None if info is None else init_info(info)
+
+    def close(self) -> None:
+        self._probe.stop()

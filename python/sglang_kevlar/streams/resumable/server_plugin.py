@@ -1,0 +1,64 @@
+"""The frontend's part in resumable streams: requests with an ``Idempotency-Key``, which outlive their connection."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fastapi import FastAPI
+from starlette.middleware import Middleware
+from starlette.routing import BaseRoute
+
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.server.failover import MakeHooks
+from sglang_kevlar.server.plugin import ServerPlugin
+from sglang_kevlar.streams.resumable import endpoints
+from sglang_kevlar.streams.resumable.hooks import ResumableStreamHooks
+from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
+from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.streams.resumable.run import Run
+
+_HANDED_OVER = Failure(
+    503,
+    "this server is shutting down, and another one goes on with the answer: ask again with the same Idempotency-Key",
+    "shutdown",
+    1,
+)
+
+
+class ResumableStreamsPlugin(ServerPlugin):
+    def __init__(self, runs: ResumableStreams) -> None:
+        self._runs = runs
+        #: runs that other frontends resume after this one has shut down
+        self._handed_over: list[Run] = []
+
+    def request_hooks(self) -> Sequence[MakeHooks]:
+        return [ResumableStreamHooks]
+
+    def response_middleware(self, routes: Sequence[BaseRoute]) -> Sequence[Middleware]:
+        return [Middleware(ResumableStreamMiddleware, runs=self._runs, routes=routes)]
+
+    def add_routes(self, app: FastAPI) -> None:
+        endpoints.install(app, self._runs)
+
+    def status(self) -> dict[str, Any]:
+        return {"kept": self._runs.status()}
+
+    def begin_drain(self) -> None:
+        self._runs.drain()
+
+    def count_draining(self) -> int:
+        return self._runs.needed_here
+
+    def hand_over(self) -> Sequence[str]:
+        runs = self._runs.for_others
+        for run in runs:
+            run.leave()
+        self._handed_over += runs
+        return [run.kept.rid for run in runs]
+
+    def on_stopped(self) -> None:
+        """The peers know by now that this frontend is leaving, so a client that retries there finds its request."""
+        for run in self._handed_over:
+            run.goes_on_elsewhere = _HANDED_OVER
+            run.wake()

@@ -1,0 +1,137 @@
+"""The frontend's state of weights and adapters, and the admin actions that change it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from fastapi import HTTPException
+from sglang.srt.managers.io_struct import UnloadLoRAAdapterReqInput, UpdateWeightFromDiskReqInput
+from sglang.srt.managers.tokenizer_manager import TokenizerManager
+from sglang.srt.runtime_context import get_lora
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.server.plugin import Frontend
+from sglang_kevlar.weights import control_guards
+from sglang_kevlar.weights.control_replay import ReplayingControlRequests
+from sglang_kevlar.weights.rolling_state import RollingState
+from sglang_kevlar.weights.rolling_update import RollingWeights, WeightSiblings
+from sglang_kevlar.weights.trainer_groups import ProcessGroups
+from sglang_kevlar.weights.update_log import UpdateLog
+from sglang_kevlar.weights.version_gate import PolicyVersions
+
+
+class WeightsAdmin:
+    """Call its methods on the event loop's thread only."""
+
+    def __init__(
+        self, plan: LaunchPlan, paths: Paths, frontend: Frontend, control: ReplayingControlRequests, changes: UpdateLog
+    ) -> None:
+        """``control`` sends changes to the groups, and records them in ``changes``."""
+        args = plan.kevlar
+        self.plan = plan
+        self.manager = frontend.manager
+        self.control = control
+        self.changes = changes
+        self.count_ranks = frontend.count_ranks
+        self._failover = frontend.failover
+        self._groups = frontend.groups
+        self._local_groups = frontend.local_groups
+        self.process_groups = ProcessGroups(paths, args.control_timeout)
+        version = self.manager.config_value("weight_version")
+        self.policy_versions = PolicyVersions(version, paths.versions, paths.frontend == 0, args.hold_queue)
+        #: held during an update that the frontend begins and ends for its trainer (`weights.control_calls`)
+        self.whole_updates = asyncio.Lock()
+        #: None if this is the only frontend of its launch
+        self.others: WeightSiblings | None = None
+        self.rolling: RollingState = self._rolling_weights()
+
+    def _rolling_weights(self) -> RollingWeights:
+        timeout = self.plan.kevlar.control_timeout
+        return RollingWeights(
+            self._failover, self._groups, self.control, self.changes, timeout, self.name_weights, self.others
+        )
+
+    def share_with(self, others: WeightSiblings, follower: RollingState | None) -> None:
+        """Coordinate all changes with the other frontends of this launch. To be called before the frontend starts.
+
+        ``follower`` tracks the rolling updates of the first frontend, and is None in that frontend.
+        """
+        self.others = others
+        self.rolling = follower or self._rolling_weights()
+
+    def count_groups(self) -> int:
+        """All worker groups, including lost ones."""
+        return len(self._groups.ids())
+
+    def count_up_to_date(self) -> int:
+        return sum(channel.lifecycle.is_up_to_date for channel in self._failover.groups.channels.values())
+
+    @property
+    def all_groups_are_local(self) -> bool:
+        return all(source is self._local_groups or not source.table.groups for source in self._groups.sources)
+
+    async def take_over_changes(self) -> None:
+        """Take over the weights' name and the adapters from what another frontend has changed.
+
+        The groups have these changes, but the tokenizer manager does not know of them yet.
+        """
+        self.name_weights()
+        registry = self.manager.lora_registry
+        wanted = {ref.lora_name: ref for ref in get_lora().lora_paths or ()}
+        for change in self.changes.adapters:
+            wanted.pop(change.lora_name, None)
+            if not isinstance(change, UnloadLoRAAdapterReqInput):
+                wanted[change.lora_name] = change.to_ref()
+        for name, ref in registry.get_all_adapters().items():
+            if name not in wanted or wanted[name].lora_id != ref.lora_id:
+                await registry.unregister(name)
+        for name in wanted.keys() - registry.get_all_adapters().keys():
+            await registry.register(wanted[name])
+            self.manager.lora_ref_cache[name] = wanted[name]
+
+    def name_weights(self) -> None:
+        """Tell the tokenizer manager with which weights requests begin."""
+        weights, version = self.changes.weights, self.changes.weight_version
+        if weights is not None:
+            self.manager._update_model_path_info(weights.model_path, weights.load_format)
+        self.set_weight_version(version)
+        if self.manager.mm_processor is not None:
+            self.manager.mm_processor.clear_preprocess_cache()
+
+    def set_weight_version(self, weight_version: str | None) -> None:
+        TokenizerManager._update_weight_version_if_provided(self.manager, weight_version)
+        if weight_version is not None:
+            self.policy_versions.publish(weight_version)
+
+    async def load_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, Any]:
+        """Load weights into all groups at once. The caller holds the update lock."""
+        answers = await self.control.update_weights_from_disk(obj)
+        success = all(answer.success for answer in answers)
+        if success:
+            self.manager._update_model_path_info(obj.model_path, obj.load_format)
+        if len(answers) == 1:
+            return success, answers[0].message, answers[0].num_paused_requests
+        return (
+            success,
+            " | ".join(answer.message for answer in answers),
+            [answer.num_paused_requests for answer in answers],
+        )
+
+    async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
+        """Begin to load weights from disk into one group after the other.
+
+        Raises the errors of `RollingWeights.start`.
+        """
+        self.manager.auto_create_handle_loop()
+        control_guards.refuse_writing(request)
+        assert isinstance(self.rolling, RollingWeights), "another frontend than the first one was asked"
+        if self.others is not None and self.others.changing:
+            raise HTTPException(409, "another change of weights is under way")
+        if self.manager.is_pause:
+            raise HTTPException(409, "generation is paused: requests would not end")
+        if request.load_format is None:
+            request.load_format = self.manager.config_value("load_format")
+        if (reason := await control_guards.why_not_loadable(request)) is not None:
+            raise HTTPException(400, reason)
+        self.rolling.start(request, self.manager.config_value("weight_version"), grace)

@@ -1,0 +1,157 @@
+"""Wraps the tokenizer manager's methods that change worker groups.
+
+Each call is checked first (`weights.control_guards`), runs in the first frontend of the launch, and uses the process
+groups of `weights.trainer_groups` where it can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from typing import Any
+
+from sglang.srt.managers.io_struct import (
+    BeginWeightUpdateReqInput,
+    EndWeightUpdateReqInput,
+    PauseGenerationReqInput,
+    ReleaseMemoryOccupationReqInput,
+    ResumeMemoryOccupationReqInput,
+    UpdateWeightFromDiskReqInput,
+)
+from sglang.srt.managers.tokenizer_manager import TokenizerManager
+
+from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
+from sglang_kevlar.weights.admin import WeightsAdmin
+from sglang_kevlar.weights.control_guards import WEIGHTS, leaves_some, refuse_writing, why_refused
+from sglang_kevlar.weights.pulled import newest
+from sglang_kevlar.weights.update_log import FOR_TRAINER
+
+#: methods of upstream whose calls are allowed while a weight update goes from group to group
+_WHILE_ROLLING = ("check_weights", "init_weights_update_group", "slow_down")
+_OTHERS = (
+    "load_lora_adapter",
+    "load_lora_adapter_from_tensors",
+    "pause_generation",
+    "release_memory_occupation",
+    "resume_memory_occupation",
+    "unload_lora_adapter",
+)
+#: updates that SGLang takes only between `begin_weight_update` and `end_weight_update`
+_BETWEEN = ("update_weights_from_distributed", "update_weights_from_tensor")
+
+
+def install(manager: TokenizerManager, admin: WeightsAdmin) -> None:
+    """Replace the methods on this instance."""
+    manager.init_weights_update_group = functools.partial(_init_weights_update_group, admin)
+    manager.destroy_weights_update_group = functools.partial(_destroy_weights_update_group, admin)
+    for name in (*_WHILE_ROLLING, *WEIGHTS, *_OTHERS):
+        checked = _checked(admin, name, getattr(manager, name))
+        setattr(manager, name, _begun_and_ended(admin, checked) if name in _BETWEEN else checked)
+    manager.update_weights_from_distributed = _received_first(admin, manager.update_weights_from_distributed)
+    manager._update_weight_version_if_provided = admin.set_weight_version
+    manager._wait_for_model_update_from_disk = admin.load_from_disk
+
+
+def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
+    """Guard the method ``method``, and run it in the first frontend."""
+
+    @functools.wraps(method)
+    async def checked(obj: Any, *args: Any, **kwargs: Any) -> Any:
+        refuse_writing(obj)
+        if name not in _WHILE_ROLLING:
+            admin.rolling.refuse_if_under_way()
+        if isinstance(obj, UpdateWeightFromDiskReqInput):
+            obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network disk may take its time
+        if admin.others is None or admin.others.is_first:
+            if (reason := await why_refused(obj, admin.changes, admin.plan.kevlar.hang_timeout)) is not None:
+                if name not in WEIGHTS:
+                    raise RefusedCallError(name, reason)
+                return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)
+            memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
+            if isinstance(obj, memory) and not leaves_some(obj, admin.changes):
+                return None
+            if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and admin.changes.paused:
+                # A group that is paused in place ends no request, and upstream would wait for their ends for ever.
+                await method(PauseGenerationReqInput(mode="retract"))
+        if admin.others is not None:
+            return await admin.others.change(name, obj, lambda: method(obj, *args, **kwargs))
+        return await method(obj, *args, **kwargs)
+
+    return checked
+
+
+def _begun_and_ended(admin: WeightsAdmin, update: Any) -> Any:
+    """Begin and end an update whose trainer does not. Those made for an older SGLang never do, such as slime."""
+
+    @functools.wraps(update)
+    async def whole(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
+        if admin.changes.trainer_ends_update:
+            return await update(obj, *args, **kwargs)
+        async with admin.whole_updates:
+            if not admin.changes.update_open:  # else an earlier frontend has begun it, and was lost
+                begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
+                done, reason = await _in_spite_of_a_loss(admin.manager.begin_weight_update, begin)
+                if not done:
+                    return False, reason
+            try:
+                done, reason = await update(obj, *args, **kwargs)
+            finally:
+                ended, why = await _in_spite_of_a_loss(admin.manager.end_weight_update, EndWeightUpdateReqInput())
+        return done and ended, reason if ended or not done else why
+
+    return whole
+
+
+async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
+    """One loss of a group may be chance. At the second, the request is to blame."""
+    try:
+        return await call(request)
+    except GroupLostError:
+        return await call(request)
+
+
+# ---- trainers' process groups
+
+
+async def _init_weights_update_group(admin: WeightsAdmin, obj: Any, request: Any = None) -> tuple[bool, str]:
+    count = min(admin.count_ranks(), obj.world_size - obj.rank_offset)
+    backends = {"auto": ["gloo"], "on": ["gloo", "nccl"], "off": []}[admin.plan.kevlar.trainer_members]
+    if obj.backend not in backends or not admin.all_groups_are_local or count < 1:
+        await admin.process_groups.leave(obj.group_name)
+        return await TokenizerManager.init_weights_update_group(admin.manager, obj, request)
+    admin.control.update_groups.forget(obj.group_name)
+    devices = [gpu for group in admin.plan.gpu_ids for gpu in group][:count] if obj.backend == "nccl" else []
+    reason = await admin.process_groups.join(obj, count, devices)
+    if reason is not None:
+        return False, f"Failed to initialize custom process group: {reason}"
+    return True, "Succeeded to initialize custom process group."
+
+
+async def _destroy_weights_update_group(admin: WeightsAdmin, obj: Any, request: Any = None) -> tuple[bool, str]:
+    if not admin.process_groups.has(obj.group_name):
+        return await TokenizerManager.destroy_weights_update_group(admin.manager, obj, request)
+    await admin.process_groups.leave(obj.group_name)
+    return True, "Succeeded to destroy custom process group."
+
+
+def _received_first(admin: WeightsAdmin, update: Any) -> Any:
+    """The trainer waits until everybody has its broadcast. So that comes first, whatever becomes of the update."""
+
+    async def receive_and_update(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
+        async with admin.process_groups.received(obj) as reason:
+            if reason is None and admin.process_groups.has(obj.group_name) and not admin.all_groups_are_local:
+                reason = "a worker group of another host has come since; the process group has to be made anew"
+            if reason is not None:
+                return False, f"Failed to receive weights: {reason}"
+            return await update(obj, *args, **kwargs)
+
+    @functools.wraps(update)
+    async def received(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
+        if admin.others is not None and not admin.others.is_first:
+            return await update(obj, *args, **kwargs)
+        # Shielded: the ranks go on reading if the caller leaves.
+        updating = asyncio.ensure_future(receive_and_update(obj, *args, **kwargs))
+        updating.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(updating)
+
+    return received

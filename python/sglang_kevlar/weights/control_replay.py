@@ -1,0 +1,394 @@
+"""Keeps all worker groups the same when control requests change them: weights, adapters, settings, pauses.
+
+Each change goes into the update log. If some groups fail at a change that others applied, they are restarted. A group
+that starts gets all earlier changes replayed before it serves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any, Protocol
+
+from fastapi import HTTPException
+from sglang.srt.managers.io_struct import (
+    BeginWeightUpdateReqInput,
+    FlushCacheReqInput,
+    FlushCacheReqOutput,
+    InitWeightsUpdateGroupReqInput,
+    UpdateWeightFromDiskReqInput,
+    UpdateWeightFromDiskReqOutput,
+    UpdateWeightVersionReqInput,
+)
+
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
+from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.control_requests import NO_ANSWER, UNANSWERED, ControlRequests, FlushStoredKv, spoiled
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.fan_out import GroupEpoch
+from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT, needs_idle_groups, wait_until_idle
+from sglang_kevlar.weights.peer_copy import WeightTransfers
+from sglang_kevlar.weights.rolling_state import ROLLING
+from sglang_kevlar.weights.update_log import OpenUpdateLost, UpdateLog, changes_weights
+from sglang_kevlar.weights.update_split import UpdateGroups
+
+logger = logging.getLogger(__name__)
+
+#: how often to check whether lost groups are back
+POLL_INTERVAL_S = 0.1
+
+
+class _RollingUpdate(Protocol):
+    """The part of `RollingWeights` that decides which weights a starting group gets."""
+
+    old: WeightsName
+
+    def starts_with_old(self) -> bool: ...
+
+
+class ReplayingControlRequests(ControlRequests):
+    def __init__(
+        self,
+        failover: SglangFailover,
+        flush_stored_kv: FlushStoredKv,
+        changes: UpdateLog,
+        tp_size: int,
+        timeout: float,
+        metrics: NoMetrics,
+        parts: int = 1,
+        pp_size: int = 1,
+    ) -> None:
+        """``changes`` records the requests. ``tp_size``: of each group. See `ControlRequests` for the others."""
+        super().__init__(failover, flush_stored_kv, timeout, parts, pp_size)
+        self._worker_groups = failover.worker_groups
+        self._changes = changes
+        changes.channels = failover.groups.channels
+        self.update_groups = UpdateGroups(tp_size, pp_size, self._worker_groups.ids)
+        self._transfers = WeightTransfers(failover.groups, changes, self.weights_change, timeout, metrics)
+        #: the earlier changes that each living group was sent when it started
+        self._replayed: dict[GroupEpoch, list[Any]] = {}
+        #: An update that came when no group served. The future gets None when the first new group has taken it, or the
+        #: reason why that group could not.
+        self._awaited: tuple[Any, asyncio.Future[str | None]] | None = None
+        #: Whether groups on other hosts have the open update. They may come back with it when all seem to be lost.
+        self._update_is_remote = False
+        #: the update that goes from group to group, or None when there is none
+        self.rolling: _RollingUpdate | None = None
+
+    @property
+    def paused(self) -> bool:
+        return self._changes.paused
+
+    async def ready(self, name: str, request: Any) -> None:
+        """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
+        await super().ready(name, request)
+        if isinstance(request, InitWeightsUpdateGroupReqInput):
+            await self._all_serve(name, self.update_groups.needed(request))
+        if needs_idle_groups(request) and self._up_to_date():
+            flush = self._communicators[FlushCacheReqOutput]
+            await wait_until_idle(name, request, self._failover, self._changes, flush)
+
+    async def _all_serve(self, name: str, groups: int) -> None:
+        """Wait until so many groups serve. A trainer that waits for the ranks of a lost one would do so for ever."""
+        deadline = asyncio.get_running_loop().time() + self.timeout
+        while (serving := len(self._up_to_date())) < groups:
+            if asyncio.get_running_loop().time() > deadline:
+                raise HTTPException(503, f"{name}: only {serving} of {groups} worker groups serve")
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _record(self, request: Any, channels: Mapping[GroupEpoch, Channel]) -> Mapping[GroupEpoch, Any]:
+        """Log a change for groups that start later.
+
+        Raises HTTPException 400 if the groups would hang, 409 during a rolling update, and 507 when the disk is full.
+        """
+        if self.rolling is not None and self._changes.is_change(request):
+            raise HTTPException(409, f"{type(request).__name__}: {ROLLING}")
+        messages = self.update_groups.messages(request, channels.keys())
+        if self._changes.is_recent(request):  # the first group has done it
+            for channel in channels.values():
+                channel.lifecycle.has_changes = True
+            self._changes.save_groups()
+        elif self._changes.is_change(request):
+            for channel in self._groups.channels.values():
+                channel.lifecycle.has_changes &= (channel.group, channel.epoch) in channels
+        try:
+            self._changes.record(request)
+        except HTTPException:
+            self._retract(request, type(request).__name__)
+            raise
+        self._changes.corpora.record(request)
+        return messages
+
+    def _send(
+        self, request: Any, channels: Mapping[GroupEpoch, Channel], messages: Mapping[GroupEpoch, Any]
+    ) -> set[GroupEpoch]:
+        weights = changes_weights(request)
+        if isinstance(request, BeginWeightUpdateReqInput):
+            self._update_is_remote = any(channel.remote for channel in self._up_to_date().values())
+        if weights:
+            # Each group gets this before the update, so it neither copies KV nor uses copies until the update is done.
+            # Those that get it later have the old weights until then.
+            self._groups.set_weights(
+                [c for c in self._up_to_date().values() if c.lifecycle.weights != self._changes.content], CHANGING
+            )
+        sent = super()._send(request, channels, messages)
+        if weights:
+            self._serve_weights(channels.values())
+        return sent
+
+    def ended(self, request: Any) -> None:
+        super().ended(request)
+        # The communicator still compares the answers, and may take the request back, in this step of the event loop.
+        asyncio.get_running_loop().call_soon(self._settle)
+
+    def _settle(self) -> None:
+        if self.rolling is None and self._awaited is None:
+            self._changes.settle([one.under_way for one in self._communicators.values()])
+
+    def answer(self, member: GroupEpoch, reply: Any) -> bool:
+        return self._transfers.answer(member, reply) or super().answer(member, reply)
+
+    def group_lost(self, member: GroupEpoch) -> None:
+        super().group_lost(member)
+        self._transfers.group_lost(member)
+        if not self._up_to_date() and not self._update_is_remote and self._changes.update_open:
+            logger.warning(
+                "the last worker group with an open weight update was lost: groups start with the old weights"
+            )
+            self._changes.record(OpenUpdateLost())
+            self._serve_weights(())
+        self._replayed.pop(member, None)
+        replay = self._replaying.get(member)
+        if replay is not None and not replay.done():
+            replay.set_exception(ConnectionError("the group was lost"))
+
+    def weights_are_lost(self) -> bool:
+        """Whether no group is left that has the weights. None serves before they come from disk."""
+        return self._changes.not_replayable is not None and not self._up_to_date()
+
+    async def update_weights_from_disk(self, request: UpdateWeightFromDiskReqInput) -> list[Any]:
+        """Update all groups, and return their answers.
+
+        After an update that cannot be sent again, it may be that no group is left that has the weights, so that none
+        can serve. The new weights then replace the lost ones. The first group that starts with them shows whether they
+        can be loaded, and its answer is returned.
+        """
+        await self._failover.first_group()
+        if not self.weights_are_lost():
+            return list(await self._communicators[UpdateWeightFromDiskReqOutput](request))
+        if self._awaited is not None:
+            raise HTTPException(409, "update_weights_from_disk: another one waits for a worker group")
+        self.check(request, ())
+        self._changes.record(request)
+        self._serve_weights(())
+        self._awaited = (request, asyncio.get_running_loop().create_future())
+        try:
+            async with asyncio.timeout(self.timeout):
+                reason = await self._awaited[1]
+        except TimeoutError:
+            reason = f"no worker group took it within {self.timeout:g} s"
+        finally:
+            self._awaited = None
+        if reason is not None:
+            self._retract(request, "update_weights_from_disk")
+        message = reason or "Succeeded to update model weights in the first worker group that started since."
+        return [UpdateWeightFromDiskReqOutput(success=reason is None, message=message, num_paused_requests=0)]
+
+    # ---- groups that start ---------------------------------------------------------------------------------------
+
+    async def prepare(self, channel: Channel) -> str | None:
+        """Send all earlier changes to a group that starts, also those that come meanwhile.
+
+        Returns None, or why the group must not serve (`ResponseSink.prepare_group`).
+        """
+        if self._changes.is_doubtful(channel.place.name):
+            return "its weights were being changed when the frontend was lost, and are not known"
+        # Epochs of groups on other hosts are counted by each frontend itself, so those of an earlier one say nothing.
+        if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
+            channel.lifecycle.weights, channel.lifecycle.has_changes = self._changes.content, True
+            return None  # the group served an earlier frontend, and is up to date
+        if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
+            return await self._bring_up_to_date(channel, [])
+        # Its epoch was made ahead, and goes on with what an update has left on a GPU.
+        if found != self._changes.content or self.rolling is not None:
+            return "the weights that it goes on with are not the current ones"
+        had = [change for change in self._changes.replay() if changes_weights(change)]
+        if (version := self._changes.weight_version) is not None:
+            reason = await self._replay(channel, UpdateWeightVersionReqInput(new_version=version))
+            if reason is not None:
+                return reason
+        return await self._bring_up_to_date(channel, had, found=found)
+
+    async def take_new_weights(self, channel: Channel) -> str | None:
+        """Like `prepare`, for a group that serves already and now gets the weights of a `weights.rolling_plan` update.
+
+        The group must be empty and marked as not up to date. It must owe no answer (`GroupCommunicator.awaits`).
+        """
+        wanted = self._changes.replay()
+        had = [change for change in self._changes.replay(old=True) if any(change is other for other in wanted)]
+        return await self._bring_up_to_date(channel, had, new=True)
+
+    async def _bring_up_to_date(
+        self, channel: Channel, applied: list[Any], new: bool = False, found: WeightsName | None = None
+    ) -> str | None:
+        """Send the group all changes that it lacks. ``applied`` are those that it has, and ``found`` names its weights
+        if they are not those of the start.
+
+        During an update that goes from group to group, ``new`` says that the group gets the new weights in any case.
+        """
+        rolling, old = self.rolling, self._starts_with_old() and not new
+        #: name of the weights that the group copied from another one, or found
+        fetched: str | None = found
+        #: what the group has been given of `AddedCorpora`. A group that only changes its weights has them all.
+        corpora: list[Any] = []
+        while not channel.closed:
+            if self.rolling is not rolling:
+                rolling, old = self.rolling, self._starts_with_old()
+            self._changes.look_for_files()
+            if self._changes.not_replayable is not None and fetched != self._changes.content:
+                fetched, reason = await self._transfers.bring(channel)
+                if reason is not None:
+                    return reason
+                applied = [change for change in applied if not changes_weights(change)]
+                continue
+            if fetched not in (None, self._changes.content) and self._changes.weights is None:
+                return "the update whose weights it copied was taken back meanwhile"
+            wanted = self._changes.replay(old)
+            if any(all(change is not other for other in wanted) for change in applied):
+                return "a change that it had received was taken back or replaced meanwhile"
+            missing = [change for change in wanted if all(change is not other for other in applied)]
+            if not missing and not new and (corpus := self._changes.corpora.next_one(corpora)) is not None:
+                corpora.append(corpus)
+                if (reason := await self._replay(channel, corpus)) is not None:
+                    logger.warning("worker group %d drafts without a corpus: %s", channel.group, reason)
+                continue
+            if not missing:
+                channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
+                if rolling is not None and not old:
+                    self._changes.proven()
+                channel.lifecycle.has_changes = not old
+                self._changes.save_groups()
+                self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
+                return None
+            reason = await self._idle(channel) if changes_weights(missing[0]) else None
+            if reason is None:
+                if rolling is not None and missing[0] is self._changes.weights:
+                    try:
+                        self._changes.sent_to(channel.place.name)
+                    except OSError as error:
+                        return f"that it gets other weights cannot be written down: {error}"
+                reason = await self._replay(channel, missing[0])
+            if self._awaited is not None and self._awaited[0] is missing[0] and not self._awaited[1].done():
+                self._awaited[1].set_result(reason)
+            if reason is not None:
+                return reason
+            applied.append(missing[0])
+        return None
+
+    async def _replay(self, channel: Channel, change: Any) -> str | None:
+        name = type(change).__name__.removesuffix("ReqInput")
+        if (reason := channel.refusal(change)) is not None:
+            return f"{name} cannot be replayed to it: {reason}"
+        logger.info("%s: replaying %s", channel.lifecycle, name)
+        if isinstance(change, UNANSWERED):
+            self._groups.send(channel, change)
+            return None
+        reason = await self._ask(channel, change)
+        return None if reason is None else f"{name} could not be replayed to it: {reason}"
+
+    async def _idle(self, channel: Channel) -> str | None:
+        """Wait until the group has ended all requests. Returns None, or why it did not.
+
+        Upstream flushes the cache after a weight update. A scheduler that cannot, because requests still run, exits.
+        """
+        reason = await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT))
+        return None if reason is None else f"its requests do not end: {reason}"
+
+    async def _ask(self, channel: Channel, request: Any) -> str | None:
+        """Send one request to a group that is not up to date. Returns None, or why the group did not follow it.
+
+        Nobody else sends requests to such a group, so its next answer belongs to this one.
+        """
+        member = (channel.group, channel.epoch)
+        self._replaying[member] = asyncio.get_running_loop().create_future()
+        try:
+            self._groups.send(channel, request)
+            async with asyncio.timeout(self.timeout):
+                answer = await self._replaying[member]
+        except (TimeoutError, ConnectionError):
+            return NO_ANSWER
+        finally:
+            del self._replaying[member]
+        return None if messages_api.succeeded(answer) else messages_api.error_message(answer)
+
+    def _starts_with_old(self) -> bool:
+        """Whether a group that starts now should get the old weights, while an update goes from group to group."""
+        return self.rolling is not None and self.rolling.starts_with_old()
+
+    # ---- groups that differ --------------------------------------------------------------------------------------
+
+    def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool:
+        """Restart the groups that failed at a request that others followed. The answer is then that of the others.
+
+        Returns False, and does nothing, if the request changes no group. A group that could not start a profile, for
+        example, goes on.
+        """
+        if not self._changes.is_change(request):
+            return False
+        for (group, epoch), why in failed.items():
+            self._end(group, epoch, f"{name} failed there: {why}")
+        return True
+
+    def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
+        """Forget a request that no group is known to have followed, so that new groups do not get it.
+
+        Groups that did not answer may have followed it all the same, and others may have a mixture of old and new
+        weights. Those start again.
+        """
+        self._changes.corpora.retract(request)
+        if is_change := self._changes.is_change(request):
+            self._retract(request, name)
+        for (group, epoch), why in failed.items():
+            if spoiled(why) or (is_change and why.startswith(NO_ANSWER)):
+                self._end(group, epoch, f"{name} failed there: {why}")
+
+    def _end(self, group: int, epoch: int, why: str) -> None:
+        """Let a group start again, and let no frontend use it meanwhile."""
+        self._worker_groups.kill(group, epoch, why)
+        self._changes.save_groups()
+
+    def _retract(self, request: Any, name: str) -> None:
+        """No group that stays up to date may have followed the request."""
+        self._changes.retract(request)
+        for channel in self._groups.channels.values():
+            channel.lifecycle.has_changes |= channel.lifecycle.is_up_to_date
+        self._changes.save_groups()
+        if changes_weights(request):
+            self._serve_weights(self._up_to_date().values())
+        for (group, epoch), replayed in list(self._replayed.items()):
+            if any(change is request for change in replayed):
+                self._end(group, epoch, f"{name} was replayed to it and then failed in the others")
+
+    def take_back(self, request: Any) -> None:
+        """Forget a `weights.rolling_plan` update that failed. No up-to-date group may have its weights."""
+        self._retract(request, "the weight update")
+
+    def changes_under_way(self) -> bool:
+        """Whether a change has been sent that not all groups have answered yet."""
+        sent = [communicator.under_way for communicator in self._communicators.values()]
+        return self._awaited is not None or any(self._changes.is_change(one) for one in sent if one is not None)
+
+    def weights_change(self) -> bool:
+        """Whether a weight update is under way."""
+        return self.rolling is not None or any(
+            communicator.under_way is not None and changes_weights(communicator.under_way)
+            for communicator in self._communicators.values()
+        )
+
+    def _serve_weights(self, channels: Iterable[Channel]) -> None:
+        """Note that requests begin with the current weights, and that these groups have them."""
+        self._failover.journal.weights = self._changes.content
+        self._groups.set_weights(channels, self._changes.content)

@@ -1,0 +1,95 @@
+"""The frontend's part in changes at run time: weight updates, LoRA adapters, pauses and released memory."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from fastapi import FastAPI, Request
+from sglang.srt.runtime_context import get_lora
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, Service
+from sglang_kevlar.weights import control_calls, control_guards, trainer_routes
+from sglang_kevlar.weights.admin import WeightsAdmin
+from sglang_kevlar.weights.control_replay import ReplayingControlRequests
+from sglang_kevlar.weights.published import PublishedWeights
+from sglang_kevlar.weights.update_lock import UpdateLock
+from sglang_kevlar.weights.update_log import UpdateLog
+
+logger = logging.getLogger(__name__)
+
+
+class WeightsPlugin(ServerPlugin):
+    #: exists from `attach` on
+    admin: WeightsAdmin
+
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._plan = plan
+        self._paths = paths
+        #: None without --published-weights, and in all frontends but the first
+        self._published: PublishedWeights | None = None
+
+    def make_control_requests(
+        self, failover: SglangFailover, metrics: NoMetrics, flush_stored_kv: FlushStoredKv
+    ) -> ControlRequests:
+        plan = self._plan
+        start_adapters = frozenset(ref.lora_name for ref in get_lora().lora_paths or ())
+        self._changes = UpdateLog(start_adapters, self._paths.changes)
+        self._control = ReplayingControlRequests(
+            failover,
+            flush_stored_kv,
+            self._changes,
+            plan.tp_size,
+            plan.kevlar.control_timeout,
+            metrics,
+            plan.attention_parts,
+            plan.pp_size,
+        )
+        failover.journal.weights = self._changes.content
+        return self._control
+
+    def attach(self, frontend: Frontend) -> None:
+        manager, in_flight = frontend.manager, frontend.failover.dispatcher.in_flight
+        if self._changes.content != AT_START:
+            # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for the weights.
+            manager.initial_weights_loaded = True
+        manager.model_update_lock = UpdateLock(frontend.current_call, in_flight, self._control.weights_are_lost)
+        self.admin = WeightsAdmin(self._plan, self._paths, frontend, self._control, self._changes)
+        control_calls.install(manager, self.admin)
+
+    def rollout(self) -> Rollout:
+        return self.admin.rolling
+
+    def add_routes(self, app: FastAPI) -> None:
+        trainer_routes.install(app, self.admin, for_trainers=not self._plan.kevlar.only_routes)
+
+    def services(self) -> Sequence[Service]:
+        if (folder := self._plan.kevlar.published_weights) is None or self._paths.frontend != 0:
+            return ()
+        self._published = PublishedWeights(folder, self.admin)
+        return [self._published]
+
+    async def restore(self) -> None:
+        if self._changes.inherited:
+            logger.info("taking over the changes that an earlier frontend made at run time")
+            await self.admin.take_over_changes()
+            self.admin.manager.is_pause = self._changes.paused
+
+    def check_call(self, obj: Any) -> None:
+        control_guards.refuse_while_released(self._changes)
+
+    async def admit_call(self, request: Request | None) -> OutputCheck | None:
+        versions = self.admin.policy_versions
+        constraint = await versions.admit(request)
+        return None if constraint is None or request is None else partial(versions.check, constraint, request=request)
+
+    def status(self) -> dict[str, Any]:
+        published = None if self._published is None else self._published.status()
+        return {"weights": self.admin.rolling.status(), "published": published}
