@@ -14,19 +14,19 @@ commands:
   serve MODEL [flags]    start a server; takes most flags of `sglang serve`, and --worker-groups N
   serve --demo [flags]   the same with a small model that answers questions
   router --worker-urls URL ...
-                         stand in front of plain SGLang servers
+                         route to unmodified SGLang servers, with failover
   worker-group --join HOST:PORT
                          add a worker group on this host to a server on another one
-  ctl                    a running server: status, drain, restart, other weights
-  chaos SCENARIO         load, faults and a verdict, for a staging server
+  ctl                    control a running server: status, drain, restart, update weights
+  chaos SCENARIO         inject faults into a staging server under load, and judge the result
   install-engine         install SGLang for this machine, with a GPU or without
 
 `sglang-kevlar COMMAND --help` has more. `sglang-kevlar --version` names the versions.
 """
 
 
-#: Where each command is. Only that is imported, so --help and --version answer at once, and only commands that serve
-#: need SGLang.
+#: The function of each command. Only the chosen one is imported, so --help and --version are instant, and only commands
+#: that serve need SGLang.
 _COMMANDS = {
     "serve": "serve_command:run",
     "router": "launch_router:run",

@@ -1,7 +1,7 @@
-"""``python -m sglang_kevlar.launch_router --worker-urls URL ...``: a frontend in front of plain SGLang servers.
+"""``python -m sglang_kevlar.launch_router --worker-urls URL ...``: a frontend for unmodified SGLang servers.
 
-It stands where people run ``python -m sglang_router.launch_router``, and takes its flags. When a server dies, its
-requests go on in another one. The servers need no change.
+It replaces ``python -m sglang_router.launch_router``, and takes the same flags. When a worker crashes, its requests
+resume on another worker.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ __all__ = ["RouterArgs", "launch_router", "parse_router_args", "run"]
 
 _HELP = """usage: python -m sglang_kevlar.launch_router [--worker-urls URL [URL ...]] [flags]
 
-Stands in front of SGLang servers that nobody touched. When one of them dies, its requests go on in another one. It
-needs no GPU and loads no weights. The servers say which model they serve, and how.
+Routes requests to unmodified SGLang servers. When one crashes, its requests resume on another. The router needs
+no GPU and loads no weights. It takes the model and its settings from the servers.
 
   --worker-urls URL ...    the servers: http://HOST:PORT or https://HOST:PORT. Others can join by POST /workers, and
                            without this flag the router waits for the first one
-  --host ADDRESS           where it listens; 0.0.0.0 is all addresses. Default: 127.0.0.1.
+  --host ADDRESS           the address to listen on; 0.0.0.0 is all addresses. Default: 127.0.0.1.
   --port PORT              Default: 30000.
-  --api-key KEY            asked of clients, and sent to the servers
+  --api-key KEY            required from clients, and sent to the servers
   --worker-api-key KEY     sent to the servers instead
   --tokenizer-path FOLDER  a copy of the model without weights, where the servers' folder is not on this host; or its
                            name on the Hugging Face hub
   --chat-template FILE     a copy of the servers' template
-  --moved-answers exact    end an answer with an error if no other server can continue it exactly
-  --check                  say what becomes of each flag of sglang-router in this command, and end; alone: of all
+  --moved-answers exact    end a response with an error if no other server can resume it exactly
+  --check                  print how each given flag of sglang-router is handled, and exit; alone: all its flags
 
 Flags of sglang-router apply, and those of `python -m sglang_kevlar.launch_server` that do not concern worker groups.
 """
 
-#: They would make it a server.
-_OTHERS = ("--worker-groups", "--stock", "--listen")
+#: Flags that would make this launch a server rather than a router.
+_SERVER_FLAGS = ("--worker-groups", "--stock", "--listen")
 
 
 def run(argv: Sequence[str]) -> int:
-    """Serve with these flags until the end. Returns the exit status."""
+    """Serve with these flags until shutdown. Returns the exit status."""
     signals.end_at_once()  # this comes before the other imports, which take a while
     if {"-h", "--help"} & {*argv}:
         print(_HELP, end="")
@@ -55,7 +55,7 @@ def run(argv: Sequence[str]) -> int:
         return 0
     theirs, others = split([token for token in argv if token != "--check"])
     given = {token.partition("=")[0] for token in others}
-    for flag in _OTHERS:
+    for flag in _SERVER_FLAGS:
         if flag in given:
             cli.refuse(f"{flag}: a router has none; python -m sglang_kevlar.launch_server takes --worker-urls, too")
     values = parsed(theirs)

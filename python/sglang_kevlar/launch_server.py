@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.launch_server``: like SGLang's launch_server, but goes on serving when a worker group dies.
+"""``python -m sglang_kevlar.launch_server``: SGLang's launch_server, with failover between worker groups.
 
 A program that starts a server calls `launch_server` in place of SGLang's function of that name.
 """
@@ -50,7 +50,7 @@ def _own_flags(settings: dict[str, Any]) -> list[str]:
 
 
 def run(argv: Sequence[str]) -> int:
-    """Serve with these flags until the end. Returns the exit status."""
+    """Serve with these flags until shutdown. Returns the exit status."""
     from sglang_kevlar.runtime.launcher import signals
 
     signals.end_at_once()  # this comes before the other imports, which take a while
@@ -61,8 +61,8 @@ def run(argv: Sequence[str]) -> int:
 
     others = given_flags.given(argv) & {"--listen", "--worker-urls", "--help", "-h", "--stock"}
     if given_flags.value(argv, "--worker-groups") == "0" and not others:
-        somebody = "somebody has to serve (sglang_kevlar.launch_router waits for servers)"
-        cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {somebody}")
+        why = "nothing would serve (sglang_kevlar.launch_router waits for workers to register)"
+        cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {why}")
     return launcher.run(argv)
 
 

@@ -1,4 +1,4 @@
-"""``python -m sglang_kevlar.launch_worker_group --join HOST:PORT``: runs one group of a server on another host."""
+"""``python -m sglang_kevlar.launch_worker_group --join HOST:PORT``: runs one worker group for a remote frontend."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sglang_kevlar.runtime.launcher import signals
 
 
 def run(argv: Sequence[str]) -> int:
-    """Run one worker group until the end. Returns the exit status."""
+    """Run one worker group until shutdown. Returns the exit status."""
     signals.end_at_once()  # this comes before the other imports, which take a while
     if not {"-h", "--help", "--version"} & set(argv):
         engine_required.exit_without_engine()

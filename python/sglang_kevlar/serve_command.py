@@ -36,7 +36,7 @@ def _with_cookbook(flags: list[str]) -> list[str]:
         return flags
     try:
         from sglang_kevlar.upstream.adapter import flags_api
-    except UpstreamMismatchError:  # the launcher says more of that
+    except UpstreamMismatchError:  # the launcher reports the details
         return flags
     if (command := flags_api.cookbook_command(flags[1])) is None:
         return flags
@@ -53,7 +53,7 @@ def _with_cookbook(flags: list[str]) -> list[str]:
 
 
 def run(argv: Sequence[str]) -> int:
-    """Serve until the end. Returns the exit status."""
+    """Serve until shutdown. Returns the exit status."""
     signals.end_at_once()  # this comes before the other imports, which take a while
     from sglang_kevlar import demo, launch_server
 
@@ -68,8 +68,8 @@ def run(argv: Sequence[str]) -> int:
         flags.remove("--demo")
         if not {"-h", "--help", "--version"} & {*flags}:
             engine_required.exit_without_engine()
-            if "--stock" not in flags:  # a wrong flag is said before a model is fetched
+            if "--stock" not in flags:  # report a wrong flag before a model is downloaded
                 flag_errors.exit_on_mistake(cli.split_args(flags)[1], needs_model=False)
-            # The user's own flags come later, so they count.
+            # The user's own flags come last, so they take precedence.
             flags = [*demo.flags(), *flags]
     return launch_server.run(flags)

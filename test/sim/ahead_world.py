@@ -88,7 +88,7 @@ class Process(GroupProcess):
     def on_beginning(self) -> None:
         if self.left > 0:
             return
-        if not self.world.takeovers_work and self.world.course._next.took_over:
+        if not self.world.takeovers_work and self.world.course._standby.was_promoted:
             self.die(by_itself=True)
         elif self.world.faults.strike("start hangs", 0.04):
             self.hung = True
@@ -112,34 +112,34 @@ class Group(Supervisor, EpochController[Process]):
         self.order = self.number, ahead
         return self.number
 
-    def _new_member(self, seat: str) -> Process:
+    def _new_member(self, slot: str) -> Process:
         if self._phase == "ready" and self.world.faults.strike("machine full", 0.02):
             raise OSError("no more processes")
-        return self.world.add(Process, seat)
+        return self.world.add(Process, slot)
 
     def _join(self, member: Process) -> None:
         member.told, member.ready = self.order[0], False
         member.orders.append(self.order)
 
-    def _let_go_on(self, member: Process) -> None:
+    def _promote_member(self, member: Process) -> None:
         member.orders.append((self.order[0], False))
 
-    def _why_nothing_is_left(self, lasting: bool = False) -> str:
+    def _why_state_is_unusable(self, permanent_only: bool = False) -> str:
         return "" if self.world.something_is_left else "its weights were changed"
 
-    def _why_no_next(self) -> str:
-        return self._why_nothing_is_left()
+    def _why_no_standby(self) -> str:
+        return self._why_state_is_unusable()
 
-    def _take_over(self, now: float) -> None:
+    def _promote_standby(self, now: float) -> None:
         assert self.world.something_is_left, "an epoch takes over what cannot be used"
-        super()._take_over(now)
+        super()._promote_standby(now)
 
     def _on_epoch_gone(self) -> None:
         others = [each for each in self.world.processes if each.alive and each.epoch not in (0, *self.living())]
         assert not others, "files of a living epoch are removed"
 
     def living(self) -> set[int]:
-        return {member.told for member in (*self._members.values(), *self._next.members.values())}
+        return {member.told for member in (*self._members.values(), *self._standby.members.values())}
 
     def _end_epoch(self, end: EpochEnd) -> None:
         self.world.on_end(self._phase == "ready", end)
@@ -169,7 +169,7 @@ class World(GroupWorld):
 
     def on_end(self, served: bool, end: EpochEnd) -> None:
         assert end.cause != "SIGQUIT" or self.overdue.asked, "an epoch ends because one that waited could not start"
-        waits = self.course._next
+        waits = self.course._standby
         well = waits.is_complete and not any(p.halted or not p.alive for p in waits.members.values())
         well &= served and not end.planned and self.takeovers_work and self.something_is_left
         soon = SOON + SEEN if self.on_device else SOON
@@ -179,7 +179,7 @@ class World(GroupWorld):
         members = self.course._members.values()
         assert {member.told for member in members} == {self.course._epoch}, "members of several epochs"
         assert not {member.pid for member in members} & self.barred, "a process serves that an operator wanted to end"
-        self.takeovers += self.course._next.took_over
+        self.takeovers += self.course._standby.was_promoted
 
     def restart(self) -> None:
         self.barred |= {process.pid for process in self.processes}
@@ -207,7 +207,7 @@ class World(GroupWorld):
 
     def check(self) -> None:
         course = self.course
-        if self.overdue.asked and self.now - course._next.failed_at < QUIT_WITHIN:
+        if self.overdue.asked and self.now - course._standby.failed_at < QUIT_WITHIN:
             # One of the next epoch may have sent SIGQUIT when it failed. So nobody need believe the member.
             self.overdue.asked = self.overdue.asked[0], float("inf")
         super().check()
@@ -221,7 +221,7 @@ class World(GroupWorld):
 
     def calm(self) -> bool:
         well = all(process.alive and not process.hung and not process.halted for process in self.processes)
-        return well and super().calm() and self.course._next.is_complete
+        return well and super().calm() and self.course._standby.is_complete
 
     def quiet(self) -> None:
         """Nothing fails any more: the group serves, and has its next epoch, however often that had failed."""
@@ -232,13 +232,13 @@ class World(GroupWorld):
             self.run_until_complete()
             self.course._members["rank0"].die(by_itself=False)
             self.run_until_complete()
-        assert self.course._next.took_over, "the next epoch does not take over"
+        assert self.course._standby.was_promoted, "the next epoch does not take over"
         self.ends_when_told()
 
     def run_until_complete(self) -> None:
         for _ in range(int(400 / self.step_length)):
             self.step()
-            if self.course._phase == "ready" and self.course._next.is_complete:
+            if self.course._phase == "ready" and self.course._standby.is_complete:
                 return
         raise AssertionError("there is no next epoch")
 

@@ -115,14 +115,14 @@ class Supervisor:
         #: at the latest; as a supervisor sleeps
         self.wakes_at = 0.0
         super().__init__(
-            world.args, SEATS, warmth=warmth, clock=lambda: world.now, exit_on_failed_start=False, **how
+            world.args, SEATS, fork_server=warmth, clock=lambda: world.now, exit_on_failed_start=False, **how
         )  # fmt: skip
 
-    def _hear(self, member: Any) -> None:
+    def _read_status(self, member: Any) -> None:
         while member.outbox:
             message = member.outbox.popleft()
             member.ready |= message["status"] == "ready"
-            self._on_said(member, message)
+            self._on_status(member, message)
 
     def _on_ready(self) -> None:
         self.world.on_ready()
@@ -144,17 +144,17 @@ class Supervisor:
         ended = [m for m in self._all() if not m.alive and now >= m.seen_at]
         # Its word may be late.
         heard = [m for m in self._all() if m.outbox and not faults.chance(0.2)]
-        ending = [m for m in self._members.values() if m.ending()] if self._next.members else []
+        ending = [m for m in self._members.values() if m.ending()] if self._standby.members else []
         if not ended and not heard and not ending and now < self.wakes_at:
             return
         if now >= self._start_at():
             self._start()
         for member in heard:
-            self._hear(member)
+            self._read_status(member)
         for member in ending:
             self._on_ending(member, f"{member.name} ends", by_itself=member.by_itself)
         for member in ended:
-            self._hear(member)
+            self._read_status(member)
             member.state = "reaped"
             self._on_dead(member, f"{member.name} ended", by_itself=member.by_itself, hopeless=False)
             self._gone_if_empty()

@@ -31,7 +31,7 @@ class Judge:
         self._reformed = False
         #: re-forms that failed in a row, and until when there are none
         self.failed_reforms = 0
-        self.rests_until = 0.0
+        self.suspended_until = 0.0
         #: the same of weights that are loaded first; whether that worked and no start failed since; and whether the
         #: next start is without, to see whether that was why
         self.failed_loads = 0
@@ -57,14 +57,14 @@ class Judge:
         in_place = {member.in_place for member in members.values() if member.is_rank}
         assert in_place == {self._on_trial or now < self.loads_in_place_until}, "weights are not loaded as they must be"
         assert cold == (in_place == {False} and self.failed_loads > 0), "two things are tried at once, or nothing"
-        unused = [seat for seat, spare in there.items() if reformed and members[seat].pid > spare.pid]
+        unused = [slot for slot, spare in there.items() if reformed and members[slot].pid > spare.pid]
         assert not unused, "a spare is not used"
         self._reformed = reformed
         self._in_place = True in in_place
         self._ready_at = None
 
     def reforms_rest(self, now: float) -> bool:
-        return now < self.rests_until
+        return now < self.suspended_until
 
     def spare_begun(self, now: float) -> None:
         assert not self.reforms_rest(now), "a spare is started though re-forms are set aside"
@@ -89,7 +89,7 @@ class Judge:
         elif self._reformed and by_itself:
             self.failed_reforms += 1
             if self.failed_reforms >= _STRIKES:
-                self.rests_until = now + min(LONGEST_REST, _REST * 2 ** (self.failed_reforms - _STRIKES))
+                self.suspended_until = now + min(LONGEST_REST, _REST * 2 ** (self.failed_reforms - _STRIKES))
                 self.rests += 1
         elif self._ready_at is None and by_itself and not self._reformed:
             # Of a way that worked the first failure is free.
@@ -106,7 +106,7 @@ class Judge:
         if how == "restart":
             # An operator's: all that failed is tried again.
             self.failed_reforms = self.failed_loads = 0
-            self.rests_until = self.loads_in_place_until = 0.0
+            self.suspended_until = self.loads_in_place_until = 0.0
             self._on_trial = False
         if not served or self.reforms_rest(now):
             self._barred |= {process.pid for process in everybody}

@@ -44,19 +44,19 @@ class Group(Supervisor, ReformingGroup[Process]):
         self.number += 1
         return self.number
 
-    def _new_member(self, seat: str) -> Process:
+    def _new_member(self, slot: str) -> Process:
         if self._phase == "ready":
             self.world.judge.spare_begun(self.world.now)
-        return self.world.add(Process, seat, self._in_place(seat))
+        return self.world.add(Process, slot, self._in_place(slot))
 
     def _join(self, member: Process) -> None:
         member.told, member.ready = self._epoch, False
         member.order = self._epoch
 
-    def _let_go_on(self, member: Process) -> None:
+    def _promote_member(self, member: Process) -> None:
         raise AssertionError("no epoch is made ahead here")
 
-    def _hear(self, member: Process) -> None:
+    def _read_status(self, member: Process) -> None:
         while member.outbox:
             message = member.outbox.popleft()
             if message["epoch"] not in (0, member.told):
@@ -67,7 +67,7 @@ class Group(Supervisor, ReformingGroup[Process]):
                 member.can_leave = message["can_leave"]
             elif message["status"] == "left":
                 member.ready = False
-            self._on_said(member, message)
+            self._on_status(member, message)
 
     def _on_epoch_gone(self) -> None: ...
 

@@ -21,7 +21,7 @@ from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 SEEDS = 15
 
 
-def test_whatever_dies_the_next_epoch_takes_over_alone():
+def test_after_any_crash_the_standby_is_promoted_as_the_only_writer():
     faults: Counter[str] = Counter()
     takeovers = 0
     for seed in range(SEEDS):
@@ -42,7 +42,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate, 3)
 
 
-def test_it_ends_whenever_it_is_told_to():
+def test_shutdown_completes_at_any_moment():
     for seed in range(SEEDS):
         world = World(Faults(seed))
         with known(world):
@@ -65,20 +65,20 @@ def test_a_killed_process_that_does_not_end_is_named():
         course.turn()
         looks += 1
         world.now = max(world.now + 0.001, min(course._next_deadline(), course.wakes_at))
-    assert [text for _, text in world.trace if f"rank0 (pid {killed.pid}) was killed and does not end" in text]
-    assert "does not end" in course._who_stays
+    assert [text for _, text in world.trace if f"rank0 (pid {killed.pid}) was killed but has not exited" in text]
+    assert "has not exited" in course._stuck_text
     assert looks < 1000, "it looks all the time"
     world.now = killed.seen_at
     course.turn()
-    assert course._phase == "starting" and not course._who_stays
+    assert course._phase == "starting" and not course._stuck_text
 
 
-def test_a_next_epoch_that_hangs_while_it_is_made_holds_nobody_up():
+def test_a_standby_that_hangs_during_startup_blocks_nothing():
     world = World(Faults(2, only=frozenset()))
     for last in (False, True):
-        while not world.course._next.members:
+        while not world.course._standby.members:
             world.step()
-        world.course._next.members["detokenizer"].hung = True
+        world.course._standby.members["detokenizer"].hung = True
         if not last:
             world.run_until_complete()
         killed_at = world.now
@@ -98,7 +98,7 @@ def caught(match: str, group_class: type[Group], **search: Any) -> None:
 def test_a_takeover_while_the_last_epoch_can_still_write_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            return self._next_start if self._phase == "down" and self._next.members else super()._start_at()
+            return self._next_start if self._phase == "down" and self._standby.members else super()._start_at()
 
     caught("two epochs write", Hasty, first=17)
 
@@ -112,7 +112,7 @@ def test_a_takeover_while_the_gpu_may_still_write_is_noticed():
     caught("two epochs write", Hasty, first=1)
 
 
-def test_an_operators_restart_by_processes_that_were_made_before_is_noticed():
+def test_a_planned_restart_that_promotes_the_standby_is_noticed():
     class Sparing(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(EpochEnd(end.cause, by_itself=end.by_itself))
@@ -120,27 +120,27 @@ def test_an_operators_restart_by_processes_that_were_made_before_is_noticed():
     caught("an operator wanted to end", Sparing, first=4, often={"operator restarts": 5.0})
 
 
-def test_a_next_epoch_that_cannot_start_and_ends_this_one_is_noticed():
+def test_a_failed_standby_that_ends_the_serving_epoch_is_noticed():
     class Alarmed(Group):
         def _on_dead(self, member: Any, how: str, *, by_itself: bool, hopeless: bool) -> None:
-            ours = self._is_next(member)
+            ours = self._is_standby(member)
             super()._on_dead(member, how, by_itself=by_itself, hopeless=hopeless)
             if ours:
                 self._end_epoch(EpochEnd(how))
 
-        def _why_next_is_unfit(self) -> str:
+        def _why_not_promotable(self) -> str:
             return "it is"
 
     caught("serve in time|still|nobody knows|does not take over", Alarmed)
 
 
-def test_a_next_epoch_that_cannot_start_ends_slowly_and_ends_this_one_is_noticed():
+def test_a_slowly_exiting_standby_that_ends_the_serving_epoch_is_noticed():
     """SGLang's scheduler asks for the end of all when it cannot start."""
 
     class Deaf(Group):
-        def _on_said(self, member: Any, message: dict[str, object]) -> None:
-            if message["status"] != "error" or not self._is_next(member):
-                super()._on_said(member, message)
+        def _on_status(self, member: Any, message: dict[str, object]) -> None:
+            if message["status"] != "error" or not self._is_standby(member):
+                super()._on_status(member, message)
 
     caught("because one that waited", Deaf, first=5, often={"cannot be made": 2.0})
 
@@ -149,7 +149,7 @@ def test_takeovers_that_are_given_up_for_good_are_noticed():
     class Resigned(Group):
         def __init__(self, world: World) -> None:
             super().__init__(world)
-            self._next._trust = CircuitBreaker(2, 1e9, 1e9)
+            self._standby._breaker = CircuitBreaker(2, 1e9, 1e9)
 
     caught("there is no next epoch", Resigned, first=2, often={"start hangs": 10.0, "killed while serving": 3.0})
 
@@ -162,7 +162,7 @@ def test_an_order_for_another_epoch_that_counts_is_noticed():
     caught("an order for an epoch that is over", Credulous, often={"order for another epoch": 5.0})
 
 
-def test_a_stopped_member_of_a_start_that_nobody_sees_is_noticed():
+def test_an_undetected_stopped_member_during_startup_is_noticed():
     class Blind(Group):
         def _start(self) -> None:
             super()._start()
@@ -180,7 +180,7 @@ def test_a_start_without_a_deadline_is_noticed():
     caught("a start takes too long", Patient, first=3, often={"start hangs": 5.0})
 
 
-def test_sigquit_that_nobody_hears_is_noticed():
+def test_an_ignored_sigquit_is_noticed():
     class Deaf(Group):
         def _on_quit(self) -> None:
             pass

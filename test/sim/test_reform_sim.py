@@ -17,13 +17,13 @@ from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.reform.controller import BlamedEnd
-from sglang_kevlar.reform.policy import ASK_AGAIN, Reforming
+from sglang_kevlar.reform.policy import LEAVE_RETRY_INTERVAL_S, Reforming
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 SEEDS = 26
 
 
-def test_whatever_dies_or_hangs_the_group_serves_again():
+def test_the_group_serves_again_after_any_crash_or_hang():
     faults: Counter[str] = Counter()
     lost: Counter[str] = Counter()
     kept = reforms = rests = returns = 0
@@ -59,10 +59,10 @@ def caught(match: str, group_class: type[Group] = Group, **search: Any) -> None:
     find_out(partial(simulate, group_class=group_class), match, **search)
 
 
-def test_who_never_leaves_is_noticed():
+def test_a_rank_that_never_leaves_is_noticed():
     class Patient(Group):
         def _check_leavers(self, now: float) -> None:
-            self._leave_deadline = now + ASK_AGAIN
+            self._leave_deadline = now + LEAVE_RETRY_INTERVAL_S
             super()._check_leavers(now)
 
     caught("does not serve again", Patient, first=14)
@@ -71,7 +71,7 @@ def test_who_never_leaves_is_noticed():
 def test_an_epoch_that_begins_too_early_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            at = self._next_start if self._phase == "down" and not self._warmth.importing else super()._start_at()
+            at = self._next_start if self._phase == "down" and not self._fork_server.importing else super()._start_at()
             return at if self._stop_deadline is None else super()._start_at()
 
         def _start(self) -> None:
@@ -104,7 +104,7 @@ def test_a_start_without_a_deadline_is_noticed(monkeypatch):
 
 def test_weights_that_cannot_be_loaded_first_and_are_tried_for_ever_are_noticed(monkeypatch):
     class Stubborn(Group):
-        def _in_place(self, seat: str) -> bool:
+        def _in_place(self, slot: str) -> bool:
             return False
 
     caught("does not serve again|not loaded as they must be", Stubborn)
@@ -139,7 +139,7 @@ def test_a_spare_that_is_not_replaced_is_noticed(monkeypatch):
 def test_a_dying_spare_that_takes_a_place_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            busy = self._members or self._warmth.importing or self._stop_deadline is not None
+            busy = self._members or self._fork_server.importing or self._stop_deadline is not None
             return float("inf") if busy else self._next_start
 
     caught(
@@ -178,7 +178,7 @@ def test_old_ranks_after_an_operators_restart_are_noticed():
     caught("must not be used again", Sparing, first=12)
 
 
-@pytest.mark.parametrize("what, fails, first", [("_trust", "binding fails", 21), ("_loading", "load fails", 16)])
+@pytest.mark.parametrize("what, fails, first", [("_breaker", "binding fails", 21), ("_loading", "load fails", 16)])
 def test_an_operators_restart_that_does_not_forget_what_failed_is_noticed(monkeypatch, what, fails, first):
     forget = Reforming.forget
 
@@ -194,7 +194,7 @@ def test_an_operators_restart_that_does_not_forget_what_failed_is_noticed(monkey
     caught("another is not kept|not loaded as they must be|two things are tried at once", first=first, often=often)
 
 
-def test_a_failed_loop_that_nobody_judges_is_noticed():
+def test_an_ignored_loop_failure_is_noticed():
     class Deaf(Group):
         def _end_soon(self, sign: str, *how: Any) -> None:
             if sign != "loop":
@@ -228,7 +228,7 @@ def test_reforms_that_fail_and_are_tried_for_ever_are_noticed():
     class Stubborn(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)
-            self._reforming._trust.worked()
+            self._reforming._breaker.worked()
 
     caught("though that is set aside|must not be used again|though re-forms are set aside", Stubborn)
 
@@ -237,8 +237,8 @@ def test_reforms_that_are_given_up_for_good_are_noticed():
     class Resigned(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)
-            if self._reforming._trust.failures >= 2:
-                self._reforming._trust.open_until = float("inf")
+            if self._reforming._breaker.failures >= 2:
+                self._reforming._breaker.open_until = float("inf")
 
     caught("another is not kept|not re-formed again", Resigned)
 
@@ -274,12 +274,12 @@ def test_a_reform_that_has_hardly_served_and_forgives_the_failed_ones_is_noticed
         def _on_ready(self) -> None:
             super()._on_ready()
             if self.reformed:
-                self._reforming._trust.worked()
+                self._reforming._breaker.worked()
 
     caught("though that is set aside|must not be used again|before its time", Gullible, first=21)
 
 
-def test_spares_that_are_started_while_reforms_are_set_aside_are_noticed():
+def test_spares_started_while_reforms_are_suspended_are_noticed():
     class Busy(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)

@@ -1,8 +1,8 @@
-"""Works out what a launch must have in common with others that serve the same requests. It imports SGLang.
+"""Computes what a launch must have in common with others that serve the same requests. This imports SGLang.
 
-To that belongs the model. A digest tells which one lies in a directory, and need not read all of its bytes. Small files
-count as a whole. Of files with weights it has the name, the size, the header (with names, types, shapes and places of
-the tensors) and samples of the bytes. After fine-tuning nearly every sample is different.
+That includes the model, which a digest of its directory identifies without reading every byte. Small files are hashed
+completely. Of weight files, the digest covers the name, the size, the header (names, types, shapes and offsets of the
+tensors) and samples of the data. Fine-tuning changes nearly every sample.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from sglang_kevlar.cluster.protocol import Configuration, clip
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.version import __version__
 
-#: Flags in which the nodes of one group may differ: where things are on a host, and what is logged there. All else must
-#: be equal, because the ranks of a group decide in step with each other.
+#: Flags in which the nodes of one group may differ: host-local paths, devices, ports and logging. All others must be
+#: equal, because the ranks of a group make their decisions in lockstep.
 _OF_A_NODE = """
     model_path tokenizer_path download_dir weight_loader_disable_mmap weight_loader_prefetch_checkpoints
     weight_loader_prefetch_num_threads weight_loader_drop_cache_after_load weight_cache_socket
@@ -35,8 +35,8 @@ _OF_A_NODE = """
     log_requests_level log_requests_format log_requests_target crash_dump_folder show_time_cost decode_log_interval
     export_metrics_to_file_dir
 """.split()  # noqa: SIM905 - a list of that would be a page long
-#: Flags in which the groups of one server may differ, too. They say how much room there is, what is measured, and what
-#: the frontend does. All other flags must be equal.
+#: Further flags in which the groups of one server may differ: capacity, metrics, and settings of the frontend. All
+#: other flags must be equal.
 _MAY_DIFFER = """
     revision custom_weight_loader weight_cache_timeout model_loader_extra_config chat_template hf_chat_template_name
     completion_template trust_request_chat_template mem_fraction_static max_running_requests max_queued_requests
@@ -77,8 +77,7 @@ _NOT_COMPARED = frozenset((*_OF_A_NODE, *_MAY_DIFFER, *_OWN_FIELD))
 
 
 def of_node(server_args: ServerArgs, common: Configuration, kevlar: KevlarArgs) -> Configuration:
-    """What the nodes of one group must have in common.
-    ``common``: what the group must have in common with other groups."""
+    """What the nodes of one group must have in common. ``common``: what the group must share with other groups."""
     view = resolving_view(server_args)
     shown = {field: clip(str(getattr(kevlar, field))) for field in _KEVLAR_OF_A_GROUP}
     flags = _flags(lambda name: getattr(view, name), but=frozenset((*_OF_A_NODE, *_OWN_FIELD)))
@@ -86,8 +85,7 @@ def of_node(server_args: ServerArgs, common: Configuration, kevlar: KevlarArgs) 
 
 
 def of(server_args: ServerArgs) -> Configuration:
-    """The configuration of a launch with resolved arguments.
-    Raises OSError if the files of the model cannot be read."""
+    """The configuration of a launch with resolved arguments. Raises OSError if the model's files cannot be read."""
     view = resolving_view(server_args)
     model = model_config_of(server_args)
     other = _flags(lambda name: getattr(view, name), _NOT_COMPARED)
@@ -113,14 +111,13 @@ def of(server_args: ServerArgs) -> Configuration:
 def _digest(path: str, revision: str | None, model: Any) -> str:
     if os.path.isdir(path):
         return digest_of_directory(path)
-    # This is a model of a hub. Its files may not be here yet, but its revision names them.
+    # A model on a hub. Its files may not be here yet, but its revision identifies them.
     described = json.dumps([path, revision, model.hf_config.to_dict()], sort_keys=True, default=str)
     return hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
 
 
 def _flags(value_of: Callable[[str], Any], but: frozenset[str]) -> dict[str, str]:
-    """The flags that differ from upstream's defaults.
-    Both sides run the same version, so they have the same defaults."""
+    """The flags that are set. Both sides run the same SGLang release, so they have the same defaults."""
     found = {}
     for field in ServerArgs.__struct_fields__:
         if field.startswith("_") or field in but:
@@ -133,10 +130,10 @@ def _flags(value_of: Callable[[str], Any], but: frozenset[str]) -> dict[str, str
 
 # --- models
 
-#: files with these endings count as a whole
+#: files with these suffixes are hashed completely
 _WHOLE = (".json", ".txt", ".model", ".jinja", ".py", ".tiktoken", ".yaml")
 _WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-#: These files do not change answers, and are often edited.
+#: These files do not affect the output, and are often edited.
 _IGNORED = ("README.md", ".gitattributes")
 #: Larger files are only sampled.
 _WHOLE_BYTES = 64 << 20

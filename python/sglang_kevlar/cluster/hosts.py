@@ -1,4 +1,4 @@
-"""How other hosts see this one: by which label, and at which address."""
+"""The label and the address under which other hosts know this one."""
 
 from __future__ import annotations
 
@@ -20,21 +20,19 @@ def label() -> str:
 
 
 def completed(kevlar: KevlarArgs, join: JoinArgs | None) -> KevlarArgs:
-    """Add the label and the address of this host where the flags do not give them.
-    A launch that is alone needs neither."""
+    """Add this host's label and address where the flags do not give them. A single-host launch needs neither."""
     if join is None and kevlar.listen is None:
         return kevlar
     address = kevlar.advertise
     if address is None:
-        address = _own(kevlar.listen) if kevlar.listen is not None else None
+        address = _listen_address(kevlar.listen) if kevlar.listen is not None else None
         if join is not None:
             address = local_address.towards(join.frontends[0])
     return msgspec.structs.replace(kevlar, advertise=address, host_label=kevlar.host_label or label())
 
 
-def _own(listen: str) -> str | None:
-    """The address at which we listen, or for a wildcard the one that belongs to this host's name;
-    None if there is none."""
+def _listen_address(listen: str) -> str | None:
+    """The host of ``listen``, or for a wildcard the address of this host's name; None if there is no usable one."""
     host = split_address(listen)[0].strip("[]")
     try:
         if not ip_address(host).is_unspecified:

@@ -1,4 +1,4 @@
-"""Starts one worker group for servers on other hosts. It first asks a frontend with which flags."""
+"""Starts one worker group for frontends on other hosts. It first fetches the flags from a frontend."""
 
 from __future__ import annotations
 
@@ -34,23 +34,24 @@ from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, Internal,
 from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import PARENT_ENV
 
-#: Shortest and longest pause before all frontends are asked again, in seconds.
+#: the first and the longest delay before all frontends are queried again, in seconds
 BACKOFF_BASE, BACKOFF_CAP = 0.5, 10.0
-#: seconds between two log lines about that
-LOG_INTERVAL = 30.0
+#: the time between two log lines while no frontend responds
+LOG_INTERVAL_S = 30.0
 
 
 class JoinRefusedError(Exception):
-    """The frontend refuses this group, and another try would not help. The message is for the operator."""
+    """The frontend refuses this group, and a retry would not help. The message is for the operator."""
 
 
 def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
-    """Get the flags from the frontend with the fewest groups, and wait until one answers. Raises JoinRefusedError.
+    """Wait for a frontend to respond, and return the flags of the one with the fewest groups.
 
-    In a rollout some frontends may have other flags than the groups that there are, and wait for the first with theirs.
+    During a rollout, some frontends may have other flags than the existing groups, and wait for the first group with
+    theirs. Raises JoinRefusedError.
     """
     backoff = Backoff(BACKOFF_BASE, BACKOFF_CAP)
-    said = -LOG_INTERVAL
+    logged_at = -LOG_INTERVAL_S
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
     def ask_one(address: str) -> Setup | JoinRefusedError | str:
@@ -64,21 +65,21 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
     try:
         with ThreadPoolExecutor(MAX_FRONTENDS) as pool:
             while True:
-                answers: list[Setup | JoinRefusedError | str] = []
+                replies: list[Setup | JoinRefusedError | str] = []
                 addresses: list[str] = []
                 for name in frontends:
                     try:
                         addresses += lookup.addresses_of(name)
                     except OSError as error:
-                        answers.append(f"{name}: {error}")
-                answers += pool.map(ask_one, addresses)
-                if setups := [answer for answer in answers if isinstance(answer, Setup)]:
+                        replies.append(f"{name}: {error}")
+                replies += pool.map(ask_one, addresses)
+                if setups := [reply for reply in replies if isinstance(reply, Setup)]:
                     return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
-                if refusals := [answer for answer in answers if isinstance(answer, JoinRefusedError)]:
+                if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
                     raise refusals[0]
-                if time.monotonic() - said >= LOG_INTERVAL:
-                    said = time.monotonic()
-                    main.log(f"waiting for a frontend ({'; '.join(map(str, answers))})")
+                if time.monotonic() - logged_at >= LOG_INTERVAL_S:
+                    logged_at = time.monotonic()
+                    main.log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
                 time.sleep(backoff.failed(0.0))
     finally:
         context.destroy(linger=0)
@@ -97,12 +98,12 @@ def _setup(frame: bytes) -> Setup:
     if isinstance(message, RefusedMessage) and message.retry_s is None:
         raise JoinRefusedError(message.reason)
     raise query.NoReplyError(
-        message.reason if isinstance(message, RefusedMessage | OverMessage) else "it did not answer the question"
+        message.reason if isinstance(message, RefusedMessage | OverMessage) else "it sent an unexpected reply"
     )
 
 
 def _nodes(node: NodeArgs | None) -> list[str]:
-    """The flags with which upstream learns about the nodes of the group."""
+    """The flags that describe the group's nodes to SGLang."""
     if node is None:
         return []
     return ["--nnodes", str(node.count), "--node-rank", str(node.rank), "--dist-init-addr", node.head]
@@ -138,7 +139,7 @@ def run(argv: Sequence[str]) -> int:
     follows = flags.node is not None and flags.node.rank > 0
     upstream_argv = [*setup.argv, *upstream_argv, *_nodes(flags.node)]
     engine_environment.prepare(upstream_argv)
-    # A group on several hosts has its gateway on the first.
+    # A multi-node group has its gateway on the first node.
     internal = Internal(front=GATEWAY, groups_only=follows, follows=follows, owner_pid=owned.owner_pid)
     host = kevlar.host_label or hosts.label()
 

@@ -56,8 +56,7 @@ _NOT_FOR_GROUPS = """
 
 
 def for_groups(argv: Sequence[str]) -> list[str]:
-    """The flags of this launch, also those in its file, with their values. Those that concern only its own host are
-    left out."""
+    """This launch's SGLang flags with their values, including those in its --config file, except host-local ones."""
     kept: list[str] = []
     skipping = False
     _, theirs = cli.separate(given_flags.with_file(argv), cli.options(KevlarArgs.__struct_fields__))

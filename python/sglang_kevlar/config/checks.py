@@ -13,9 +13,9 @@ from sglang_kevlar.config.plan import KevlarArgs
 
 logger = logging.getLogger(__name__)
 
-#: SGLang's code for these models gives each rank a share of all heads, also where attention is data-parallel. So their
-#: ranks end at the first request.
-_WHOLE_ATTENTION = """
+#: SGLang's code for these models shards the heads over all ranks, even with DP attention. Their ranks then crash at the
+#: first request.
+_WITHOUT_DP_ATTENTION = """
     LlamaForCausalLM MistralForCausalLM MixtralForCausalLM Phi3ForCausalLM InternLM3ForCausalLM IQuestCoderForCausalLM
 """.split()  # noqa: SIM905 - a list of that would be longer
 _WEIGHTS = (".safetensors", ".bin", ".pt")
@@ -38,18 +38,17 @@ def cluster_key(kevlar: KevlarArgs) -> None:
 
 
 def peers(kevlar: KevlarArgs, batch_notify_size: int) -> None:
-    # When a frontend continues another one's stream, it gives its endpoint the
-    # messages of an output one after the other. Below 2, upstream lets the endpoint
-    # make an event of each message. These events would differ from the first ones.
+    # A frontend that resumes another frontend's stream replays the messages of an output to its endpoint one by one.
+    # Below 2, SGLang's endpoint emits an event per message, so the events would differ from the original ones.
     if kevlar.peers is not None and batch_notify_size < 2:
         raise LaunchRefusedError(
-            f"--batch-notify-size {batch_notify_size}: with --peers it must be at least 2, or a frontend that goes on "
-            "with another one's streams makes other events of them"
+            f"--batch-notify-size {batch_notify_size}: with --peers it must be at least 2, or a frontend that resumes "
+            "another frontend's streams would emit different events"
         )
 
 
 def weights(model_path: str, load_format: str) -> None:
-    """Fail now, and not when all processes have loaded SGLang's code."""
+    """Refuse a model directory without weights now, rather than after all processes have imported SGLang."""
     folder = Path(model_path)
     if load_format == "auto" and folder.is_dir() and not any(file.suffix in _WEIGHTS for file in folder.rglob("*")):
         raise LaunchRefusedError(
@@ -58,7 +57,7 @@ def weights(model_path: str, load_format: str) -> None:
 
 
 def tracing(enabled: bool) -> None:
-    """SGLang looks for these packages when the server is about to listen."""
+    """SGLang would only miss these packages when the server is about to listen."""
     try:
         found = importlib.util.find_spec("opentelemetry.exporter.otlp.proto.grpc")
     except ModuleNotFoundError:
@@ -68,20 +67,20 @@ def tracing(enabled: bool) -> None:
 
 
 def attention_parts(parts: int, model_config: Any) -> None:
-    """``model_config``: upstream's configuration of the model; None if there is no model to load."""
+    """``parts``: the DP attention size. ``model_config``: SGLang's model configuration; None without a model."""
     if parts == 1 or model_config is None:
         return
-    if found := [name for name in model_config.hf_config.architectures or () if name in _WHOLE_ATTENTION]:
+    if found := [name for name in model_config.hf_config.architectures or () if name in _WITHOUT_DP_ATTENTION]:
         raise LaunchRefusedError(
-            f"--attn-dp-size {parts}: SGLang has no data-parallel attention for {found[0]}, and its ranks would end at "
-            "the first request; leave the flag out, or use --worker-groups for more copies of the model"
+            f"--attn-dp-size {parts}: SGLang has no data-parallel attention for {found[0]}, and its ranks would crash "
+            "at the first request; leave the flag out, or use --worker-groups for more model replicas"
         )
 
 
 def why_no_gpu(device: str | None) -> str:
-    """Why the ranks compute on the CPU; empty if they do not, or if the operator wants that.
+    """Why the ranks run on the CPU; empty if they do not, or if the operator asked for it.
 
-    ``device``: the value of upstream's --device. Raises LaunchRefusedError where a GPU was meant to serve, and cannot.
+    ``device``: the value of SGLang's --device. Raises LaunchRefusedError if a GPU was meant to serve but cannot.
     """
     import torch
 
@@ -91,10 +90,10 @@ def why_no_gpu(device: str | None) -> str:
         return "CUDA_VISIBLE_DEVICES hides all GPUs"
     if not gpu_driver.lists_gpu():
         if installation.installed_device() == "cuda":
-            logger.warning("SGLang is installed for a GPU, and none was found. So it computes on the CPU.")
+            logger.warning("SGLang is installed for a GPU, and none was found. Running on the CPU.")
         return "no GPU was found"
     if installation.installed_device() == "cpu":
-        return f"SGLang is installed for that; for the GPU: {installation.INSTALL_COMMAND} --device cuda"
+        return f"SGLang is installed for CPUs; for the GPU: {installation.INSTALL_COMMAND} --device cuda"
     raise LaunchRefusedError(
         f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
         "(--device cpu serves on the CPU)"
@@ -104,7 +103,7 @@ def why_no_gpu(device: str | None) -> str:
 def _why_unseen(cuda: str | None) -> str:
     """``cuda``: the release that PyTorch is built for."""
     if cuda is None:
-        return f"it is built for CPUs; {installation.INSTALL_COMMAND} --device cuda installs another"
+        return f"it is built for CPUs; {installation.INSTALL_COMMAND} --device cuda replaces it"
     if problem := gpu_driver.too_old_for(cuda):
         return problem
     import torch

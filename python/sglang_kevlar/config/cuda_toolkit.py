@@ -1,7 +1,7 @@
-"""The CUDA toolkit that pip brings, with which SGLang compiles kernels when they are first used.
+"""The CUDA toolkit from pip, with which SGLang compiles kernels at their first use.
 
-SGLang looks for a toolkit as NVIDIA's installer lays it out. Pip's packages lack a few links of that, and the library
-to link with in place of the driver's.
+SGLang expects the layout of NVIDIA's installer. Pip's packages lack a few of its symlinks, and the driver's stub
+library. The installer imports this module before any dependency is installed, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 #: where SGLang looks last
-_USUAL = "/usr/local/cuda"
+_DEFAULT_HOME = "/usr/local/cuda"
 
 
 def home() -> Path | None:
@@ -43,8 +43,8 @@ def complete(toolkit: Path) -> None:
 
 
 def _make_stub(library: Path, header: str) -> None:
-    """A library with the names of the driver's functions. Programs that are linked with it load the driver's own."""
-    # Names of macros are among them, which does no harm.
+    """Build a stub library that exports the driver's functions. Programs linked against it load the real driver."""
+    # The pattern also matches macros, which does no harm.
     source = "".join(f"void {name}(void) {{}}\n" for name in sorted(set(re.findall(r"\bcu[A-Z]\w*", header))))
     partial = library.with_suffix(f".{os.getpid()}")
     command = ["gcc", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-x", "c", "-", "-o", str(partial)]
@@ -62,8 +62,8 @@ def variables(environment: Mapping[str, str]) -> dict[str, str]:
     toolkit = home()
     if toolkit is None or environment.get("CUDA_HOME") or environment.get("CUDA_PATH"):
         return added
-    # The machine's own toolkit has more than pip's, so it goes first, unless it is of another release than PyTorch.
-    nvcc = Path(shutil.which("nvcc", path=path) or f"{_USUAL}/bin/nvcc")
+    # Prefer the machine's own toolkit, which is more complete, unless its major version differs from PyTorch's.
+    nvcc = Path(shutil.which("nvcc", path=path) or f"{_DEFAULT_HOME}/bin/nvcc")
     whole = Path(nvcc.parents[1], "lib64", "libcudart.so").exists()
     if not whole or _release(nvcc) != toolkit.name.removeprefix("cu"):
         added["CUDA_HOME"] = str(toolkit)
@@ -71,7 +71,7 @@ def variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _release(nvcc: Path) -> str | None:
-    """The first number of its version; None if it cannot be run."""
+    """The major version of ``nvcc``; None if it cannot be run."""
     try:
         done = subprocess.run([nvcc, "--version"], capture_output=True, text=True, timeout=60)
     except (OSError, subprocess.TimeoutExpired):

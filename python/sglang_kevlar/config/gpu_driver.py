@@ -1,16 +1,19 @@
-"""Asks NVIDIA's driver whether there is a GPU, and which CUDA it runs."""
+"""Asks NVIDIA's driver whether there is a GPU, and which CUDA version it supports.
+
+The installer imports this module before any dependency is installed, so it uses only the standard library.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import subprocess
 
-#: the first driver for a release of CUDA
-_FIRST = {12: 525, 13: 580}
+#: the oldest driver for each major version of CUDA
+_MIN_DRIVER = {12: 525, 13: 580}
 
 
 def _nvidia_smi(*arguments: str) -> str:
-    """What it prints; nothing where it is missing or fails."""
+    """The output of nvidia-smi; empty if it is missing or fails."""
     try:
         done = subprocess.run(["nvidia-smi", *arguments], capture_output=True, text=True, timeout=60)
     except (OSError, subprocess.TimeoutExpired):
@@ -24,9 +27,9 @@ def lists_gpu() -> bool:
 
 
 def newest_cuda() -> tuple[int, int] | None:
-    """The newest CUDA that the driver runs; None if programs cannot load the driver.
+    """The newest CUDA version that the driver supports; None if the driver's library cannot be loaded.
 
-    This asks the library that PyTorch loads, too. So it counts when a package for compatibility has replaced that.
+    This asks the same library that PyTorch loads, so a forward-compatibility package is taken into account.
     """
     number = ctypes.c_int()
     try:
@@ -47,5 +50,5 @@ def too_old_for(cuda: str) -> str | None:
         return None
     return (
         f"the driver {version} runs CUDA up to {newest[0]}.{newest[1]}, and CUDA {cuda} is needed, which comes with "
-        f"drivers from {_FIRST.get(needed, 'a newer release')} on"
+        f"drivers from {_MIN_DRIVER.get(needed, 'a newer release')} on"
     )

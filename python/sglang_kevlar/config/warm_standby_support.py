@@ -1,5 +1,4 @@
-"""Says whether the next epoch of a group can be made while the present one serves
-(`runtime.supervisor.warm_standby`)."""
+"""Decides whether the flags allow a warm standby (`runtime.supervisor.warm_standby`). Features may still veto it."""
 
 from __future__ import annotations
 
@@ -10,20 +9,20 @@ from sglang_kevlar.upstream import contract
 
 
 def why_no_warm_standby(plan: LaunchPlan, decided: Any) -> str | None:
-    """Why it cannot, or None if it can. ``decided``: SGLang's arguments that are in effect."""
+    """Why the groups cannot have a warm standby, or None. ``decided``: SGLang's arguments that are in effect."""
     if plan.kevlar.worker_groups == 0:
         return "this launch has no groups"
     reasons = {
         "--next-epoch off": plan.kevlar.next_epoch == "off",
-        "SGLang's transfer of KV has ports that no two processes can have": plan.transfers_kv,
-        "--kv-events-config and --enable-forward-pass-metrics have such ports, too": (
+        "SGLang's KV transfer binds ports that two processes cannot share": plan.transfers_kv,
+        "--kv-events-config and --enable-forward-pass-metrics bind ports that two processes cannot share": (
             decided.kv_events_config is not None or decided.enable_forward_pass_metrics
         ),
         "--gated-launch-port holds back the start": decided.gated_launch_port is not None,
         "on a GPU it was not shown to work (--next-epoch on)": plan.on_device and plan.kevlar.next_epoch != "on",
-        "--enable-memory-saver releases memory that both would use": decided.enable_memory_saver,
+        "--enable-memory-saver releases memory that both epochs would use": decided.enable_memory_saver,
         "--disaggregation-mode": decided.disaggregation_mode != "null",
-        "--enable-hierarchical-cache would take its memory twice": decided.enable_hierarchical_cache,
+        "--enable-hierarchical-cache would allocate its memory twice": decided.enable_hierarchical_cache,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)
     if reason is None and not contract.holds_or_warn("warm-standby"):

@@ -12,13 +12,13 @@ from sglang_kevlar.config import gpu_driver
 from sglang_kevlar.config.installation import EXIT_CONFIG, INSTALL_COMMAND, installed_device
 
 #: gigabytes of disk that an installation takes
-_DISK = {"cpu": 5, "cuda": 20}
+_DISK_GB = {"cpu": 5, "cuda": 20}
 
 
 class CannotInstallError(Exception):
     """SGLang cannot be installed here. The message says why and what to do."""
 
-    #: with which the command ends
+    #: the exit status of the command
     status = 1
 
 
@@ -29,7 +29,7 @@ class WrongDriver(CannotInstallError):
 
 
 def device(new: str | None = None) -> str:
-    """That of this environment, which it keeps. For a new one ``new``, or ``cuda`` if there is an NVIDIA GPU."""
+    """The device of the installed SGLang. Without one: ``new`` if given, else ``cuda`` if there is an NVIDIA GPU."""
     return installed_device() or new or ("cuda" if gpu_driver.lists_gpu() else "cpu")
 
 
@@ -55,8 +55,8 @@ def check(device: str, *, system: bool) -> None:
         raise CannotInstallError(f"{sys.executable} has no pip\nInstall it:  {sys.executable} -m ensurepip")
     packages = sysconfig.get_path("purelib")
     free = shutil.disk_usage(packages).free / 1e9
-    if importlib.util.find_spec("torch") is None and free < _DISK[device]:
-        raise CannotInstallError(f"{_DISK[device]} GB of disk are needed in {packages}, and {free:.1f} GB are free")
+    if importlib.util.find_spec("torch") is None and free < _DISK_GB[device]:
+        raise CannotInstallError(f"{_DISK_GB[device]} GB of disk are needed in {packages}, and {free:.1f} GB are free")
 
 
 def _in_environment() -> bool:
@@ -64,8 +64,10 @@ def _in_environment() -> bool:
 
 
 def check_for_cuda(release: str) -> None:
-    """``release``: of CUDA, such as ``13.0``. A machine without a GPU may install for others. Raises
-    CannotInstallError."""
+    """Check the driver and the compilers for a CUDA ``release`` such as ``13.0``. Raises CannotInstallError.
+
+    A machine without a GPU may install for other machines.
+    """
     if gpu_driver.lists_gpu() and (problem := gpu_driver.too_old_for(release)):
         raise WrongDriver(f"SGLang would find no GPU: {problem}\nWith --device cpu it serves on the CPU all the same.")
     # SGLang compiles kernels when they are first used, and Triton their launchers.

@@ -1,4 +1,5 @@
-"""Compiles, links and loads one of SGLang's kernels, so that an installation that cannot fails and not a server."""
+"""Compiles, links and loads one of SGLang's kernels, so that a broken toolchain fails the installation,
+not a server."""
 
 from __future__ import annotations
 
@@ -11,12 +12,12 @@ from subprocess import CalledProcessError
 from sglang_kevlar.config import cuda_toolkit
 from sglang_kevlar.install_engine.host import CannotInstallError
 
-#: seconds for that, with SGLang's imports
-_LIMIT = 1800.0
-#: lines of what the compiler said
+#: includes SGLang's imports
+_TIMEOUT_S = 1800.0
+#: how many lines of the compiler's output an error shows
 _LINES = 15
-#: for an installation on a machine without a GPU, whose kernels are compiled again where they are used
-_WITHOUT_GPU = (9, 0)
+#: the compute capability to compile for on a machine without a GPU; kernels are compiled again where they are used
+_DEFAULT_CAPABILITY = (9, 0)
 
 
 def run() -> None:
@@ -28,13 +29,13 @@ def run() -> None:
         cuda_toolkit.complete(home)
         environment = {**os.environ, **cuda_toolkit.variables(os.environ)}
         command = [sys.executable, "-m", "sglang_kevlar.install_engine.kernel_check"]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_LIMIT)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_TIMEOUT_S)
     except (OSError, subprocess.SubprocessError) as error:
-        said = error.stderr if isinstance(error, CalledProcessError) else ""
-        raise CannotInstallError(f"the CUDA toolkit in {home} cannot be used: {error}\n{said}".rstrip()) from error
+        output = error.stderr if isinstance(error, CalledProcessError) else ""
+        raise CannotInstallError(f"the CUDA toolkit in {home} cannot be used: {error}\n{output}".rstrip()) from error
     if done.returncode != 0:
-        said = "\n".join(done.stderr.rstrip().splitlines()[-_LINES:])
-        raise CannotInstallError(f"SGLang is installed, but cannot compile its kernels:\n{said}")
+        output = "\n".join(done.stderr.rstrip().splitlines()[-_LINES:])
+        raise CannotInstallError(f"SGLang is installed, but cannot compile its kernels:\n{output}")
 
 
 def _compile() -> bool:
@@ -46,11 +47,11 @@ def _compile() -> bool:
     if torch.version.cuda is None:
         print(f"PyTorch {torch.__version__} is built for CPUs; do pip's settings name an index of such builds?")
         return False
-    with nullcontext() if torch.cuda.is_available() else flags_api.compiling_for(*_WITHOUT_GPU):
+    with nullcontext() if torch.cuda.is_available() else flags_api.compiling_for(*_DEFAULT_CAPABILITY):
         return bool(can_use_store_cache(1024))  # which prints why not
 
 
 if __name__ == "__main__":
-    # Warnings of the compiler's words go there, too.
+    # The compiler's warnings go to standard error too.
     sys.stdout = sys.stderr
     sys.exit(0 if _compile() else 1)

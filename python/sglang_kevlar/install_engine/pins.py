@@ -26,7 +26,7 @@ def default_version() -> str:
 
 
 def versions() -> list[str]:
-    """The default one is the first."""
+    """The supported SGLang releases, with the default first."""
     others = [path.stem.removeprefix("requirements-cpu-") for path in _FOLDER.glob("requirements-cpu-[0-9]*.txt")]
     return [default_version(), *sorted(others)]
 
@@ -55,12 +55,12 @@ def cuda_wanted(version: str) -> list[str]:
 
 
 def cuda_pins(version: str) -> list[str]:
-    """Constraints for what that brings along. Other machines may need some packages that are not among them."""
+    """Constraints for the dependencies of `cuda_wanted`. Other machines may need some packages that are not listed."""
     return _pins("cuda", version, _read(_CUDA))
 
 
 def cuda_release(version: str) -> str:
-    """That of PyTorch and its libraries, such as ``13.0``."""
+    """The CUDA release of PyTorch and its libraries, such as ``13.0``."""
     pin = next(pin for pin in cuda_pins(version) if _name(pin) == "cuda-toolkit")
     return ".".join(pin.partition("==")[2].split(".")[:2])
 

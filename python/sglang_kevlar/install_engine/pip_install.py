@@ -12,14 +12,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-#: seconds after which a `pip install` is ended
-_LIMIT = 2 * 3600.0
-#: seconds between two lines about one `pip install`, if the output is no terminal
-_INTERVAL = 60.0
+#: a `pip install` is terminated after this long
+_TIMEOUT_S = 2 * 3600.0
+#: the time between two progress lines, if the output is not a terminal
+_PROGRESS_INTERVAL_S = 60.0
 #: how many bytes at the end of pip's log are searched for what pip is doing
-_RECENT = 20_000
+_RECENT_BYTES = 20_000
 _ACTIVITY = re.compile(r"^\s*(Collecting|Downloading|Using cached|Building wheel for|Installing collected) (.*)$", re.M)
-#: What the log may contain, and what that means for the user. The first entry that is found counts.
+#: Patterns in pip's log, and what each means for the user. The first match counts.
 _CAUSES = {
     r"No space left on device": "the disk is full; pip also needs space in its cache and in TMPDIR",
     r"CERTIFICATE_VERIFY_FAILED|SSLCertVerificationError": (
@@ -88,32 +88,32 @@ def pip_install(what: str, arguments: Sequence[str]) -> None:
                 process.wait()
     if status != 0:
         text = log.read_text(errors="replace", encoding="utf-8")
-        reason = cause(text) if status is not None else f"pip did not end within {_LIMIT / 3600:g} hours"
+        reason = cause(text) if status is not None else f"pip did not end within {_TIMEOUT_S / 3600:g} hours"
         raise PipError(f"{end(text)}\n\n{what} could not be installed: {reason}\nAll of pip's log: {log}")
     log.unlink()
-    _say(f"{what}: installed in {time.monotonic() - started:.0f} s", last=True)
+    _print_progress(f"{what}: installed in {time.monotonic() - started:.0f} s", last=True)
 
 
 def _follow(process: subprocess.Popen[bytes], log: Path, what: str, started: float) -> int | None:
-    """Print what pip does until it ends. Returns its exit status, or None when it takes too long."""
-    said = started
-    _say(what)
-    while time.monotonic() - started < _LIMIT:
+    """Print pip's progress until it exits. Returns its exit status, or None on a timeout."""
+    printed_at = started
+    _print_progress(what)
+    while time.monotonic() - started < _TIMEOUT_S:
         try:
             return process.wait(0.5)
         except subprocess.TimeoutExpired:
             pass
-        if sys.stderr.isatty() or time.monotonic() - said >= _INTERVAL:
-            said = time.monotonic()
+        if sys.stderr.isatty() or time.monotonic() - printed_at >= _PROGRESS_INTERVAL_S:
+            printed_at = time.monotonic()
             with log.open("rb") as file:
-                file.seek(max(0, log.stat().st_size - _RECENT))
+                file.seek(max(0, log.stat().st_size - _RECENT_BYTES))
                 recent = file.read().decode(errors="replace")
-            _say(f"{what}: {activity(recent)}, {said - started:.0f} s")
+            _print_progress(f"{what}: {activity(recent)}, {printed_at - started:.0f} s")
     return None
 
 
-def _say(text: str, last: bool = False) -> None:
-    """Print a line. On a terminal the next one takes its place, unless it is the last."""
+def _print_progress(text: str, last: bool = False) -> None:
+    """Print a line. On a terminal, the next line overwrites it unless ``last`` is set."""
     if sys.stderr.isatty():
         width = shutil.get_terminal_size().columns - 5
         print(f"\r\033[K    {text[:width]}", end="\n" if last else "", file=sys.stderr, flush=True)

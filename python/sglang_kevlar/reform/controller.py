@@ -1,6 +1,6 @@
 """The life cycle of a group whose ranks may outlive an epoch, and take part in the next one.
 
-`reform.policy` decides who may. This class asks ranks to leave, keeps those that have left, and keeps spares.
+`reform.policy` decides which ranks may. This class asks ranks to leave, holds those that have left, and keeps spares.
 """
 
 from __future__ import annotations
@@ -11,13 +11,19 @@ from typing import Protocol, TypeVar
 
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.group_messages import GroupFormed
-from sglang_kevlar.reform.policy import ASK_AGAIN, DEATH_SHOWS_WITHIN, HEALTHY_AFTER, LEAVE_WITHIN, Reforming
+from sglang_kevlar.reform.policy import (
+    CRASH_VISIBLE_S,
+    HEALTHY_AFTER_S,
+    LEAVE_RETRY_INTERVAL_S,
+    LEAVE_WITHIN,
+    Reforming,
+)
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, MemberState
 
-#: shortest pause before an epoch in which ranks of the last one take part, in seconds
-_REFORM_BACKOFF = 0.02
-#: seconds before a spare that died is replaced
-_SPARE_PAUSE = 5.0
+#: the shortest backoff before a re-formed epoch
+_REFORM_BACKOFF_S = 0.02
+#: the delay before a failed spare is replaced
+_SPARE_RETRY_S = 5.0
 
 
 class LeavingMemberState(MemberState, Protocol):
@@ -34,23 +40,23 @@ L = TypeVar("L", bound=LeavingMemberState)
 
 @dataclass(frozen=True)
 class BlamedEnd(EpochEnd):
-    """An end for which some members are to blame."""
+    """The end of an epoch that is attributed to specific members."""
 
     #: names of members that may not take part in the next epoch
     guilty: Collection[str] = ()
 
 
 class ReformingGroup(EpochController[L]):
-    """A subclass has real processes, as for the base class. No epoch is made ahead where ranks outlive one."""
+    """An `EpochController` that re-forms epochs. Such a group has no warm standby."""
 
     def _prepare(self) -> None:
         longest = self._kevlar.restart_backoff_max
-        self._reform_backoff = Backoff(min(_REFORM_BACKOFF, longest), longest, HEALTHY_AFTER)
-        ranks = [seat for seat in self._seats if seat.startswith("rank")]
+        self._reform_backoff = Backoff(min(_REFORM_BACKOFF_S, longest), longest, HEALTHY_AFTER_S)
+        ranks = [slot for slot in self._slots if slot.startswith("rank")]
         self._reforming = Reforming(ranks[: self._kevlar.spare_ranks], self._kevlar.start_timeout)
         #: ranks that have left the last epoch and wait for the next one
         self._left: dict[str, L] = {}
-        #: processes that wait to take the place of one that dies
+        #: processes that wait to replace a crashed rank, by slot
         self._spares: dict[str, L] = {}
         #: when the next spare may be started
         self._spare_at = 0.0
@@ -69,7 +75,7 @@ class ReformingGroup(EpochController[L]):
     def _start_at(self) -> float:
         at = super()._start_at()
         if at < float("inf") and any(m.process.ending() for m in [*self._left.values(), *self._spares.values()]):
-            return float("inf")  # a dying process would get a seat; we are called again when it has ended
+            return float("inf")  # an exiting process would get a slot; called again when it has exited
         return at
 
     def _next_deadline(self) -> float:
@@ -80,17 +86,17 @@ class ReformingGroup(EpochController[L]):
         super()._check_deadlines()
         now = self._clock()
         self._check_leavers(now)
-        if now >= self._spare_at and (seat := self._missing_spare()) is not None:
+        if now >= self._spare_at and (slot := self._missing_spare()) is not None:
             try:
-                self._spares[seat] = self._new_member(seat)
-            except OSError as error:  # the machine is full, and the group serves without
-                self._log(f"{seat}, a spare, cannot be started: {error}")
-                self._spare_at = now + _SPARE_PAUSE
+                self._spares[slot] = self._new_member(slot)
+            except OSError as error:  # out of processes; the group serves without a spare
+                self._log(f"{slot}, a spare, cannot be started: {error}")
+                self._spare_at = now + _SPARE_RETRY_S
 
     def _check_leavers(self, now: float) -> None:
         leaving = [member for member in self._members.values() if member.leaving]
         if now >= self._ask_at:
-            self._ask_at = now + ASK_AGAIN
+            self._ask_at = now + LEAVE_RETRY_INTERVAL_S
             for member in leaving:
                 member.ask_to_leave()
         if now >= self._leave_deadline:
@@ -100,19 +106,19 @@ class ReformingGroup(EpochController[L]):
                 member.process.kill()
 
     def _missing_spare(self) -> str | None:
-        if self._phase != "ready" or self._warmth.importing:
+        if self._phase != "ready" or self._fork_server.importing:
             return None
         return next(iter(self._reforming.missing_spares(self._spares)), None)
 
     # -- an epoch begins
 
-    def _start_anew(self, now: float) -> None:
+    def _start_new_processes(self, now: float) -> None:
         self._epoch = self._begin_epoch()
         left, self._left = self._left, {}
-        missing = sorted(set(self._seats) - left.keys())
-        spares = [seat for seat in missing if seat in self._spares]
+        missing = sorted(set(self._slots) - left.keys())
+        spares = [slot for slot in missing if slot in self._spares]
         self._reforming.form([*left, *spares], now)
-        self._warmth.begin(cold=self._reforming.loads_first_again)
+        self._fork_server.begin(cold=self._reforming.loads_first_again)
         self._start_deadline = self._reforming.deadline()
         if self._reforming.reformed:
             around, after = ", ".join(sorted(left)) or "nobody", now - self._ended_at
@@ -122,19 +128,19 @@ class ReformingGroup(EpochController[L]):
             )
         if again := self._reforming.tried_again():
             self._log(f"epoch {self._epoch}: {again}")
-        for seat in self._seats:
-            self._members[seat] = left.get(seat) or self._spares.pop(seat, None) or self._new_member(seat)
-            self._join(self._members[seat])
+        for slot in self._slots:
+            self._members[slot] = left.get(slot) or self._spares.pop(slot, None) or self._new_member(slot)
+            self._join(self._members[slot])
 
-    def _in_place(self, seat: str) -> bool:
-        """Whether a new process for this seat loads its weights only after it has joined an epoch."""
-        return self._reforming.loads_in_place and seat.startswith("rank")
+    def _in_place(self, slot: str) -> bool:
+        """Whether a new process for this slot loads its weights only after it has joined an epoch."""
+        return self._reforming.loads_in_place and slot.startswith("rank")
 
     def _become_ready(self, now: float) -> None:
         blamed = self._reforming.suspect
         self._reforming.succeeded(now)
         if blamed:
-            self._log("; ".join(self._reforming.set_aside(now)))
+            self._log("; ".join(self._reforming.breaker_notes(now)))
         if self._reforming.reformed:
             self._log(f"epoch {self._epoch} is ready, {now - self._started_at:.2f} s after it was begun")
         super()._become_ready(now)
@@ -142,20 +148,20 @@ class ReformingGroup(EpochController[L]):
     def _how_formed(self) -> GroupFormed:
         return "reformed" if self._reforming.reformed else super()._how_formed()
 
-    # -- members leave, and end
+    # -- members leave and exit
 
-    def _on_said(self, member: L, message: dict[str, object]) -> None:
+    def _on_status(self, member: L, message: dict[str, object]) -> None:
         if message.get("status") == "left" and self._members.get(member.name) is member:
             self._on_left(member, str(message.get("error", "")))
         else:
-            super()._on_said(member, message)
+            super()._on_status(member, message)
 
     def _on_left(self, member: L, error: str) -> None:
         if self._phase == "ready":
-            # The loop of this rank failed, either by itself or because another rank is dead.
-            # Without an error, it has left as if we had asked for that.
-            self._failed_loops[member.name] = error or "somebody sent it SIGUSR2"
-            self._end_soon("loop", DEATH_SHOWS_WITHIN, self._failed)
+            # This rank's loop failed, by itself or because another rank crashed. Without an error, the rank got the
+            # signal to leave from outside.
+            self._failed_loops[member.name] = error or "it received SIGUSR2 from outside"
+            self._end_soon("loop", CRASH_VISIBLE_S, self._failed)
         elif not self._ending:
             self._end_epoch(EpochEnd(f"{member.name}'s scheduler failed: {error}"))
         elif member.leaving:
@@ -174,7 +180,7 @@ class ReformingGroup(EpochController[L]):
         elif self._spares.get(member.name) is member:
             self._log(f"{how}: it was a spare")
             del self._spares[member.name]
-            self._spare_at = self._clock() + _SPARE_PAUSE
+            self._spare_at = self._clock() + _SPARE_RETRY_S
         else:
             super()._remove(member, how)
 
@@ -195,17 +201,17 @@ class ReformingGroup(EpochController[L]):
             self._keep_member(self._members[name])
         self._failed_loops = {}
 
-    def _learn(self, end: EpochEnd, now: float) -> list[str]:
+    def _record_outcome(self, end: EpochEnd, now: float) -> list[str]:
         self._reforming.ended(self._served_for(), end.by_itself, now)
-        news = super()._learn(end, now)
+        notes = super()._record_outcome(end, now)
         if not end.planned:
-            news += self._reforming.set_aside(now)
-            # While re-forms are set aside, no spares are kept.
-            self._spare_at = max(self._spare_at, self._reforming.rests_until)
-        self._choose_who_stays(end, now)
-        return news
+            notes += self._reforming.breaker_notes(now)
+            # While the circuit breaker of re-forms is open, no spares are kept.
+            self._spare_at = max(self._spare_at, self._reforming.suspended_until)
+        self._choose_survivors(end, now)
+        return notes
 
-    def _choose_who_stays(self, end: EpochEnd, now: float) -> None:
+    def _choose_survivors(self, end: EpochEnd, now: float) -> None:
         guilty = end.guilty if isinstance(end, BlamedEnd) else ()
         members = self._members.values()
         fit = [m.name for m in members if m.can_leave and m.name not in guilty and not m.process.ending()]
@@ -226,12 +232,12 @@ class ReformingGroup(EpochController[L]):
             return super()._delay()
         return self._reform_backoff.failed(self._served_for() or 0.0)
 
-    def _has_another_way(self, end: EpochEnd) -> bool:
-        return self._reforming.suspect or super()._has_another_way(end)
+    def _has_fallback(self, end: EpochEnd) -> bool:
+        return self._reforming.suspect or super()._has_fallback(end)
 
     def _dismiss(self, now: float) -> None:
         """Ask survivors to leave the epoch, and kill the other members. Those whose loop failed have left already."""
-        self._leave_deadline, self._ask_at = now + LEAVE_WITHIN, now + ASK_AGAIN
+        self._leave_deadline, self._ask_at = now + LEAVE_WITHIN, now + LEAVE_RETRY_INTERVAL_S
         for member in self._members.values():
             if member.name not in self._survivors:
                 member.process.kill()
@@ -240,16 +246,15 @@ class ReformingGroup(EpochController[L]):
                 member.ask_to_leave()
 
     def _given_up(self, cause: str) -> EpochEnd:
-        # When several members hang, no one knows which is the cause.
-        # But it shows which are stopped or about to end.
+        # When several members hang, the cause is unknown. But members that are stopped or exiting can be identified.
         guilty = [m.name for m in self._members.values() if m.process.stopped() or m.process.ending()]
         return BlamedEnd(cause, by_itself=False, guilty=guilty or list(self._members))
 
     def _failed(self) -> EpochEnd:
         cause = "; ".join(f"{name}'s scheduler failed: {error}" for name, error in self._failed_loops.items())
-        # If no other process is dying, the loops failed by themselves. A large process may take longer to end.
+        # If no other process is exiting, the loops failed by themselves. A large process may take longer to exit.
         dying = [m.name for m in self._members.values() if m.process.ending()]
         if dying:
             cause = f"{', '.join(dying)} ended; {cause}"
-        # Somebody may have killed the dying process, so this does not count as a failure of the group.
+        # The exiting process may have been killed, so this does not count as a failure of the group.
         return BlamedEnd(cause, by_itself=not dying, guilty=dying or list(self._failed_loops))

@@ -28,6 +28,6 @@ class LeavingMember(Member):
 
 
 class ReformingSupervisor(Supervisor, ReformingGroup[LeavingMember]):
-    def _start_process(self, seat: str) -> LeavingMember:
-        in_place = [IN_PLACE] if self._in_place(seat) else []
-        return LeavingMember(seat, [*self._commands[seat], *in_place], self._warm)
+    def _start_process(self, slot: str) -> LeavingMember:
+        in_place = [IN_PLACE] if self._in_place(slot) else []
+        return LeavingMember(slot, [*self._commands[slot], *in_place], self._forks)

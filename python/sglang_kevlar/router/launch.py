@@ -26,10 +26,10 @@ def parse_router_args(args: Sequence[str]) -> Any:
 
 
 def launch_router(args: Any) -> None:
-    """Serve until a signal ends the router.
+    """Serve until a signal stops the router.
 
-    Raises ValueError for what cannot work, and `runtime.launcher.embedded.ServerFailed`.
-    ``args``: `RouterArgs`, or what a parser with its flags has returned.
+    ``args``: `RouterArgs`, or the result of a parser with its flags. Raises ValueError for settings that cannot work,
+    and `runtime.launcher.embedded.ServerFailed`.
     """
     engine_required.raise_without_engine()
     from sglang_kevlar.runtime.launcher import embedded
@@ -48,12 +48,12 @@ def launch_router(args: Any) -> None:
 
 
 def surprises(translation: Translation) -> list[str]:
-    """What the log says: each flag that is not simply obeyed."""
+    """A log line for each flag that is not simply obeyed."""
     return [f"{note} ({note.fate})" for note in translation.notes if note.fate != "obeyed"]
 
 
 def split(argv: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split a command line into sglang-router's flags, also their beginnings, and all others."""
+    """Split a command line into sglang-router's flags, including abbreviations, and all others."""
     theirs: list[str] = []
     others: list[str] = []
     side = others

@@ -1,7 +1,7 @@
-"""Starts a process of a worker group, up to the point where SGLang's own code takes over.
+"""Starts a member of a worker group, up to the point where SGLang's own code takes over.
 
-Ranks and detokenizers both use this: it imports SGLang with our changes, waits for the supervisor's orders, and ends
-the process.
+Ranks and detokenizers both use this module. It imports SGLang with the patches applied, waits for the supervisor's
+orders, and exits the process.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 
     from sglang_kevlar.upstream.contract import Role
 
-#: how much is added to the score by which the kernel chooses what it ends, which counts memory in thousandths
-_EXPENDABLE, _MOST = 300, 1000
-_SCORE = Path("/proc/self/oom_score_adj")
-#: As the number of tokens between two reports, this means "never": no answer is so long.
+#: what is added to the OOM score, in thousandths of the memory, and the kernel's upper limit
+_OOM_SCORE_STEP, _OOM_SCORE_MAX = 300, 1000
+_OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
+#: A stream interval, in tokens, that no response reaches.
 _NEVER = 1 << 62
 
 
@@ -59,23 +59,23 @@ class GroupMember:
         self.plan = read_json(self.paths.plan, LaunchPlan)
 
     def load_upstream(self) -> ServerArgs:
-        """Import SGLang, check that it and our changes to it are as expected, and load the launcher's arguments."""
+        """Import SGLang, verify it and the patches, and load the arguments that the preparation resolved."""
         name_semaphores(process_name(self.plan.launch_id, self.group, os.getpid()))
         if self.plan.node is not None:
-            show_other_nodes(self.plan.node)
+            advertise_local_address(self.plan.node)
         server_args = import_upstream(self.plan)
 
         from sglang.srt.utils import set_ulimit
 
         check_upstream(self.role)
-        # In upstream, this process inherits both settings from its parent.
+        # Under SGLang's launcher, this process would inherit the limits and the start method from its parent.
         set_ulimit()
-        connect_soon()
+        shorten_reconnect_interval()
         multiprocessing.set_start_method("spawn", force=True)
         return server_args
 
     def next_epoch(self) -> Incarnation | None:
-        """Wait for the supervisor's next order. Returns None when the supervisor has gone."""
+        """Wait for the supervisor's next order. Returns None if the supervisor has exited."""
         order = self.orders.next()
         return None if order is None else Incarnation(self, order)
 
@@ -87,47 +87,47 @@ class Incarnation:
         self.membership = membership
         self.paths, self.plan, self.group = membership.paths, membership.plan, membership.group
         self.epoch = order.epoch
-        #: Without the KV that an earlier rank has left. With `ahead`, that is decided when this epoch takes over.
+        #: Whether to discard the KV cache that an earlier rank left. For a warm standby, this is set at promotion.
         self.afresh = order.afresh
-        #: another epoch serves
+        #: whether this epoch is a warm standby that has not been promoted yet
         self.ahead = order.ahead
         self._dist_port = order.dist_port
         if order.dist_host is not None:
-            # The ranks of a group on several hosts meet at another port in each epoch. Upstream would always use the
-            # one in ``--dist-init-addr``.
+            # A multi-node group has a new rendezvous port in each epoch. SGLang would always use the port of
+            # ``--dist-init-addr``.
             os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = f"tcp://{order.dist_host}:{order.dist_port}"
         self.instance_id = instance_id(self.plan.launch_id, self.group, self.epoch)
         self.heartbeat = HeartbeatWriter(self.paths.heartbeat(self.group, self.epoch, membership.member))
         self._until_turn = contextlib.ExitStack()
-        _tell_of_start(not order.ahead)
+        _set_startup_logging(not order.ahead)
 
     def begin_ahead(self) -> None:
-        """To be called before a rank takes memory that is to wait for its turn."""
-        self._until_turn.enter_context(more_expendable())  # than the processes that serve
+        """Call this before a rank of a warm standby allocates memory."""
+        self._until_turn.enter_context(more_expendable())  # the OOM killer spares the serving epoch
 
     def wait_for_turn(self) -> None:
-        """Wait until the epoch has ended that serves while this one is made."""
+        """Report that this warm standby is ready, and block until it is promoted."""
         self.send({"status": "waits"})
         order = self.membership.orders.next()
         if order is None:
-            os._exit(0)  # the supervisor has gone
+            os._exit(0)  # the supervisor has exited
         assert order.epoch == self.epoch, f"an order for epoch {order.epoch} came to epoch {self.epoch}"
         self.ahead, self.afresh = False, order.afresh
         self._until_turn.close()
-        _tell_of_start(True)
+        _set_startup_logging(True)
 
     def send(self, message: dict[str, object]) -> None:
-        """Tell the supervisor something about this epoch."""
+        """Send the supervisor a status message about this epoch."""
         self.membership.status.send({**message, "epoch": self.epoch})
 
     def port_args(self) -> PortArgs:
-        """The names of this epoch's sockets. No other epoch has the same, so closing them fences this epoch."""
+        """The addresses of this epoch's sockets. No other epoch shares them, so closing them fences this epoch."""
         return port_args(partial(self.paths.channel, self.group, self.epoch), self._dist_port, self.instance_id)
 
     def label_metrics(self) -> None:
-        """Add the group's number as a label to upstream's metrics.
+        """Add the group's number as a label to SGLang's metrics.
 
-        To be called after upstream's `publish`, and before anything creates a metric.
+        Call this after SGLang's `publish`, and before any metric is created.
         """
         from sglang.srt.runtime_context import get_context, get_observability
 
@@ -136,7 +136,7 @@ class Incarnation:
 
 
 def port_args(channel: Callable[[str], str], port: int, instance: str) -> PortArgs:
-    """``channel``: returns the address of the socket with this name. ``port``: where ranks meet."""
+    """``channel``: returns the address of the socket with a given name. ``port``: the ranks' rendezvous port."""
     from sglang.srt.server_args import PortArgs
 
     from sglang_kevlar.upstream.adapter import flags_api
@@ -153,10 +153,10 @@ def port_args(channel: Callable[[str], str], port: int, instance: str) -> PortAr
     )
 
 
-def show_other_nodes(node: NodeArgs) -> None:
-    """Tell upstream and gloo which address of this host the other nodes can reach.
+def advertise_local_address(node: NodeArgs) -> None:
+    """Tell SGLang and gloo which address of this host the other nodes can reach.
 
-    To be called before torch or SGLang is imported.
+    Call this before torch or SGLang is imported.
     """
     address = local_address.towards(node.head)
     if address is None:
@@ -169,9 +169,11 @@ def show_other_nodes(node: NodeArgs) -> None:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
 
 
-def connect_soon() -> None:
-    """Let the sockets of this process try to connect every 10 ms, and not every 100: the frontend opens the sockets of
-    an epoch when the epoch is ready."""
+def shorten_reconnect_interval() -> None:
+    """Make this process's ZMQ sockets reconnect every 10 ms instead of every 100 ms.
+
+    The frontend binds the sockets of an epoch only when the epoch is ready.
+    """
     make = zmq.Context.socket
 
     def socket(context: zmq.Context[Any], *args: Any, **kwargs: Any) -> Any:
@@ -184,9 +186,9 @@ def connect_soon() -> None:
 
 @cache
 def check_upstream(role: Role) -> None:
-    """Check once that SGLang and our changes to it are as this kind of process expects them.
+    """Check once that SGLang and the patches are as this role expects.
 
-    A fork knows what its template has found.
+    A forked member inherits the fork server's result.
     """
     from sglang_kevlar.upstream import contract, plugin
 
@@ -195,16 +197,16 @@ def check_upstream(role: Role) -> None:
 
 
 def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
-    """Import SGLang with our plug-ins and patches, and load the arguments that the launcher resolved.
+    """Import SGLang with the plug-ins and patches, and load the arguments that the preparation resolved.
 
-    ``computes``: this is, or forks, a process of a worker group.
+    ``computes``: whether this process is a member of a worker group, or forks members.
     """
     from sglang_cpu import torchvision_shim
     from sglang_kevlar.upstream import known_warnings, missing_files, patches, saved_args
 
-    # Upstream reads this when it is imported. It concerns requests that are not sent as streams, and those are only the
-    # ones that no other group could continue (`core.in_flight`). They report nothing before their end, so that they
-    # can simply run again when their group is lost.
+    # SGLang reads this at import. It affects only requests that are sent to a group without streaming, which are those
+    # that no other group could resume (`core.in_flight`). They produce no output until they finish, so they can simply
+    # be retried when their group is lost.
     if computes:
         os.environ["SGLANG_FORCE_STREAM_INTERVAL"] = str(_NEVER)
     keep_progress_bars_local()
@@ -220,16 +222,16 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     return server_args
 
 
-def _tell_of_start(whether: bool) -> None:
-    """What SGLang says of the start of a waiting process would stand between the lines of those that serve."""
+def _set_startup_logging(enabled: bool) -> None:
+    """Silence the startup log of a warm standby, which would be interleaved with the log of the serving epoch."""
     for name in ("sglang", "sglang_cpu"):
-        logging.getLogger(name).setLevel(logging.NOTSET if whether else logging.WARNING)
+        logging.getLogger(name).setLevel(logging.NOTSET if enabled else logging.WARNING)
 
 
 def name_group(module: ModuleType, group: int) -> None:
-    """Name the group in SGLang's log lines, as SGLang names the rank there.
+    """Add the group to the prefix of SGLang's log lines, which already names the rank.
 
-    ``module``: the one whose `configure_logger` gives this process its log.
+    ``module``: the module whose `configure_logger` sets up logging for this process.
     """
     configure = module.configure_logger
 
@@ -240,10 +242,10 @@ def name_group(module: ModuleType, group: int) -> None:
 
 
 def keep_progress_bars_local() -> None:
-    """Let tqdm use a lock that only this process knows.
+    """Give tqdm a process-local lock.
 
     By default, tqdm creates a semaphore with its first progress bar, which Python reports as leaked when this process
-    ends without cleaning up.
+    exits without cleaning up.
     """
     import tqdm
 
@@ -253,12 +255,12 @@ def keep_progress_bars_local() -> None:
 def name_semaphores(owner: str) -> None:
     """Put ``owner`` into the names of the semaphores that this process and its children create.
 
-    After a crash, Python's resource tracker would remove them, but a supervisor kills the tracker, too. By their names,
-    they are removed with everything else that ``owner`` left in /dev/shm.
+    After a crash, Python's resource tracker would remove them, but the supervisor kills the tracker too. With these
+    names, they are removed with everything else that ``owner`` left in /dev/shm.
     """
     # Python has no public function for this. Children copy the value from their parent.
     multiprocessing.process.current_process()._config["semprefix"] = f"/{owner}"  # type: ignore[attr-defined]
-    # A tracker that notices the end of this process before it is killed too would warn of a leak, and then clean up.
+    # A tracker that sees this process exit before it is killed itself would warn of a leak, and then clean up.
     sys.warnoptions.append("ignore::UserWarning:multiprocessing.resource_tracker")
 
 
@@ -271,9 +273,9 @@ def argument_parser() -> argparse.ArgumentParser:
 
 
 def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
-    """Run ``body``, then end the process. ``body`` returns whether it ended as it should.
+    """Run ``body``, which returns whether it succeeded, and then exit the process.
 
-    The process ends at once, without waiting for threads: those of a broken engine could keep it and its group alive.
+    The exit does not wait for threads: those of a broken engine could keep the process and its group alive.
     """
     end_before_others()
     faulthandler.register(DUMP_STACKS)  # works while another thread holds the GIL
@@ -282,7 +284,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
         status = 0 if body() else 1
     except UpstreamMismatchError as mismatch:
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
-        status = EXIT_CONFIG  # the supervisor does not try again, since the installed SGLang will not change
+        status = EXIT_CONFIG  # no restart, since the installed SGLang will not change
         membership.status.send({"status": "error", "error": describe(mismatch)})
     except BaseException as error:
         traceback.print_exc()
@@ -295,19 +297,22 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
 
 
 def end_before_others() -> None:
-    """If the machine runs out of memory, let the kernel end this process rather than one that all clients depend on."""
+    """Raise the OOM score, so that the kernel kills this process rather than one that all clients depend on."""
     with contextlib.suppress(OSError):
-        _SCORE.write_text(str(min(_MOST, int(_SCORE.read_text(encoding="utf-8")) + _EXPENDABLE)), encoding="utf-8")
+        _OOM_SCORE_FILE.write_text(
+            str(min(_OOM_SCORE_MAX, int(_OOM_SCORE_FILE.read_text(encoding="utf-8")) + _OOM_SCORE_STEP)),
+            encoding="utf-8",
+        )
 
 
 @contextlib.contextmanager
 def more_expendable() -> Iterator[None]:
-    """The same before all others that may be ended."""
-    before = _SCORE.read_text(encoding="utf-8")
+    """Raise the OOM score by one more step for the duration of the block, above that of ordinary members."""
+    before = _OOM_SCORE_FILE.read_text(encoding="utf-8")
     end_before_others()
     yield
     with contextlib.suppress(OSError):
-        _SCORE.write_text(before, encoding="utf-8")
+        _OOM_SCORE_FILE.write_text(before, encoding="utf-8")
 
 
 def describe(error: BaseException) -> str:

@@ -1,7 +1,7 @@
-"""Keeps a full disk from ending a process that counts metrics.
+"""Keeps a full disk from crashing a process that records metrics.
 
-prometheus_client maps files to which the disk has given no room yet. If it has none left, the kernel ends the process
-at the first write there (SIGBUS). Here a file gets its room before anything is written.
+prometheus_client maps sparse files. If the disk is full, the kernel kills the process at the first write to an
+unallocated page (SIGBUS). Here, space is allocated before anything is written.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from prometheus_client import mmap_dict, values
 
 logger = logging.getLogger(__name__)
 
-_MmapedDict: Any = mmap_dict.MmapedDict  # which has no types
+_MmapedDict: Any = mmap_dict.MmapedDict  # untyped
 
-#: the size with which prometheus_client begins a file; it doubles the size when it needs more
+#: the initial size of a prometheus_client file, which doubles as needed
 FIRST_SIZE = 1 << 16
-#: what an entry takes beside its name, at most: a length, the padding, the value and its time
-_BESIDE_NAME = 4 + 8 + 16
-#: seconds until a file without room is tried again, and until the log says again that there is none
+#: the most bytes that an entry takes beside its name: a length, the padding, the value and its timestamp
+_ENTRY_OVERHEAD_BYTES = 4 + 8 + 16
+#: seconds until a failed allocation is retried, and until it is logged again
 RETRY = 10.0
-SAY_AGAIN = 600.0
+LOG_INTERVAL_S = 600.0
 
 
 class RoomyMetricsFile:
-    """In place of prometheus_client's `MmapedDict`, of which each process has one for each kind of metric.
+    """Replaces prometheus_client's `MmapedDict`, of which each process has one per metric type.
 
-    What has no room is not written. Its owner counts on in memory, and gives the whole value with each change, so the
-    file is right again at the first change after there is room.
+    An entry without space is not written. Its metric keeps counting in memory and writes the whole value at each
+    change, so the file is correct again at the first change after space is available.
     """
 
-    #: when the log may next say that there is no room, for all files of this process
-    _say_at: ClassVar[float] = 0.0
+    #: when a failed allocation may next be logged; shared by all files of this process
+    _log_at: ClassVar[float] = 0.0
 
     def __init__(self, filename: str) -> None:
         self._name = filename
@@ -46,11 +46,11 @@ class RoomyMetricsFile:
         self._try_at = 0.0
 
     def read_value(self, key: str) -> tuple[float, float]:
-        file = self._with_room(key)
+        file = self._allocated(key)
         return (0.0, 0.0) if file is None else file.read_value(key)
 
     def write_value(self, key: str, value: float, timestamp: float) -> None:
-        file = self._with_room(key)
+        file = self._allocated(key)
         if file is not None:
             file.write_value(key, value, timestamp)
 
@@ -61,8 +61,8 @@ class RoomyMetricsFile:
             os.close(self._file)
         self._values = self._file = None
 
-    def _with_room(self, key: str) -> Any:
-        """The file, or None if it has no room for this entry."""
+    def _allocated(self, key: str) -> Any:
+        """The file, or None if no space can be allocated for this entry."""
         if key in self._written:
             return self._values
         now = time.monotonic()
@@ -71,15 +71,15 @@ class RoomyMetricsFile:
         try:
             if self._file is None:
                 self._file = _open(self._name)
-            _make_room(self._file, _BESIDE_NAME + len(key.encode()))
+            _allocate(self._file, _ENTRY_OVERHEAD_BYTES + len(key.encode()))
             self._values = self._values or _MmapedDict(self._name)
         except OSError as error:
             self._try_at = now + RETRY
-            if now >= RoomyMetricsFile._say_at:
-                RoomyMetricsFile._say_at = now + SAY_AGAIN
+            if now >= RoomyMetricsFile._log_at:
+                RoomyMetricsFile._log_at = now + LOG_INTERVAL_S
                 logger.warning(
-                    "The disk with %s has no room (%s). /metrics lacks what this process counts for the first time, "
-                    "until there is room. Requests go on.",
+                    "The disk with %s is full (%s). /metrics lacks this process's new series "
+                    "until space is freed. Requests are not affected.",
                     os.path.dirname(self._name),
                     error.strerror,
                 )
@@ -89,12 +89,12 @@ class RoomyMetricsFile:
 
 
 def install() -> None:
-    """Let prometheus_client use such files. To be called before the first metric is made."""
+    """Make prometheus_client use these files. Call this before the first metric is created."""
     values.MmapedDict = RoomyMetricsFile  # type: ignore[assignment, attr-defined]
 
 
 def _open(name: str) -> int:
-    """Open the file. A new one has its first room before it has its name, because /metrics fails at an empty file."""
+    """Open the file. A new file is allocated before it gets its name, because /metrics fails on an empty file."""
     if not os.path.exists(name):
         new = f"{name}.new"
         try:
@@ -111,15 +111,15 @@ def _open(name: str) -> int:
     return os.open(name, os.O_RDWR)
 
 
-def _make_room(file: int, size: int) -> None:
-    """Let the file have room for ``size`` bytes more. It begins with the number of bytes that are in use."""
+def _allocate(file: int, size: int) -> None:
+    """Allocate space for ``size`` more bytes. The file begins with the number of bytes in use."""
     (used,) = struct.unpack("i", os.pread(file, 4, 0))
-    room = enough = os.fstat(file).st_size
+    current_size = enough = os.fstat(file).st_size
     while used + size > enough:
         enough *= 2
-    if enough > room:
+    if enough > current_size:
         try:
             os.posix_fallocate(file, 0, enough)
         except OSError:
-            os.ftruncate(file, room)  # some file systems keep what they could give, and it would count as room
+            os.ftruncate(file, current_size)  # some file systems keep a partial allocation, which would look complete
             raise

@@ -1,4 +1,4 @@
-"""Our plug-in for SGLang, which calls :func:`register` in every process (entry point group ``sglang.srt.plugins``)."""
+"""The plug-in whose :func:`register` SGLang calls in every process (entry point group ``sglang.srt.plugins``)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def enabled() -> bool:
 
 def register() -> None:
     """Register our hooks. SGLang applies them when it has loaded all plug-ins."""
-    # First, because our hooks import modules that it changes. SGLang loads plug-ins in no certain order.
+    # First, because the hooks import modules that it changes. SGLang loads plug-ins in no fixed order.
     sglang_cpu.register()
     if enabled():
         for hook in hooks():
@@ -54,7 +54,7 @@ def register() -> None:
 
 
 def _keep_h11() -> None:
-    """Our dependency httptools would make uvicorn change its parser, with the faults that `http_protocol` lists."""
+    """Keep uvicorn on h11. Installing httptools would switch its parser; `server.http_protocol` lists the faults."""
     from uvicorn.config import HTTP_PROTOCOLS
 
     HTTP_PROTOCOLS["auto"] = HTTP_PROTOCOLS["h11"]

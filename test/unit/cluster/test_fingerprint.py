@@ -20,7 +20,7 @@ def model(tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_copy_is_the_same_and_notes_do_not_count(model: Path, tmp_path: Path) -> None:
+def test_a_copy_has_the_same_digest_and_notes_are_ignored(model: Path, tmp_path: Path) -> None:
     copy = tmp_path / "elsewhere"
     shutil.copytree(model, copy)
     (copy / "README.md").write_text("mine")
@@ -39,7 +39,7 @@ def test_a_copy_is_the_same_and_notes_do_not_count(model: Path, tmp_path: Path) 
         lambda d: (d / "model.safetensors").write_bytes(bytes(255) + bytes(range(1, 256)) * 4096 + bytes(4097)),
     ],
 )
-def test_what_makes_it_another_model_is_seen(model: Path, change) -> None:
+def test_a_change_of_the_model_changes_the_digest(model: Path, change) -> None:
     before = digest_of_directory(str(model))
     change(model)
     assert digest_of_directory(str(model)) != before

@@ -31,10 +31,10 @@ class Rank:
         self.watch = LocalWatch(ARGS, paths, 0, 1, [ProcessRef("rank1", *identity)])
         self.now = time.monotonic()
 
-    def look(self, seconds: float, held_up_elsewhere: bool = False) -> Loss | None:
+    def poll(self, seconds: float, held_up_elsewhere: bool = False) -> Loss | None:
         for _ in range(round(seconds / 0.1)):
             self.now += 0.1
-            if (loss := self.watch.look(self.now, held_up_elsewhere)) is not None:
+            if (loss := self.watch.poll(self.now, held_up_elsewhere)) is not None:
                 return loss
         return None
 
@@ -48,39 +48,39 @@ def rank(tmp_path: Path) -> Iterator[Rank]:
     rank.process.wait()
 
 
-def test_a_step_that_takes_too_long_is_a_hang_and_before_that_one_for_which_others_wait(rank: Rank) -> None:
+def test_a_long_step_is_reported_as_busy_and_then_as_a_hang(rank: Rank) -> None:
     rank.page.forward(7)
-    assert rank.look(0.5) is None and not rank.watch.busy
-    assert rank.look(2.0) is None and rank.watch.busy
-    loss = rank.look(1.0)
+    assert rank.poll(0.5) is None and not rank.watch.busy
+    assert rank.poll(2.0) is None and rank.watch.busy
+    loss = rank.poll(1.0)
     assert loss is not None and loss.kind == "hang" and "rank1 in FORWARD" in loss.cause
     rank.page.idle()
-    assert rank.look(0.1) is None and not rank.watch.busy
+    assert rank.poll(0.1) is None and not rank.watch.busy
 
 
 def test_a_stopped_rank(rank: Rank) -> None:
     rank.process.send_signal(signal.SIGSTOP)
     while Path(f"/proc/{rank.process.pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
         time.sleep(0.01)
-    loss = rank.look(0.6)
+    loss = rank.poll(0.6)
     assert loss is not None and loss.kind == "stopped"
 
 
 def test_a_rank_with_a_debugger_is_slow_and_not_dead(rank: Rank) -> None:
     rank.page.forward(0)
     with stopped_by_a_debugger(rank.process.pid):
-        assert rank.look(HELD_UP_TIME) is None and rank.watch.held_up == [f"rank1 {HELD_UP}"]
-        loss = rank.look(1000)
+        assert rank.poll(HELD_UP_TIME) is None and rank.watch.held_up == [f"rank1 {HELD_UP}"]
+        loss = rank.poll(1000)
     assert loss is not None and loss.kind == "hang"
 
 
 def test_a_rank_may_wait_for_one_of_another_node_that_is_held_up(rank: Rank) -> None:
     rank.page.forward(0)
-    assert rank.look(HELD_UP_TIME, held_up_elsewhere=True) is None and rank.watch.held_up == []
-    assert rank.look(ARGS.hang_timeout - 0.5) is None, "it has all of its own time"
-    assert rank.look(1.0) is not None
+    assert rank.poll(HELD_UP_TIME, held_up_elsewhere=True) is None and rank.watch.held_up == []
+    assert rank.poll(ARGS.hang_timeout - 0.5) is None, "it has all of its own time"
+    assert rank.poll(1.0) is not None
 
 
-def test_an_idle_rank_waits_for_the_first_one_which_is_not_here(rank: Rank) -> None:
+def test_an_idle_rank_on_a_follower_node_is_not_a_hang(rank: Rank) -> None:
     rank.page.idle()
-    assert rank.look(1000) is None
+    assert rank.poll(1000) is None

@@ -28,7 +28,7 @@ def joined(**states: GroupState) -> Nodes:
     return nodes
 
 
-def test_it_waits_until_all_nodes_are_there() -> None:
+def test_the_first_node_waits_until_all_nodes_have_joined() -> None:
     nodes = Nodes([1, 2])
     assert nodes.missing() == ["node 1: it has not joined", "node 2: it has not joined"]
     nodes.on_joined(1, "s1", "h1", state(0, "down"))
@@ -63,7 +63,7 @@ def test_each_node_is_told_once_that_a_rank_elsewhere_is_held_up() -> None:
     assert nodes.held_up(True) == []
 
 
-def test_what_ends_on_one_node_ends_on_all_and_is_named() -> None:
+def test_an_epoch_that_ends_on_one_node_ends_on_all_with_its_cause() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(0, "down"))
     nodes.begin(MEETING)
     nodes.on_state(1, state(1, "ready"))
@@ -77,7 +77,7 @@ def test_what_ends_on_one_node_ends_on_all_and_is_named() -> None:
     assert nodes.missing() == []
 
 
-def test_a_node_that_is_lost_is_waited_for_and_its_loss_held_against_nobody() -> None:
+def test_a_lost_node_is_waited_for_and_counts_as_no_failure() -> None:
     nodes = joined(h1=state(0, "down"))
     nodes.begin(MEETING)
     nodes.on_state(1, state(1, "ready"))
@@ -87,7 +87,7 @@ def test_a_node_that_is_lost_is_waited_for_and_its_loss_held_against_nobody() ->
     assert nodes.end("why") == []
     assert nodes.missing() == ["node 1: nothing heard for 3.0 s"]
     # It is there again before it has ended what it ran.
-    assert nodes.on_joined(1, "s2", "h1", state(1, "ready")) == [Kill("s2", 1, "it is of an earlier session")]
+    assert nodes.on_joined(1, "s2", "h1", state(1, "ready")) == [Kill("s2", 1, "it belongs to an earlier session")]
     assert nodes.missing() == ["node 1: its epoch 1 has not ended"]
 
 
@@ -125,7 +125,7 @@ def test_a_follower_does_only_what_is_meant_for_its_state() -> None:
     assert follower.order is None
 
 
-def test_orders_travel() -> None:
+def test_orders_survive_encoding() -> None:
     for message in (MEETING, HeldUpElsewhereMessage(now=True)):
         assert decode(encode(message)) == message
     for wrong in (b"", b"x", encode(MeetingMessage(host="h", port=0))):
@@ -240,7 +240,7 @@ STEPS = ("join", "cut", "to head", "to node", "start", "ready", "die", "begin", 
 
 
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.sampled_from([1, 2])), max_size=150))
-def test_a_group_that_is_ready_has_met_at_one_place_and_in_the_end_it_is_ready(steps: list[tuple[str, int]]) -> None:
+def test_a_ready_group_has_one_rendezvous_and_the_group_eventually_becomes_ready(steps: list[tuple[str, int]]) -> None:
     world = World()
     for what, rank in steps:
         world.step(what, rank)

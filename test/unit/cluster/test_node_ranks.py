@@ -24,7 +24,7 @@ def plan(tp: int, pp: int, nodes: int, rank: int) -> LaunchPlan:
 @pytest.mark.parametrize(
     ("tp", "pp", "nodes"), [(2, 1, 2), (8, 1, 2), (8, 1, 4), (1, 2, 2), (4, 2, 2), (4, 4, 2), (4, 2, 4), (2, 2, 4)]
 )
-def test_as_upstream_does(tp: int, pp: int, nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_are_divided_as_in_sglang(tp: int, pp: int, nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "get_parallel", lambda: SimpleNamespace(nnodes=nodes, tp_size=tp, pp_size=pp))
     everywhere = []
     for node in range(nodes):
@@ -37,6 +37,6 @@ def test_as_upstream_does(tp: int, pp: int, nodes: int, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(("tp", "pp", "nodes"), [(2, 1, 3), (2, 3, 2), (3, 2, 4), (1, 1, 2), (4, 3, 4)])
-def test_what_upstream_would_leave_out_is_refused(tp: int, pp: int, nodes: int) -> None:
+def test_a_division_that_would_drop_ranks_is_refused(tp: int, pp: int, nodes: int) -> None:
     with pytest.raises(LaunchRefusedError, match=f"--nnodes {nodes}: must divide --pp-size"):
         ranks_of_a_node(tp, pp, nodes)

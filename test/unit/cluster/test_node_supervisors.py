@@ -244,7 +244,7 @@ def test_ranks_of_the_second_node_wait_for_one_with_a_debugger(group: Group, tra
     assert "node 1 (h1): rank1 in FORWARD" in down.cause and down.kind == "hang"
 
 
-def test_the_launcher_of_the_second_node_sees_whether_its_supervisor_gets_on(both: Group) -> None:
+def test_the_second_nodes_launcher_sees_its_supervisors_heartbeat(both: Group) -> None:
     both.report("ready")
     node = both.nodes[1]
     page = HeartbeatReader(node.paths.loop_heartbeat(node.process.pid))
@@ -310,7 +310,7 @@ def test_a_first_node_that_is_stopped_ends_the_ranks_of_the_second_which_waits_f
     assert both.nodes[1].wait() == 0
 
 
-def test_a_rank_that_does_not_start_on_the_second_node_is_said_and_tried_again(group: Group) -> None:
+def test_a_failed_start_on_the_second_node_is_reported_and_retried(group: Group) -> None:
     group.start(0)
     second = group.start(1, [member_behaviors.report_error_and_exit, "no room"])
     down = group.report("down", cause="rank1 failed to start: no room")
@@ -346,7 +346,7 @@ def test_other_flags_are_refused_by_name(tmp_path: Path) -> None:
         group.end()
 
 
-def test_a_second_process_of_one_node_does_not_get_in(both: Group, tmp_path: Path) -> None:
+def test_a_second_process_of_one_node_is_refused(both: Group, tmp_path: Path) -> None:
     before = both.report("ready")
     twin = Node(tmp_path / "twin", 1, both.at, {})
     try:
@@ -359,7 +359,7 @@ def test_a_second_process_of_one_node_does_not_get_in(both: Group, tmp_path: Pat
         twin.end()
 
 
-def test_an_address_that_is_taken_is_said(group: Group, tmp_path: Path) -> None:
+def test_an_address_in_use_is_reported(group: Group, tmp_path: Path) -> None:
     group.start(0)
     group.report("down")
     other = Node(tmp_path / "other", 0, group.at, {})

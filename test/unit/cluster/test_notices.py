@@ -20,7 +20,7 @@ NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 @pytest.fixture
 def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
-    monkeypatch.setattr(spot_watch, "LOOK", 0.01)
+    monkeypatch.setattr(spot_watch, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # it knows nothing of this machine
     monkeypatch.delenv("no_proxy", raising=False)
     spot_watch._azure_name.cache_clear()
@@ -100,7 +100,7 @@ def test_a_group_serves_until_azures_event_is_near_and_learns_of_a_withdrawal(cl
     assert [notice and notice.is_imminent for notice in asyncio.run(main())] == [False, None, False, True]
 
 
-def test_azure_tells_of_other_machines_and_of_short_pauses() -> None:
+def test_azure_events_for_other_machines_and_short_pauses_are_ignored() -> None:
     def event(kind: str, machine: str, seconds: float) -> dict[str, object]:
         at = format_datetime(NOW + timedelta(seconds=seconds), usegmt=True)
         return {"EventType": kind, "Resources": [machine], "NotBefore": at}
@@ -119,7 +119,7 @@ def test_no_notice_and_no_cloud(cloud: Cloud, caplog: pytest.LogCaptureFixture, 
     async def main() -> None:
         watching = asyncio.ensure_future(spot_watch.watch("google", cloud.url, lambda _: pytest.fail("a notice")))
         async with asyncio.timeout(20):
-            while "does not answer as google does" not in caplog.text:
+            while "does not respond as google does" not in caplog.text:
                 await asyncio.sleep(0.01)
         watching.cancel()
 

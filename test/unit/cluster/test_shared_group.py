@@ -182,7 +182,7 @@ async def arrived(frontend: Frontend) -> Any:
     return frontend.channel.take()
 
 
-def test_each_frontend_gets_what_is_of_its_requests(play) -> None:
+def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
         w.second.channel.send(tokenized("b~2;", [2]))
@@ -250,7 +250,7 @@ def test_an_id_that_runs_already_is_refused_and_the_other_request_is_left_alone(
     play(script)
 
 
-def test_only_the_first_changes_the_group_and_reads_go_to_those_who_asked(play) -> None:
+def test_only_the_primary_changes_the_group_and_replies_go_to_the_sender(play) -> None:
     async def script(w: World) -> None:
         assert "only from the first frontend" in (w.second.channel.refusal(FlushCacheReqInput()) or "")
         assert w.second.channel.refusal(GetInternalStateReq()) is None
@@ -280,7 +280,7 @@ def test_only_the_first_changes_the_group_and_reads_go_to_those_who_asked(play) 
     play(script)
 
 
-def test_who_asks_gets_the_answer_of_each_part_of_the_group(play, monkeypatch) -> None:
+def test_a_query_gets_the_reply_of_each_dp_rank(play, monkeypatch) -> None:
     """Parts of a group with data-parallel attention."""
     monkeypatch.setattr(World, "parts", 2)
 
@@ -295,7 +295,7 @@ def test_who_asks_gets_the_answer_of_each_part_of_the_group(play, monkeypatch) -
     play(script)
 
 
-def test_a_change_puts_the_group_down_for_others_until_it_has_begun_anew(play, monkeypatch) -> None:
+def test_a_change_marks_the_group_down_for_other_frontends_until_it_restarts(play, monkeypatch) -> None:
     monkeypatch.setattr(shared_group, "CHANGES_GRACE", 0.3)
 
     async def script(w: World) -> None:
@@ -312,7 +312,7 @@ def test_a_change_puts_the_group_down_for_others_until_it_has_begun_anew(play, m
     play(script)
 
 
-def test_a_loss_is_what_the_group_says_and_nothing_of_it_comes_after(play) -> None:
+def test_a_loss_is_reported_with_its_cause_and_no_output_follows(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
         await w.told(1)
@@ -345,7 +345,7 @@ def test_orders_of_a_frontend_reach_the_group(play) -> None:
     play(script)
 
 
-def test_what_cannot_travel_is_refused_and_the_session_stays(play, monkeypatch) -> None:
+def test_an_unencodable_output_fails_its_request_and_the_session_stays(play, monkeypatch) -> None:
     monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 1 << 20)
 
     async def script(w: World) -> None:
@@ -365,15 +365,15 @@ def test_what_cannot_travel_is_refused_and_the_session_stays(play, monkeypatch) 
     play(script)
 
 
-def test_a_payload_that_is_none_ends_the_session_and_the_next_is_tried(play) -> None:
+def test_a_malformed_payload_ends_the_session_and_the_gateway_reconnects(play) -> None:
     async def script(w: World) -> None:
         session = w.first.sessions.table.groups[0].session
         w.first.sessions.listener.requests(session, 1, b"garbage")
         await w.until(lambda: bool(w.first.of(GroupLost)), "over")
         await w.until(lambda: len(w.first.of(GroupReady)) == 2, "joined again")
         # The frontend knows first; what the group sends before it has heard of it goes nowhere.
-        await w.until(lambda: w.shared._ways[0].end.phase == "joined", "it knows")
-        w.shared._ways[0].outputs(1, b"garbage")
+        await w.until(lambda: w.shared._diallers[0].end.phase == "joined", "it knows")
+        w.shared._diallers[0].outputs(1, b"garbage")
         await w.until(lambda: len(w.first.of(GroupLost)) == 2, "over")
         await w.until(lambda: len(w.first.of(GroupReady)) == 3, "joined again")
         assert not w.second.of(GroupLost)
@@ -382,7 +382,7 @@ def test_a_payload_that_is_none_ends_the_session_and_the_next_is_tried(play) -> 
 
 
 @pytest.mark.parametrize(("field", "here"), [("model_digest", "abc"), ("upstream", "0.5.21")])
-def test_whoever_differs_is_refused_and_one_that_fits_suffices(play, field, here) -> None:
+def test_one_compatible_frontend_suffices_when_another_refuses(play, field, here) -> None:
     async def script(w: World) -> None:
         w.second.sessions.close()
         w.second = Frontend(w.addresses[1], "C", **{field: "other"})
@@ -394,7 +394,7 @@ def test_whoever_differs_is_refused_and_one_that_fits_suffices(play, field, here
     play(script)
 
 
-def test_one_that_is_refused_waits_for_other_frontends_and_not_for_ever(play, monkeypatch) -> None:
+def test_a_refused_group_waits_for_other_frontends_for_a_limited_time(play, monkeypatch) -> None:
     async def script(w: World) -> None:
         w.shared.refused, w.shared._was_joined = {w.addresses[0]: "other flags"}, False
         assert not w.shared.is_refused
@@ -404,7 +404,7 @@ def test_one_that_is_refused_waits_for_other_frontends_and_not_for_ever(play, mo
     play(script)
 
 
-def test_a_group_that_is_to_end_stays_while_a_frontend_needs_it(play) -> None:
+def test_a_leaving_group_stays_while_a_frontend_needs_it(play) -> None:
     async def script(w: World) -> None:
         w.shared.leave("a test")
         for frontend in (w.first, w.second):
@@ -415,12 +415,12 @@ def test_a_group_that_is_to_end_stays_while_a_frontend_needs_it(play) -> None:
             await w.until(lambda frontend=frontend: not frontend.sessions.table.groups, "it has left")
             assert frontend.of(GroupLost)[0].kind == "left"
         await w.until(lambda: not w.shared.is_needed, "nobody needs it")
-        assert [way.end.phase for way in w.shared._ways.values()] == ["closed", "closed"]
+        assert [way.end.phase for way in w.shared._diallers.values()] == ["closed", "closed"]
 
     play(script)
 
 
-def test_a_group_that_is_to_end_does_not_wait_for_a_frontend_that_cannot_use_it(play) -> None:
+def test_a_leaving_group_does_not_wait_for_a_frontend_that_cannot_use_it(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(UpdateWeightFromDiskReqInput(model_path="m"))
         await w.until(lambda: bool(w.second.of(GroupLost)), "it is down for the second")
@@ -471,7 +471,7 @@ def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None
         await asyncio.sleep(1.0)
         await joined("127.0.0.3", "127.0.0.4", "127.0.0.5")
         second.sessions.close()
-        await w.until(lambda: len(shared._ways) == 2, "it is dialled no more")
+        await w.until(lambda: len(shared._diallers) == 2, "it is dialled no more")
         there.append("127.0.0.4")
         second = Frontend(f"127.0.0.4:{port}", "new")
         second.sessions.start()
@@ -482,7 +482,7 @@ def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None
     play(script)
 
 
-def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
+def test_a_group_fetches_its_flags(play, monkeypatch) -> None:
     monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _: SAME.upstream)
 
     async def script(w: World) -> None:
@@ -505,7 +505,7 @@ def test_a_group_asks_with_what_to_start(play, monkeypatch) -> None:
     play(script)
 
 
-def test_a_rank_asks_where_it_can_have_its_weights(play) -> None:
+def test_a_rank_queries_the_sources_of_its_weights(play) -> None:
     def ask_weights(address: str) -> Any:
         message = AskWeightsMessage(session=query.session(), rank=1)
         with zmq.Context() as context:

@@ -128,10 +128,10 @@ def test_an_unreadable_model_file_is_skipped_when_copying(tmp_path, monkeypatch)
         ("no weights", "/empty: there are no weights in this folder (.safetensors, .bin, .pt)"),
         # `config.flag_errors` finds most of them before, but not on a host that joins.
         ("no folder", "error: --model-path /no/such: no such directory"),
-        ("no name", "no/such--model is no folder here. The model hub is asked for it."),
-        ("no name", "cannot load the model 'no/such--model', which is no folder here: "),
+        ("no name", "no/such--model is not a local directory. Looking it up on the model hub."),
+        ("no name", "cannot load the model 'no/such--model', which is not a local directory: "),
         ("divided attention", "--attn-dp-size 2: SGLang has no data-parallel attention for LlamaFor"),
-        ("one daemon", "--weight-cache-socket /tmp/s: is one daemon's"),
+        ("one daemon", "--weight-cache-socket /tmp/s: names one daemon"),
     ],
 )
 def test_an_unworkable_launch_is_refused_with_the_reason(done, case, said):

@@ -71,7 +71,7 @@ def test_cpu_fallback_is_reported_with_the_reason(
     assert "SGLang is installed for a GPU, and none was found" in caplog.text
     machine(0)
     monkeypatch.setattr(installation, "installed_device", lambda: "cpu")
-    assert "SGLang is installed for that" in checks.why_no_gpu(None)
+    assert "SGLang is installed for CPUs" in checks.why_no_gpu(None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert "CUDA_VISIBLE_DEVICES" in checks.why_no_gpu(None)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)

@@ -46,11 +46,11 @@ def test_groups_read_memory_where_they_can() -> None:
     assert decided(MOONCAKE) and decided(disaggregation_transfer_backend="mooncake_tcp")
 
 
-def test_all_groups_of_a_launch_may_compute_prompts_if_others_can_join() -> None:
+def test_all_groups_of_a_launch_may_prefill_if_others_can_join() -> None:
     assert decided(device=True, prefill=2, others=True)
-    with pytest.raises(LaunchRefusedError, match="leaves no group for the answers"):
+    with pytest.raises(LaunchRefusedError, match="leaves no group for decoding"):
         decided(device=True, prefill=2)
-    with pytest.raises(LaunchRefusedError, match="leaves no group for the answers"):
+    with pytest.raises(LaunchRefusedError, match="leaves no group for decoding"):
         decided(device=True, prefill=3, others=True)
 
 
@@ -70,7 +70,7 @@ def test_groups_without_a_role_take_part_if_others_may_have_one_and_it_is_asked_
         ({"copies": False}, "spread"),
     ],
 )
-def test_what_cannot_be_is_refused_if_it_was_asked_for(
+def test_an_impossible_transfer_is_refused_if_it_was_requested(
     fields: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(roles, "find_spec", lambda name: None)

@@ -31,7 +31,7 @@ sys.exit(
         0,
         commands,
         lambda: Rendezvous(port=1),
-        template=[sys.executable, "-m", "fake_template", run_dir] if warm else None,
+        fork_server=[sys.executable, "-m", "fake_template", run_dir] if warm else None,
         status=StatusWriter(status),
         exit_on_failed_start=fail_fast,
         plugins=plugins(plan),

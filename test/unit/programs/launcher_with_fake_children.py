@@ -36,8 +36,8 @@ def make(run_dir):
 
 
 tempfile.tempdir = None  # the process that this one is forked from may have cached it
-hangs.LEAST, hangs.SUPERVISOR_HANGS, startup_progress.EVERY = 0, 2, 0.3
-standby_frontend.AFTER = float(os.environ["NEXT_AFTER"])
+hangs.MIN_HANG_TIMEOUT_S, hangs.SUPERVISOR_HANGS, startup_progress.LOG_INTERVAL_S = 0, 2, 0.3
+standby_frontend.START_DELAY_S = float(os.environ["NEXT_AFTER"])
 if os.environ.get("SIGTERM_BEFORE_JANITOR"):
     main.Janitor = InterruptedJanitor
 directory, settings, internal = sys.argv[1:4]

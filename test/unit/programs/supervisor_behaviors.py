@@ -10,21 +10,21 @@ from sglang_kevlar.runtime.supervisor.main import Supervisor
 
 
 def set_stop_timeout(seconds: float) -> None:
-    controller._STOP_TIMEOUT = seconds
+    controller._STOP_TIMEOUT_S = seconds
 
 
 def set_quit_grace(seconds: float) -> None:
-    controller._QUIT_GRACE = seconds
+    controller._QUIT_GRACE_S = seconds
 
 
 def set_fork_timeout(seconds: float) -> None:
-    forkserver_client._ANSWER = seconds
+    forkserver_client._REPLY_TIMEOUT_S = seconds
 
 
 def start_standby_at_once() -> None:
-    assert hasattr(warm_standby, "_AFTER_START")
-    warm_standby._AFTER_START = warm_standby._AFTER_LOSS = 0.0
-    warm_standby._REPLACE = (0.1, 0.2)
+    assert hasattr(warm_standby, "_DELAY_AFTER_START_S")
+    warm_standby._DELAY_AFTER_START_S = warm_standby._DELAY_AFTER_PROMOTION_S = 0.0
+    warm_standby._RESTART_BACKOFF_S = (0.1, 0.2)
 
 
 def receive_sigquit_after_promotion() -> None:

@@ -15,7 +15,7 @@ from programs import member_behaviors
 from supervised_group import Group, alive, first_free_file, pid_of
 
 from sglang_kevlar.core.group_messages import GroupReportMessage
-from sglang_kevlar.reform.controller import _SPARE_PAUSE
+from sglang_kevlar.reform.controller import _SPARE_RETRY_S
 from waiting import eventually
 
 RANKS = ("rank0", "rank1")
@@ -70,7 +70,7 @@ def test_a_rank_that_does_not_leave_is_killed(group: Group) -> None:
     assert pid_of(second, "rank0") != pid_of(first, "rank0")
 
 
-def test_a_loop_that_failed_because_the_other_died_is_no_fault(group: Group) -> None:
+def test_a_rank_whose_loop_failed_from_a_peers_crash_survives(group: Group) -> None:
     group.behave("rank0.serve", member_behaviors.lose_peer_when_file_is_removed, "fine")
     (group.run_dir / "fine").touch()
     group.start()
@@ -83,7 +83,7 @@ def test_a_loop_that_failed_because_the_other_died_is_no_fault(group: Group) -> 
     assert pid_of(group.ready(after=1), "rank0") == pid_of(first, "rank0")
 
 
-def test_a_loop_that_failed_by_itself_costs_its_rank_the_process(group: Group) -> None:
+def test_a_rank_whose_loop_failed_by_itself_is_replaced(group: Group) -> None:
     group.behave("rank0.serve", member_behaviors.lose_device_in_first_epoch)
     group.start()
     first = group.ready()
@@ -98,7 +98,7 @@ def test_a_signal_that_ends_a_loop_is_named(group: Group) -> None:
     group.start()
     os.kill(pid_of(group.ready(), "rank0"), signal.SIGUSR2)
     down = group.report(lambda r: r.phase == "down")
-    assert down.cause == "rank0's scheduler failed: somebody sent it SIGUSR2"
+    assert down.cause == "rank0's scheduler failed: it received SIGUSR2 from outside"
     group.ready(after=1)
 
 
@@ -134,7 +134,7 @@ def test_ranks_that_cannot_load_first_load_in_place(group: Group, fail_fast: boo
     assert not set(pids(second).values()) & set(pids(first).values())
 
 
-def test_given_up_by_the_frontend_with_nobody_dead_or_stopped_all_go(group: Group) -> None:
+def test_a_lost_epoch_without_a_dead_or_stopped_rank_replaces_all_ranks(group: Group) -> None:
     group.start()
     first = group.ready()
     group.kill_group(1)
@@ -142,7 +142,7 @@ def test_given_up_by_the_frontend_with_nobody_dead_or_stopped_all_go(group: Grou
     assert not set(pids(second).values()) & set(pids(first).values())
 
 
-def test_given_up_because_a_rank_is_stopped_the_other_stays(group: Group) -> None:
+def test_a_stopped_rank_is_replaced_and_the_other_survives(group: Group) -> None:
     group.start()
     first = group.ready()
     os.kill(pid_of(first, "rank1"), signal.SIGSTOP)
@@ -152,7 +152,7 @@ def test_given_up_because_a_rank_is_stopped_the_other_stays(group: Group) -> Non
     assert pid_of(second, "rank1") != pid_of(first, "rank1")
 
 
-def test_a_spare_takes_the_place(group: Group) -> None:
+def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=2)
     for name in RANKS:
         group.behave(f"{name}.load", member_behaviors.record_pid, "loaded")
@@ -178,7 +178,7 @@ def test_a_spare_takes_the_place(group: Group) -> None:
     limit = resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE, (first_free_file(group.process.pid), limit[1]))
     os.kill(spares()["rank0"], signal.SIGKILL)
-    time.sleep(_SPARE_PAUSE + 0.5)
+    time.sleep(_SPARE_RETRY_S + 0.5)
     assert group.report(lambda r: True).phase == "ready" and group.process.poll() is None
     resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE, limit)
     eventually(lambda: set(spares()) == set(RANKS))
@@ -205,7 +205,7 @@ def test_a_spare_is_enough_for_an_epoch_to_begin_at_once(group: Group) -> None:
     assert second.formed == "reformed"
 
 
-def test_sigterm_ends_those_that_wait_too(group: Group) -> None:
+def test_sigterm_also_stops_waiting_ranks(group: Group) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=1, restart_backoff_max=30.0, restart_backoff=30.0)
     group.start()
     group.ready()
@@ -215,7 +215,7 @@ def test_sigterm_ends_those_that_wait_too(group: Group) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_whatever_dies_when_the_group_serves_again(group: Group) -> None:
+def test_the_group_serves_again_after_any_crash(group: Group) -> None:
     """Deaths at random moments, also while it forms again, of two at once, and stops."""
     chance = random.Random(7)
     group.configure(reform="on", on_device=True, spare_ranks=1, start_timeout=20.0)

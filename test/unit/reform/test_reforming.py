@@ -45,11 +45,11 @@ def test_two_bad_reforms_cost_minutes_and_not_the_life_of_the_supervisor() -> No
     assert survivors(rules, 10.0)
     reform(rules, 20.0)
     assert not survivors(rules, 20.0) and not survivors(rules, 319.0)
-    assert rules.rests_until == 320.0 and not rules.keeps_spares(True, 319.0)
-    assert rules.set_aside(119.0) == ["no re-forms for 201 s, because 2 in a row failed"]
+    assert rules.suspended_until == 320.0 and not rules.keeps_spares(True, 319.0)
+    assert rules.breaker_notes(119.0) == ["no re-forms for 201 s, because 2 in a row failed"]
     start(rules, 100.0)  # which says nothing about re-forms
     assert not survivors(rules, 319.0) and survivors(rules, 320.0)
-    assert not rules.set_aside(320.0) and rules.keeps_spares(True, 320.0)
+    assert not rules.breaker_notes(320.0) and rules.keeps_spares(True, 320.0)
     # It works again, and all is as it was.
     rules.form(["rank0"], 1000.0)
     assert rules.tried_again() == "a re-form is tried again, after 2 in a row failed"
@@ -64,7 +64,7 @@ def test_one_failed_first_start_costs_minutes_and_not_the_life_of_the_supervisor
     rules = Reforming(["rank0"], 100.0)
     start(rules, 0.0, works=False)
     start(rules, 10.0)
-    [text] = rules.set_aside(10.0)
+    [text] = rules.breaker_notes(10.0)
     assert text == "for 300 s weights are not loaded first, and no rank outlives an epoch, because 1 failed"
     rules.form([], 309.0)
     assert rules.loads_in_place
@@ -79,4 +79,4 @@ def test_one_failed_first_start_costs_minutes_and_not_the_life_of_the_supervisor
     assert rules.tried_again() == "weights are loaded first again, after 2 in a row failed"
     # and is over when it works.
     rules.succeeded(921.0)
-    assert rules.missing_spares([]) == ["rank0"] and not rules.set_aside(921.0) and not rules.loads_first_again
+    assert rules.missing_spares([]) == ["rank0"] and not rules.breaker_notes(921.0) and not rules.loads_first_again

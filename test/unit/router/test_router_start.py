@@ -253,7 +253,7 @@ def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> No
     info = {**INFO, "model_path": str(model), "tokenizer_path": str(model)}
     status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
     assert status == 0 and plan is not None, log
-    assert "brand_new" in plan.unread.all and "All requests go to a server as they are" in log
+    assert "brand_new" in plan.unread.all and "All requests are relayed to a worker unchanged" in log
 
 
 def test_a_router_ends_where_waiting_is_no_use(tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ def test_waiting_for_a_connection_ends_with_the_channel():
     asyncio.run(main())
 
 
-def test_a_group_that_never_connects(monkeypatch):
+def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
     monkeypatch.setattr(channels, "CONNECT_TIMEOUT", 0.1)
 
     async def main() -> None:
@@ -89,7 +89,7 @@ def test_a_group_that_never_connects(monkeypatch):
     asyncio.run(main())
 
 
-def test_the_next_epoch_is_connected_when_it_goes_on(tmp_path) -> None:
+def test_a_promoted_standby_is_connected(tmp_path) -> None:
     """The sockets of an epoch that waits are there ahead, and go when another one waits in its place."""
 
     async def main() -> None:
@@ -116,7 +116,7 @@ def test_the_next_epoch_is_connected_when_it_goes_on(tmp_path) -> None:
     asyncio.run(main())
 
 
-def test_a_gateway_that_can_open_no_more_files_lets_the_group_begin_anew(tmp_path, monkeypatch) -> None:
+def test_a_gateway_out_of_descriptors_restarts_the_group(tmp_path, monkeypatch) -> None:
     launch = msgspec.structs.replace(plan(KevlarArgs()), join=JoinArgs(frontends=["h:1"], name="g", host="h"))
     said = []
     group = LocalGroup(launch, Paths(str(tmp_path)), print, lambda: said.append(group.state()))

@@ -41,7 +41,7 @@ def devices(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return begun
 
 
-def test_the_imports_are_answered_and_use_no_device(devices: list[str]) -> None:
+def test_imports_get_device_properties_without_using_a_device(devices: list[str]) -> None:
     before = {name: getattr(torch.cuda, name) for name in QUESTIONS}
     with cuda_probe.from_a_child():
         assert torch.cuda.is_available() and torch.cuda.device_count() == 2 and torch.cuda.current_device() == 0
@@ -58,22 +58,22 @@ def test_the_imports_are_answered_and_use_no_device(devices: list[str]) -> None:
     assert devices == ["current_device"]
 
 
-def test_the_child_cannot_say(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_probe_changes_nothing(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: 1 / 0)
     before = torch.cuda.current_device
     with cuda_probe.from_a_child():
         assert torch.cuda.current_device is before
 
 
-def test_the_driver_does_not_answer(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cuda_probe, "PATIENCE", 0.1)
+def test_a_hanging_driver_times_out(devices: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cuda_probe, "PROBE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: time.sleep(60))
     before = torch.cuda.current_device
     with cuda_probe.from_a_child():
         assert torch.cuda.current_device is before
 
 
-def test_without_devices_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_devices_nothing_is_probed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.version, "cuda", None)
     monkeypatch.setattr(torch.version, "hip", None)
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("a child"))

@@ -50,7 +50,7 @@ def text_of(path: str, name: str) -> bytes | None:
         os.close(file)
 
 
-def test_what_is_kept_is_found_until_it_is_dropped_or_replaced(path: str) -> None:
+def test_a_descriptor_is_found_until_it_is_dropped_or_replaced(path: str) -> None:
     files = len(os.listdir("/proc/self/fd"))
     for name, text in (("g0.rank0.0.", b"one"), ("g0.rank0.1.", b"two"), ("g0.rank1.0.", b"three")):
         put(path, name, text)
@@ -63,7 +63,7 @@ def test_what_is_kept_is_found_until_it_is_dropped_or_replaced(path: str) -> Non
     assert len(os.listdir("/proc/self/fd")) == files
 
 
-def test_what_is_no_message_is_ignored(path: str) -> None:
+def test_a_malformed_message_is_ignored(path: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as line:
         for text in (b"", b"[]", b"{}", b'["keep", 1, 2]', b"\xff" * 5000):
             line.sendto(text, path)
@@ -80,6 +80,6 @@ def test_a_descriptor_that_does_not_arrive_is_not_kept(path: str, monkeypatch: p
     assert find(path, "name") is None
 
 
-def test_nobody_who_keeps_is_an_error_at_once(tmp_path: Path) -> None:
+def test_a_missing_keeper_is_an_immediate_error(tmp_path: Path) -> None:
     with pytest.raises(OSError):
         find(str(tmp_path / "nobody"), "name")

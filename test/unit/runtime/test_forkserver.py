@@ -58,7 +58,7 @@ def parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-def test_every_epoch_is_forked_of_one_template_and_belongs_to_the_supervisor(group: Group) -> None:
+def test_every_epoch_is_forked_from_one_fork_server_and_adopted_by_the_supervisor(group: Group) -> None:
     group.start()
     for epoch in (1, 2, 3):
         report = group.ready(after=epoch - 1)
@@ -70,7 +70,7 @@ def test_every_epoch_is_forked_of_one_template_and_belongs_to_the_supervisor(gro
     assert len(templates(group)) == 1
 
 
-def test_members_collect_garbage_though_their_template_did_not(group: Group) -> None:
+def test_members_collect_garbage_although_the_fork_server_did_not(group: Group) -> None:
     group.behave("template", template_behaviors.disable_gc)
     group.behave("rank0.load", member_behaviors.assert_gc_enabled_and_frozen)
     group.start()
@@ -78,7 +78,7 @@ def test_members_collect_garbage_though_their_template_did_not(group: Group) -> 
 
 
 @pytest.mark.parametrize("told", [None, "dirty_decay_ms:0"])
-def test_a_template_is_told_to_have_no_thread_of_arrow(
+def test_the_fork_server_disables_arrows_background_thread(
     group: Group, monkeypatch: pytest.MonkeyPatch, told: str | None
 ) -> None:
     """Unless the operator says otherwise."""
@@ -91,7 +91,7 @@ def test_a_template_is_told_to_have_no_thread_of_arrow(
     assert is_warm(group.ready())
 
 
-def test_template_and_members_die_with_the_supervisor(group: Group) -> None:
+def test_fork_server_and_members_exit_with_the_supervisor(group: Group) -> None:
     group.start()
     group.ready()
     group.process.kill()
@@ -99,7 +99,7 @@ def test_template_and_members_die_with_the_supervisor(group: Group) -> None:
     eventually(lambda: not any(alive(pid) for pid in {*group.pids, *templates(group)}))
 
 
-def test_killed_template_costs_no_member_and_is_replaced(group: Group) -> None:
+def test_a_killed_fork_server_is_replaced_and_members_keep_running(group: Group) -> None:
     group.start()
     first = group.ready()
     os.kill(templates(group)[0], signal.SIGKILL)
@@ -108,10 +108,10 @@ def test_killed_template_costs_no_member_and_is_replaced(group: Group) -> None:
     time.sleep(1)
     os.kill(pid_of(first, "rank0"), signal.SIGKILL)
     assert is_warm(group.ready(after=1))
-    assert "template given up: it ended; another one in 1 s" in log(group)
+    assert "fork server discarded: it exited; next start in 1 s" in log(group)
 
 
-def test_a_template_that_cannot_be_started_costs_no_member(group: Group) -> None:
+def test_a_fork_server_that_cannot_start_does_not_affect_members(group: Group) -> None:
     """The machine has no room for another process, which may be why the last template died."""
     group.start()
     report = group.ready()
@@ -126,7 +126,7 @@ def test_a_template_that_cannot_be_started_costs_no_member(group: Group) -> None
     assert all(alive(member.pid) for member in report.members) and group.process.poll() is None
 
 
-def test_killed_template_means_a_cold_start_until_there_is_another(group: Group) -> None:
+def test_starts_are_cold_until_a_killed_fork_server_is_replaced(group: Group) -> None:
     group.start()
     first = group.ready()
     for pid in (templates(group)[0], pid_of(first, "rank0")):
@@ -134,7 +134,7 @@ def test_killed_template_means_a_cold_start_until_there_is_another(group: Group)
     assert not is_warm(group.ready(after=1))
 
 
-def test_stopped_template_is_not_waited_for_long_and_forks_nothing_late(group: Group) -> None:
+def test_a_stopped_fork_server_times_out_and_forks_nothing_late(group: Group) -> None:
     group.behave("supervisor", supervisor_behaviors.set_fork_timeout, 2.0)
     group.start()
     first = group.ready()
@@ -143,19 +143,19 @@ def test_stopped_template_is_not_waited_for_long_and_forks_nothing_late(group: G
     os.kill(pid_of(first, "rank0"), signal.SIGKILL)
     second = group.ready(after=1)
     assert not is_warm(second) and not alive(template)
-    assert "template given up: it does not fork: no answer" in log(group)
+    assert "fork server discarded: it does not fork: no reply" in log(group)
     time.sleep(0.5)
     assert all(alive(member.pid) for member in second.members)
 
 
-def test_template_that_cannot_import_means_cold_starts(group: Group) -> None:
+def test_starts_are_cold_if_the_fork_server_cannot_import(group: Group) -> None:
     group.behave("template", template_behaviors.fail_to_import)
     group.start()
     assert not is_warm(group.ready())
     assert "ImportError: no module named torch" in log(group)
 
 
-def test_template_that_imports_for_too_long_means_cold_starts(group: Group) -> None:
+def test_starts_are_cold_if_the_fork_servers_imports_time_out(group: Group) -> None:
     group.configure(start_timeout=2.0)
     group.behave("template", template_behaviors.hang)
     group.start()
@@ -170,7 +170,7 @@ def test_template_that_imports_for_too_long_means_cold_starts(group: Group) -> N
         (template_behaviors.start_child, "have started 1 processes"),
     ],
 )
-def test_template_that_would_not_be_whole_in_a_fork_says_so_once(group: Group, leaves: Behavior, reason: str) -> None:
+def test_an_unforkable_fork_server_is_logged_once(group: Group, leaves: Behavior, reason: str) -> None:
     group.behave("template", leaves)
     group.start()
     first = group.ready()
@@ -188,7 +188,7 @@ def test_first_start_that_fails_warm_is_repeated_cold_before_the_server_gives_up
     assert not is_warm(group.ready())
 
 
-def test_what_fails_twice_as_a_fork_and_not_cold_is_not_forked_again(group: Group) -> None:
+def test_two_failed_warm_starts_that_succeed_cold_open_the_circuit_breaker(group: Group) -> None:
     group.behave("rank1", member_behaviors.fail_if_forked)
     group.start()
     epochs = []
@@ -199,12 +199,12 @@ def test_what_fails_twice_as_a_fork_and_not_cold_is_not_forked_again(group: Grou
         os.kill(pid_of(report, "rank1"), signal.SIGKILL)
     last = group.ready(after=4)
     assert [*epochs, last.epoch] == [2, 4, 5] and not is_warm(last)
-    why = "2 warm starts in a row failed, and each succeeded when it was repeated cold"
+    why = "2 warm starts in a row failed, and each succeeded when retried cold"
     assert f"cold for 300 s, with all imports: {why}" in log(group)
     eventually(lambda: not any(alive(pid) for pid in templates(group)))
 
 
-def test_an_operators_restart_has_forks_tried_again(group: Group) -> None:
+def test_a_planned_restart_enables_warm_starts_again(group: Group) -> None:
     group.behave("rank1", member_behaviors.fail_if_forked_and_marked_bad)
     (group.run_dir / "bad").touch()
     group.start()
@@ -216,10 +216,10 @@ def test_an_operators_restart_has_forks_tried_again(group: Group) -> None:
     (group.run_dir / "bad").unlink()
     group.kill_group(cold.epoch, planned=True)
     assert is_warm(group.ready(after=cold.epoch))
-    assert "what was set aside is tried again" in log(group)
+    assert "restart methods that had failed are enabled again" in log(group)
 
 
-def test_a_fork_that_failed_is_forgiven_when_one_works(group: Group) -> None:
+def test_a_successful_warm_start_resets_the_failure_count(group: Group) -> None:
     group.behave("rank1", member_behaviors.fail_if_forked_in_epochs, 1, 4)
     group.start()
     after = 0
@@ -230,13 +230,13 @@ def test_a_fork_that_failed_is_forgiven_when_one_works(group: Group) -> None:
         after = epoch
 
 
-def test_a_start_that_fails_cold_too_is_not_held_against_the_template(group: Group) -> None:
+def test_a_start_that_also_fails_cold_does_not_count_against_the_fork_server(group: Group) -> None:
     group.behave("rank0", member_behaviors.raise_error_until_epoch, 2, "no memory")
     group.start()
     assert is_warm(group.ready(after=2))
 
 
-def test_a_member_killed_while_it_starts_is_not_held_against_the_template(group: Group) -> None:
+def test_a_member_killed_during_startup_does_not_count_against_the_fork_server(group: Group) -> None:
     group.behave("rank0", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
@@ -256,7 +256,7 @@ def zombies_of(group: Group) -> list[str]:
     return found
 
 
-def test_what_members_leave_behind_is_reaped(group: Group) -> None:
+def test_orphans_of_members_are_reaped(group: Group) -> None:
     group.behave("rank0", member_behaviors.start_child)
     group.start()
     first = group.ready()
@@ -265,7 +265,7 @@ def test_what_members_leave_behind_is_reaped(group: Group) -> None:
     eventually(lambda: not zombies_of(group))
 
 
-def test_what_ends_together_with_members_is_reaped(group: Group) -> None:
+def test_orphans_that_exit_together_with_members_are_reaped(group: Group) -> None:
     group.behave("rank0", member_behaviors.start_child)
     group.start()
     first = group.ready()
@@ -282,7 +282,7 @@ def test_what_ends_together_with_members_is_reaped(group: Group) -> None:
     eventually(lambda: not zombies_of(group))
 
 
-def test_a_thread_of_this_process_is_seen() -> None:
+def test_a_second_thread_is_detected() -> None:
     # The test runner may have threads of its own; one more has to be counted.
     stop = threading.Event()
     thread = threading.Thread(target=stop.wait)
@@ -297,7 +297,7 @@ def test_a_thread_of_this_process_is_seen() -> None:
 CHILDREN = PROGRAMS / "check_children_without_proc_lists.py"
 
 
-def test_a_child_of_a_template_is_seen_on_every_kernel() -> None:
+def test_a_child_of_the_fork_server_is_detected_on_every_kernel() -> None:
     done = subprocess.run([sys.executable, CHILDREN], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
@@ -306,7 +306,7 @@ THREADS = PROGRAMS / "print_threads_of_forks.py"
 
 
 @pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="torch is not installed")
-def test_a_fork_computes_with_as_many_threads_as_it_was_told() -> None:
+def test_a_fork_uses_the_configured_number_of_threads() -> None:
     command = [sys.executable, THREADS, "2", ""]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)

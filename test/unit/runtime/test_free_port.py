@@ -18,7 +18,7 @@ def test_groups_pick_different_ports_below_the_ephemeral_ones() -> None:
     assert max(map(max, picked)) < first_ephemeral
 
 
-def test_a_port_in_use_or_spoken_for_is_not_picked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_in_use_or_reserved_is_not_picked(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as busy:
         busy.bind(("127.0.0.1", 0))
         busy.listen()
@@ -29,7 +29,7 @@ def test_a_port_in_use_or_spoken_for_is_not_picked(monkeypatch: pytest.MonkeyPat
         assert free_port(0, 1, taken=(20_001,)) == 20_002
 
 
-def test_with_no_port_at_all_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_free_port_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_is_free", lambda _: False)
     with pytest.raises(OSError, match="none of 100 ports"):
         free_port(0, 1)

@@ -12,7 +12,7 @@ from debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP_TIME, PROGRESS_STRETCH
 from sglang_kevlar.core.heartbeat import CpuTime
-from sglang_kevlar.runtime.launcher.hangs import LEAST, LOOK, LoopWatch
+from sglang_kevlar.runtime.launcher.hangs import MIN_HANG_TIMEOUT_S, POLL_INTERVAL_S, LoopWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
 from sglang_kevlar.runtime.processes.process import spawn
@@ -27,12 +27,12 @@ class Frontend:
         self.hangs = LoopWatch(paths, KevlarArgs(hang_timeout=hang_timeout), supervisors=False)
         self.now = time.monotonic()
 
-    def silent_for(self, seconds: float, step: float = LOOK) -> float | None:
+    def silent_for(self, seconds: float, step: float = POLL_INTERVAL_S) -> float | None:
         """After how many seconds it is taken for hung, at the latest when ``seconds`` have passed."""
         began = self.now
         while self.now < began + seconds:
             self.now += step
-            if found := self.hangs.look([self.child], self.now):
+            if found := self.hangs.poll([self.child], self.now):
                 assert found[0][0] is self.child
                 return self.now - began
         return None
@@ -55,38 +55,38 @@ def frontend(tmp_path: Path) -> Iterator[Callable[[float], Frontend]]:
         assert not each.page_file.exists()
 
 
-@pytest.mark.parametrize(("hang_timeout", "limit"), [(30.0, 30.0), (2.0, LEAST)])
-def test_an_event_loop_that_does_not_turn(frontend, hang_timeout: float, limit: float) -> None:
+@pytest.mark.parametrize(("hang_timeout", "limit"), [(30.0, 30.0), (2.0, MIN_HANG_TIMEOUT_S)])
+def test_a_stalled_event_loop_is_a_hang(frontend, hang_timeout: float, limit: float) -> None:
     watched = frontend(hang_timeout)
     assert watched.silent_for(3600) is None, "it is still starting, which may take long"
     watched.page.listen()
     assert watched.silent_for(limit - 1) is None
     watched.page.listen()
     found = watched.silent_for(3600)
-    assert found is not None and limit < found <= limit + 3 * LOOK
+    assert found is not None and limit < found <= limit + 3 * POLL_INTERVAL_S
     assert watched.silent_for(limit - 1) is None, "told in every look"
 
 
 def test_a_frontend_with_a_debugger_is_left_alone_for_minutes(frontend) -> None:
     watched = frontend(10.0)
     watched.page.listen()
-    assert watched.silent_for(2 * LOOK) is None
+    assert watched.silent_for(2 * POLL_INTERVAL_S) is None
     with stopped_by_a_debugger(watched.child.pid):
         assert watched.silent_for(HELD_UP_TIME) is None
         assert watched.silent_for(20.0) is not None
 
 
-def test_a_loop_that_works_gets_longer(frontend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_loop_that_uses_cpu_gets_more_time(frontend, monkeypatch: pytest.MonkeyPatch) -> None:
     """It waits for a CPU half of the time, and uses one for a tenth: a huge request on a busy machine."""
     watched = frontend(10.0)
     monkeypatch.setattr(ProcessWatch, "cpu_time", lambda _: CpuTime(0.1 * watched.now, 0.5 * watched.now))
     watched.page.listen()
     found = watched.silent_for(3600)
-    assert found is not None and 0.8 * PROGRESS_STRETCH * 10 < found <= PROGRESS_STRETCH * 10 + 3 * LOOK
+    assert found is not None and 0.8 * PROGRESS_STRETCH * 10 < found <= PROGRESS_STRETCH * 10 + 3 * POLL_INTERVAL_S
 
 
 @pytest.mark.parametrize("pause", [60.0, 86400.0])
-def test_the_launchers_own_pauses_are_no_silence(frontend, pause: float) -> None:
+def test_a_pause_of_the_launcher_is_not_a_hang(frontend, pause: float) -> None:
     """As when the machine was suspended, or the launcher was."""
     watched = frontend(10.0)
     for _ in range(20):

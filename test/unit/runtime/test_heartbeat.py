@@ -66,7 +66,7 @@ def test_idle_keeps_its_start_and_renews_its_beat(tmp_path: Path) -> None:
     assert second.since_ns == second.beat_ns
 
 
-def test_page_lies_in_memory_that_nobody_can_delete(tmp_path: Path) -> None:
+def test_the_page_is_in_memory_that_cannot_be_deleted(tmp_path: Path) -> None:
     """Not on the disk, and without a name in /dev/shm, where systemd deletes all files of a user who logs out."""
     path = tmp_path / "page"
     writer = HeartbeatWriter(str(path))
@@ -76,7 +76,7 @@ def test_page_lies_in_memory_that_nobody_can_delete(tmp_path: Path) -> None:
     assert read(HeartbeatReader(str(path))).tokens == 5
 
 
-def test_who_can_open_no_more_files_reads_the_page_later(tmp_path: Path) -> None:
+def test_a_reader_out_of_descriptors_opens_the_page_later(tmp_path: Path) -> None:
     """The launcher watches loops, and must not end because of that."""
     page = str(tmp_path / "page")
     writer, reader = HeartbeatWriter(page), HeartbeatReader(page)

@@ -36,7 +36,7 @@ def _no_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
         {"enable_lora": True, "lora_paths": ["/p", "b=/q", {"lora_name": "c", "lora_path": "/r"}]},
     ],
 )
-def test_flags_make_the_same_record(given: dict[str, object]) -> None:
+def test_flags_reproduce_the_server_args(given: dict[str, object]) -> None:
     server_args = ServerArgs(model_path="some/model", **given)
     made = prepare_server_args(flags_of(server_args))
     for name in ("model_path", "port", *given):
@@ -49,7 +49,7 @@ def test_adapters_by_name_become_a_list() -> None:
 
 
 @pytest.mark.parametrize("given", [{"stat_loggers": {"a": int}}, {"watchdog_timeout": None}, {"load_format": "none"}])
-def test_what_no_flag_says_is_refused_by_name(given: dict[str, object]) -> None:
+def test_a_setting_without_a_flag_is_refused_by_name(given: dict[str, object]) -> None:
     with pytest.raises(NoSuchFlagsError, match=next(iter(given)).replace("_", ".")):
         flags_of(ServerArgs(model_path="m", **given))
 
@@ -85,7 +85,7 @@ def test_a_callback_that_fails_is_called_once(monkeypatch: pytest.MonkeyPatch) -
         return found
 
     monkeypatch.setattr(embedded, "open_url", answer)
-    monkeypatch.setattr(embedded, "_INTERVAL", 0)
+    monkeypatch.setattr(embedded, "_POLL_INTERVAL_S", 0)
     launcher = SimpleNamespace(poll=lambda: None)
     with pytest.raises(FileNotFoundError, match="no-such-file"):
         embedded._call_when_healthy(launcher, "http://127.0.0.1:1/health", Path("/no-such-file").unlink)

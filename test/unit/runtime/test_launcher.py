@@ -148,7 +148,7 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_ends_everything(server: Server, number: int) -> None:
+def test_a_signal_stops_all_processes(server: Server, number: int) -> None:
     server.start()
     server.up()
     server.process.send_signal(number)
@@ -158,7 +158,7 @@ def test_signal_ends_everything(server: Server, number: int) -> None:
     assert list(server.base.glob("kevlar-*")) == []
 
 
-def test_signals_that_operators_send_by_habit_end_nothing(server: Server) -> None:
+def test_reload_signals_are_ignored(server: Server) -> None:
     server.start()
     server.up()
     children = psutil.Process(server.process.pid).children(recursive=True)
@@ -171,7 +171,7 @@ def test_signals_that_operators_send_by_habit_end_nothing(server: Server) -> Non
     assert "shutting down" not in server.stderr()
 
 
-def test_a_frontend_never_waits_for_who_reads_its_log(server: Server) -> None:
+def test_a_frontend_never_blocks_on_its_log(server: Server) -> None:
     server.behave("frontend", child_behaviors.flood_log)
 
     def written() -> int:
@@ -192,19 +192,19 @@ def test_a_frontend_never_waits_for_who_reads_its_log(server: Server) -> None:
     assert server.wait() == 0
 
 
-def test_silence_at_the_start_is_announced(server: Server) -> None:
+def test_a_slow_startup_logs_its_progress(server: Server) -> None:
     server.behave("prepare", child_behaviors.write_plan_after_go, plan_json(groups=1))
     server.behave("supervisor", child_behaviors.hang)
     server.start()
-    eventually(lambda: "SGLang's code is loaded to check the flags" in server.stderr())
+    eventually(lambda: "importing SGLang to check the flags" in server.stderr())
     eventually(lambda: "s: the check of the flags and the model's configuration" in server.stderr())
-    assert "processes start" not in server.stderr()
+    assert "starting the server's processes" not in server.stderr()
     (server.scripts / "go").touch()
-    eventually(lambda: "the server's processes start" in server.stderr())
+    eventually(lambda: "starting the server's processes" in server.stderr())
     eventually(lambda: "s: worker group 0\n" in server.stderr())
 
 
-def test_a_start_that_is_over_is_not_announced(server: Server) -> None:
+def test_a_complete_startup_logs_no_progress(server: Server) -> None:
     def silent() -> bool:
         said = server.stderr()
         time.sleep(0.8)
@@ -224,7 +224,7 @@ def test_groups_serve_while_the_frontend_drains(server: Server) -> None:
     assert (server.scripts / "alive").read_text() == "True"
 
 
-def test_second_signal_ends_at_once(server: Server) -> None:
+def test_a_second_signal_exits_immediately(server: Server) -> None:
     server.behave("frontend", child_behaviors.hang_and_ignore_sigterm)
     server.start()
     server.up()
@@ -283,7 +283,7 @@ def test_refused_launch_starts_nothing(server: Server, status: int) -> None:
     assert server.started("supervisor0") == []
 
 
-def test_a_port_is_the_server_s_until_it_is_told_to_end(server: Server, other: Server) -> None:
+def test_the_port_is_reserved_until_shutdown_begins(server: Server, other: Server) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -331,7 +331,7 @@ def test_dead_child_is_replaced_and_the_others_stay(server: Server, role: str) -
     eventually(lambda: server.stderr().count("killed by SIGKILL") == 2)
 
 
-def test_the_next_frontend_waits_and_serves_at_once(server: Server) -> None:
+def test_the_standby_frontend_is_promoted_immediately(server: Server) -> None:
     server.settings["restart_backoff"] = server.settings["restart_backoff_max"] = 1000
     server.next_after = 0.1
     server.behave("frontend", child_behaviors.serve_after_promotion)
@@ -349,7 +349,7 @@ def test_the_next_frontend_waits_and_serves_at_once(server: Server) -> None:
     assert server.wait() == 0
 
 
-def test_with_several_frontends_none_waits(server: Server) -> None:
+def test_several_frontends_have_no_standby(server: Server) -> None:
     server.next_after = 0.0
     server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
     server.behave("frontend1", child_behaviors.serve)
@@ -376,7 +376,7 @@ def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> 
     assert server.wait() == 0
 
 
-def test_supervisor_that_hangs_on_a_later_host_of_a_group_is_replaced(server: Server) -> None:
+def test_a_hanging_supervisor_on_a_follower_node_is_replaced(server: Server) -> None:
     server.behave("prepare", child_behaviors.write_plan, plan_json(groups=1))
     server.behave("supervisor", child_behaviors.serve_with_heartbeats)
     server.start(groups_only=True, follows=True)
@@ -391,7 +391,7 @@ def test_supervisor_that_hangs_on_a_later_host_of_a_group_is_replaced(server: Se
 
 
 @pytest.mark.parametrize("full", ["disk", "files"])
-def test_a_dead_child_on_a_machine_that_is_full_does_not_end_the_server(server: Server, full: str) -> None:
+def test_a_failed_restart_on_a_full_machine_does_not_stop_the_server(server: Server, full: str) -> None:
     """Neither the log nor the run directory has room, or no process can be started. That passes."""
     server.start()
     server.up()
@@ -409,11 +409,11 @@ def test_a_dead_child_on_a_machine_that_is_full_does_not_end_the_server(server: 
     assert server.wait() == 0
 
 
-def test_a_full_disk_is_named_before_a_process_dies(server: Server) -> None:
+def test_a_full_disk_is_logged_before_a_process_crashes(server: Server) -> None:
     """Not again and again, and not the run directory, which has room."""
     server.start(command=with_small_disk("/dev/shm", 64))
     server.up()
-    eventually(lambda: "/dev/shm is full: a process that dies may not start again" in server.stderr())
+    eventually(lambda: "/dev/shm is full: crashed processes may not restart" in server.stderr())
     time.sleep(2)
     assert server.stderr().count(" is full") == 1
 
@@ -453,7 +453,7 @@ def test_a_frontend_that_cannot_start_ends_the_server_with_its_cause(server: Ser
     assert len(server.started("frontend")) == 1
 
 
-def test_a_frontend_that_has_served_is_tried_again_whatever_happens(server: Server) -> None:
+def test_a_frontend_that_has_served_is_always_restarted(server: Server) -> None:
     server.start()
     server.up()
     server.behave("frontend", child_behaviors.exit_with, 1)
@@ -486,7 +486,9 @@ def test_groups_only_for_an_engine(server: Server) -> None:
         engine.kill()
         engine.wait()
         server.wait()
-    assert "SGLang's code" not in server.stderr(), "an offline engine says nothing of its own"
+    assert "importing SGLang" not in server.stderr() and "imports SGLang" not in server.stderr(), (
+        "an offline engine says nothing of its own"
+    )
 
 
 def test_run_directory_of_the_operator(server: Server) -> None:
@@ -543,7 +545,7 @@ def test_backoff_without_delay_stays_without() -> None:
         Backoff(2.0, 1.0)
 
 
-def test_the_copy_of_the_log_goes_on_when_nobody_reads_the_log(tmp_path: Path) -> None:
+def test_log_dir_is_written_when_the_output_is_not_read(tmp_path: Path) -> None:
     program = PROGRAMS / "copy_log_lines.py"
     reader, writer = os.pipe()
     os.close(reader)

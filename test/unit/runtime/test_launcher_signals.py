@@ -16,7 +16,7 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
 WAITS = PROGRAMS / "idle_launcher.py"
 
 
-def test_a_launcher_ends_with_its_terminal_and_not_before() -> None:
+def test_a_launcher_exits_on_sighup_only_when_its_terminal_is_closed() -> None:
     ours, theirs = os.openpty()
     launcher = subprocess.Popen(
         [sys.executable, WAITS],

@@ -38,7 +38,7 @@ def reader() -> tuple[GroupLoadReader, Any]:
     return GroupLoadReader(channels), channels  # type: ignore[arg-type]
 
 
-def test_the_load_of_the_incarnation_that_serves(group: Any) -> None:
+def test_the_load_is_that_of_the_serving_epoch(group: Any) -> None:
     loads, channels = reader()
     group.write(LoadSnapshot(num_waiting_reqs=3))
     assert loads.read(0).num_waiting_reqs == 3 and loads.read(1) is None
@@ -47,7 +47,7 @@ def test_the_load_of_the_incarnation_that_serves(group: Any) -> None:
     assert loads.read(0) is None and loads.read_all() == []
 
 
-def test_a_scheduler_that_stopped_while_it_wrote_stops_nobody_else(group: Any) -> None:
+def test_a_scheduler_stopped_during_a_write_does_not_block_the_reader(group: Any) -> None:
     loads, _ = reader()
     fcntl.flock(group.fd, fcntl.LOCK_EX)
     assert loads.read(0) is None
@@ -58,7 +58,7 @@ def test_a_scheduler_that_stopped_while_it_wrote_stops_nobody_else(group: Any) -
     assert loads.read(0).num_waiting_reqs == 3
 
 
-def test_the_load_of_a_group_is_that_of_its_parts() -> None:
+def test_the_load_of_a_group_combines_its_dp_ranks() -> None:
     """Of data-parallel attention, where each part has requests of its own."""
     parts = [
         LoadSnapshot(timestamp=1.0, num_running_reqs=3, num_waiting_reqs=1, token_usage=0.5),

@@ -330,7 +330,7 @@ def test_a_starved_machine_is_no_failure():
     in_world(scenario, hang_timeout=4.0)
 
 
-def test_our_own_blocked_loop_is_no_failure_of_theirs():
+def test_a_blocked_monitor_loop_is_not_a_failure_of_the_group():
     async def scenario(world: World) -> None:
         group = world.group()
         group.beat("rank0", Phase.FORWARD)
@@ -405,7 +405,7 @@ def test_kill_reaches_the_supervisor_and_reports_of_the_epoch_repeat_it():
     in_world(scenario)
 
 
-def test_what_is_no_report_is_dropped():
+def test_a_malformed_report_is_dropped():
     async def scenario(world: World) -> None:
         group = await world.ready()
         for data in (b"garbage", msgspec.msgpack.encode({"type": "kill", "group": 0})):
@@ -419,7 +419,7 @@ def test_what_is_no_report_is_dropped():
     in_world(scenario)
 
 
-def test_oversized_report_does_not_get_in():
+def test_an_oversized_report_is_dropped():
     async def scenario(world: World) -> None:
         group = await world.ready()
         flood = world.context.socket(zmq.DEALER)

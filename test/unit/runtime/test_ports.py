@@ -51,7 +51,7 @@ def test_of_two_servers_that_start_one_gets_the_port(port: int, host: str) -> No
         HeldPorts().keep([("--port", host, port)])
 
 
-def test_another_address_or_port_is_another_server_s(port: int) -> None:
+def test_another_server_can_use_another_address_or_port(port: int) -> None:
     HeldPorts().keep([("--port", "127.0.0.2", port), ("--port", "127.0.0.1", free())])
 
 
@@ -120,7 +120,7 @@ def test_several_frontends_and_groups_of_other_hosts(port: int) -> None:
 
 
 @pytest.mark.parametrize("ask", ["reach", "http", "https"])
-def test_who_waits_for_a_server_does_not_take_its_port(ask: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probing_a_port_does_not_occupy_it(ask: str, monkeypatch: pytest.MonkeyPatch) -> None:
     port = free()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with pytest.raises((ConnectionRefusedError, urllib.error.URLError), match="nobody listens"):
@@ -142,7 +142,7 @@ def test_who_waits_for_a_server_does_not_take_its_port(ask: str, monkeypatch: py
         ("", [("--port", "127.0.0.1", 30000)]),
     ],
 )
-def test_what_the_command_line_says_of_ports(flags: str, expected: list[Listener]) -> None:
+def test_listeners_are_read_from_the_command_line(flags: str, expected: list[Listener]) -> None:
     assert known_listeners(KevlarArgs(), flags.split()) == expected
 
 
@@ -177,7 +177,7 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
     assert f"--port {port}: cannot listen on 127.0.0.1" in line
 
 
-def test_a_group_that_waits_for_its_frontend_does_not_answer_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_that_waits_for_its_frontend_does_not_connect_to_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "is_loopback", lambda _: True)
     port = free()
     with zmq.Context() as context, pytest.raises(query.NoReplyError, match="nobody listens"):

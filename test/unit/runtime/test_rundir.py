@@ -89,7 +89,7 @@ def test_sweep_kills_what_the_dead_launch_left() -> None:
     assert orphan.wait(10) == -signal.SIGKILL
 
 
-def test_symbolic_link_of_someone_is_left_alone(base: Path) -> None:
+def test_a_foreign_symbolic_link_is_left_alone(base: Path) -> None:
     target = base / "precious"
     target.mkdir()
     (target / "file").touch()
@@ -119,7 +119,7 @@ def test_directory_that_another_start_sweeps_at_the_same_moment(monkeypatch: pyt
 
 
 def test_given_directory_in_use_is_refused(base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rundir, "_HANDOVER", 0.3)
+    monkeypatch.setattr(rundir, "_HANDOVER_TIMEOUT_S", 0.3)
     first = rundir.create(str(base / "mine"), 2)
     with pytest.raises(RunDirError, match="in use by another launch"):
         rundir.create(str(base / "mine"), 2)
@@ -210,7 +210,7 @@ def test_kill_recorded_takes_what_a_dead_leader_left(tmp_path: Path) -> None:
     assert not stat_file.exists() or stat_file.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
-def test_child_whose_parent_died_before_it_looked_ends_itself(tmp_path: Path) -> None:
+def test_a_child_exits_if_its_parent_is_already_dead(tmp_path: Path) -> None:
     """Between fork and prctl the parent-death signal is not set yet."""
     command = [sys.executable, PROGRAMS / "orphan_a_child.py", "parent", tmp_path / "survived"]
     result = subprocess.run(command, stdout=subprocess.PIPE, check=True)

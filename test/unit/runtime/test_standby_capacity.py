@@ -42,13 +42,13 @@ def test_the_first_pool_is_smaller_and_all_others_are_as_large(before: int, meas
     assert round(room.size(before * GIB, measured * GIB, 98.0) / GIB) == size
 
 
-def test_a_rank_does_not_wait_beside_one_that_may_need_its_memory() -> None:
+def test_a_standby_is_refused_memory_that_the_serving_rank_may_need() -> None:
     with pytest.raises(StandbyUnavailableError, match=r"it may take 12.0 GiB of its GPU, of which 11.0 are free"):
         StandbyMemory(0.88, ahead=True).size(36 * GIB, 0, 98.0)
     assert StandbyMemory(0.9, ahead=True).size(36 * GIB, 0, 98.0) == 36 * GIB
 
 
-def test_an_epoch_goes_on_if_all_ranks_have_left_the_same_weights_whole(tmp_path: Path) -> None:
+def test_a_standby_is_promotable_only_if_all_ranks_hold_the_same_complete_weights(tmp_path: Path) -> None:
     plan = LaunchPlan(
         version=0, upstream="", launch_id="", kevlar=KevlarArgs(keep_kv="on"), tp_size=2, pp_size=1, gpu_ids=[[0, 1]],
         on_device=True, makes_next=True, host="", port=0, server_args_file="",
@@ -89,6 +89,6 @@ def test_the_share_is_the_one_that_sglang_has_decided(monkeypatch: pytest.Monkey
     monkeypatch.setattr(
         startup, "StandbyMemory", lambda share, ahead: shares.append(share) or StandbyMemory(share, ahead)
     )
-    with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_lasting_memory(args):
+    with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_persistent_memory(args):
         pass
     assert shares == [0.75]

@@ -12,13 +12,19 @@ import pytest
 from supervised_group import first_free_file
 
 from sglang_kevlar.runtime.launcher import standby_frontend
-from sglang_kevlar.runtime.launcher.standby_frontend import AGAIN, MOST, ROOM, StandbyFrontend, Started
+from sglang_kevlar.runtime.launcher.standby_frontend import (
+    MAX_RETRY_DELAY_S,
+    MIN_FREE_BYTES,
+    RETRY_DELAY_S,
+    StandbyFrontend,
+    Started,
+)
 from sglang_kevlar.runtime.processes.process import spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
 
 
 def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    free, watched = [ROOM - 1], dict[int, Any]()
+    free, watched = [MIN_FREE_BYTES - 1], dict[int, Any]()
 
     def start(_: int) -> Started:
         status = StatusReader()
@@ -27,25 +33,25 @@ def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(standby_frontend.cgroups, "available_memory", lambda: free[0])
     waiting = StandbyFrontend(start, watched.__setitem__, watched.pop)
-    waiting.make()
-    assert not waiting.pids and AGAIN - 1 < waiting.due - time.monotonic() <= AGAIN
-    free[0] = ROOM
+    waiting.spawn()
+    assert not waiting.pids and RETRY_DELAY_S - 1 < waiting.due - time.monotonic() <= RETRY_DELAY_S
+    free[0] = MIN_FREE_BYTES
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (first_free_file(os.getpid()), limit[1]))
     try:
-        waiting.make()
+        waiting.spawn()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limit)
-    assert not waiting.pids and AGAIN - 1 < waiting.due - time.monotonic() <= AGAIN
+    assert not waiting.pids and RETRY_DELAY_S - 1 < waiting.due - time.monotonic() <= RETRY_DELAY_S
     pauses = []
     for _ in range(8):
-        waiting.make()
+        waiting.spawn()
         assert waiting.pids
         ((pidfd, on_exit),) = watched.items()
         os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)
         on_exit()
         pauses.append(round(waiting.due - time.monotonic()))
-    assert not watched and pauses == [min(AGAIN * 2**n, MOST) for n in range(8)]
+    assert not watched and pauses == [min(RETRY_DELAY_S * 2**n, MAX_RETRY_DELAY_S) for n in range(8)]
     waiting.end()
-    waiting.plan()
+    waiting.schedule()
     assert waiting.due == float("inf")

@@ -127,20 +127,20 @@ def test_first_failure_ends_a_supervisor_that_was_asked_to(group: Group) -> None
     assert group.leftovers() == []
 
 
-def test_failure_after_ready_does_not_end_it(group: Group) -> None:
+def test_a_failure_after_readiness_does_not_stop_the_supervisor(group: Group) -> None:
     group.start(fail_fast=True)
     os.kill(pid_of(group.ready(), "rank0"), signal.SIGKILL)
     group.ready(after=1)
 
 
 @each_start
-def test_configuration_error_of_a_member_ends_it(group: Group) -> None:
+def test_a_members_configuration_error_stops_the_supervisor(group: Group) -> None:
     group.behave("rank1", member_behaviors.exit_with, EXIT_CONFIG)
     group.start()
     assert group.wait() == EXIT_CONFIG
 
 
-def test_a_rank_that_finds_no_room_says_so(group: Group) -> None:
+def test_a_rank_without_capacity_reports_the_cause(group: Group) -> None:
     """As it does where SGLang writes into shared memory that is full."""
     group.behave("rank1", member_behaviors.crash_with_sigbus)
     group.start()
@@ -152,7 +152,10 @@ def test_a_rank_whose_weights_are_gone_says_why(group: Group) -> None:
     group.behave("rank1", member_behaviors.log_and_exit_in_first_epoch, "something else", EXIT_WEIGHTS_GONE)
     group.start()
     down = group.report(lambda r: r.phase == "down")
-    assert "ended because the weight cache daemon died" in down.cause and "something else" not in down.cause
+    assert (
+        "exited because the weight cache daemon that held its weights crashed" in down.cause
+        and "something else" not in down.cause
+    )
     # It is no failure of its own, which a start without forks would have to explain.
     assert group.ready(after=1).formed == ("warm" if group.warm else "cold")
 
@@ -226,7 +229,7 @@ def test_a_member_that_sends_sigquit_and_ends_says_why_itself(group: Group) -> N
 
 
 @each_start
-def test_killed_supervisor_takes_its_members_along_and_epochs_go_on(group: Group) -> None:
+def test_members_exit_with_a_killed_supervisor_and_epoch_numbers_continue(group: Group) -> None:
     group.start()
     report = group.ready()
     group.process.kill()
@@ -270,7 +273,7 @@ def test_children_of_members_die_with_them(group: Group) -> None:
     assert not alive(helpers[1])
 
 
-def test_member_that_writes_more_than_anyone_reads_goes_on(group: Group) -> None:
+def test_a_member_does_not_block_on_an_unread_log(group: Group) -> None:
     """Nobody reads our standard error here: 8 MB are more than all buffers together."""
     group.behave("rank0", member_behaviors.flood_stderr)
     group.start()

@@ -41,7 +41,7 @@ def complete(group: Group, epoch: int) -> GroupReportMessage:
 
 
 @pytest.mark.parametrize("victim", ["rank1", "detokenizer"])
-def test_who_waited_goes_on_at_once(group: Group, victim: str) -> None:
+def test_the_standby_is_promoted_immediately(group: Group, victim: str) -> None:
     group.start()
     for epoch in (1, 2):
         before = complete(group, epoch)
@@ -57,7 +57,7 @@ def test_who_waited_goes_on_at_once(group: Group, victim: str) -> None:
     eventually(lambda: {name[:4] for name in group.leftovers() if name.startswith("g0e")} == {"g0e3", "g0e4"})
 
 
-def test_the_end_of_one_that_waits_harms_nobody(group: Group) -> None:
+def test_a_standby_crash_does_not_affect_the_serving_epoch(group: Group) -> None:
     group.start()
     before = complete(group, 1)
     waiting = [pid for pid in pids(group) if alive(pid) and pid not in {m.pid for m in before.members}]
@@ -68,7 +68,7 @@ def test_the_end_of_one_that_waits_harms_nobody(group: Group) -> None:
 
 
 @pytest.mark.parametrize("status", [1, EXIT_CONFIG])
-def test_a_next_epoch_that_cannot_start_does_not_end_this_one(group: Group, status: int) -> None:
+def test_a_standby_that_cannot_start_does_not_end_the_serving_epoch(group: Group, status: int) -> None:
     """SGLang's scheduler asks its parent for the end of all processes when it cannot start."""
     group.behave("rank0.load", member_behaviors.fail_as_standby_until_fixed, status)
     for member in ("rank1", "detokenizer"):
@@ -76,14 +76,14 @@ def test_a_next_epoch_that_cannot_start_does_not_end_this_one(group: Group, stat
     group.start()
     first = group.ready()
     eventually(lambda: len(pids(group)) > 4)
-    time.sleep(controller._QUIT_GRACE)
+    time.sleep(controller._QUIT_GRACE_S)
     assert group.ready().members == first.members
     (group.run_dir / "fixed").touch()
     os.kill(pid_of(first, "rank1"), signal.SIGKILL)
     group.ready(after=1)
 
 
-def test_the_end_that_a_rank_of_the_last_epoch_asks_for_is_not_that_of_the_next(group: Group) -> None:
+def test_sigquit_from_the_previous_epoch_does_not_end_the_promoted_one(group: Group) -> None:
     group.behave("supervisor", supervisor_behaviors.receive_sigquit_after_promotion)
     group.start()
     os.kill(pid_of(complete(group, 1), "rank1"), signal.SIGKILL)
@@ -92,7 +92,7 @@ def test_the_end_that_a_rank_of_the_last_epoch_asks_for_is_not_that_of_the_next(
         group.report(lambda r: r.phase == "down", timeout=1.5)
 
 
-def test_all_end_with_the_supervisor(group: Group) -> None:
+def test_the_standby_exits_with_the_supervisor(group: Group) -> None:
     group.start()
     complete(group, 1)
     group.process.send_signal(signal.SIGTERM)
@@ -100,7 +100,7 @@ def test_all_end_with_the_supervisor(group: Group) -> None:
     assert not any(alive(pid) for pid in pids(group)) and not group.leftovers()
 
 
-def test_a_host_without_room_says_so_once_and_makes_it_later(group: Group) -> None:
+def test_lack_of_host_memory_is_logged_once_and_the_standby_starts_later(group: Group) -> None:
     (group.run_dir / "full").touch()
     group.behave("supervisor", supervisor_behaviors.lack_memory_while_file_exists, str(group.run_dir / "full"))
     group.start()
@@ -113,7 +113,7 @@ def test_a_host_without_room_says_so_once_and_makes_it_later(group: Group) -> No
     assert group.errors.read().count(b"it takes 2.0 GiB, of which 1.0 are free") == 1
 
 
-def test_who_asks_for_the_end_is_heard_while_there_is_no_room(group: Group) -> None:
+def test_sigquit_is_handled_while_the_standby_lacks_memory(group: Group) -> None:
     """Only the end of a process that waits explains a SIGQUIT."""
     group.behave("supervisor", supervisor_behaviors.have_no_free_memory)
     group.start()
@@ -123,7 +123,7 @@ def test_who_asks_for_the_end_is_heard_while_there_is_no_room(group: Group) -> N
     assert "SIGQUIT" in group.report(lambda r: r.phase == "down", timeout=10).cause
 
 
-def test_a_gpu_without_room_is_told_once_and_asked_again(group: Group) -> None:
+def test_lack_of_gpu_memory_is_logged_once_and_retried(group: Group) -> None:
     """Only a rank can see how much is free there."""
     (group.run_dir / "full").touch()
     group.behave("rank0.load", member_behaviors.decline_standby_while_gpu_is_full)
@@ -136,12 +136,12 @@ def test_a_gpu_without_room_is_told_once_and_asked_again(group: Group) -> None:
     (group.run_dir / "full").unlink()
     assert complete(group, 1).members == first.members
     os.set_blocking(group.errors.fileno(), False)
-    assert group.errors.read().count(b"is not made ahead now: it may take 9.0 GiB") == 1
+    assert group.errors.read().count(b"no warm standby for now: it may take 9.0 GiB") == 1
     eventually(lambda: sum(map(alive, pids(group))) == 2)
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_who_waited_goes_on_unless_the_gpu_has_failed(group: Group, failed: bool) -> None:
+def test_the_standby_is_promoted_unless_the_gpu_has_faulted(group: Group, failed: bool) -> None:
     group.configure(on_device=True, makes_next=True, keep_kv="on")
     os.mkdir(group.paths.pools)
     for rank in (0, 1):
@@ -155,4 +155,4 @@ def test_who_waited_goes_on_unless_the_gpu_has_failed(group: Group, failed: bool
     os.kill(pid_of(before, "rank0"), signal.SIGKILL)
     assert group.ready(after=1).formed == ("warm" if failed else "ahead")
     os.set_blocking(group.errors.fileno(), False)
-    assert (b"the next epoch is not made ahead now: its KV pool" in group.errors.read()) is failed
+    assert (b"no warm standby for now: its KV pool" in group.errors.read()) is failed

@@ -38,7 +38,7 @@ def of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(sys, "path", [str(tmp_path / "site")])
     for name in [name for name in sys.modules if name.partition(".")[0] == "nvidia"]:
         monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setattr(toolkit, "_USUAL", str(tmp_path / "usual"))
+    monkeypatch.setattr(toolkit, "_DEFAULT_HOME", str(tmp_path / "usual"))
     return found
 
 

@@ -1,4 +1,4 @@
-"""The worker group of this host, to which a gateway speaks as a frontend speaks to a group of its own host."""
+"""The worker group on this host. The gateway talks to it as a frontend talks to a local group."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class LocalGroup:
         self._on_message = on_message
         self._on_change = on_change
         self._monitor = LocalGroups(plan, paths, self._on_event)
-        #: what was last said of an epoch that became ready, and the channel to it while it is
+        #: the event of the last epoch that became ready, and the channel to that epoch while it is ready
         self._ready: GroupReady | None = None
         self._channel: GroupChannel | None = None
         self._kind: LossKind | None = None
@@ -51,7 +51,7 @@ class LocalGroup:
         self._monitor.start()
 
     def check(self) -> None:
-        """Raise the error at which receiving has failed, if it has: the gateway then ends."""
+        """Re-raise the exception of the receiving task, if it has failed. The gateway then exits."""
         task = self._receiving
         if task is not None and task.done() and not task.cancelled():  # a closed channel cancels it
             task.result()
@@ -70,7 +70,7 @@ class LocalGroup:
 
     @property
     def kv_source(self) -> str:
-        """Where SGLang's transfer is asked for KV of this group; empty if the group sends none."""
+        """The address at which SGLang's KV transfer serves this group's KV; empty if the group sends none."""
         return "" if self._ready is None else str(self._ready.init_info.get(KV_SOURCE) or "")
 
     def state(self) -> GroupState:
@@ -95,7 +95,7 @@ class LocalGroup:
         )
 
     def send(self, message: Any) -> None:
-        """Send a message to the group. If the group does not read, it is given up, and gets nothing more."""
+        """Send a message to the group. If the group does not read its input, its epoch is killed."""
         if (channel := self._channel) is not None:
             try:
                 channel.send(message)
@@ -116,8 +116,8 @@ class LocalGroup:
             assert self._channel is None, "the group is attached twice"
             try:
                 self._channel = self._monitor.open(event)
-            except (OSError, zmq.ZMQError) as error:  # this process can open no more files
-                self.kill(event.epoch, f"the gateway has no room for a connection to it: {error}")
+            except (OSError, zmq.ZMQError) as error:  # out of file descriptors
+                self.kill(event.epoch, f"the gateway cannot open a connection to it: {error}")
                 return
             self._ready = event
             self._receiving = asyncio.get_running_loop().create_task(self._attach(self._channel))
@@ -136,7 +136,7 @@ class LocalGroup:
             return
         if channel.closed:
             return
-        # Requests of an earlier gateway may still run. Its sessions ended with it, so no one waits for them.
+        # Requests from an earlier gateway may still run. Its sessions ended with it, so no client waits for them.
         channel.send(AbortReq(abort_all=True))
         channel.lifecycle.join()
         logger.info("the group (epoch %d) is ready", channel.epoch)
@@ -145,5 +145,5 @@ class LocalGroup:
             await channel.arrival()
             if not channel.closed:
                 self._on_message(channel.epoch, channel.take())
-            # Receiving does not suspend while messages are there. So let the other tasks of the loop run.
+            # Receiving does not suspend while messages are queued, so yield to the other tasks.
             await asyncio.sleep(0)

@@ -1,8 +1,8 @@
-"""``python -m sglang_kevlar.cluster.gateway.main``: stands for the frontends of other hosts beside their worker group.
+"""``python -m sglang_kevlar.cluster.gateway.main``: represents remote frontends on the host of their worker group.
 
-The gateway watches the group, kills epochs that were given up, and carries messages. It has no HTTP port, no journal
-and no model. The launcher starts it beside the group's supervisor. When it dies, the group lives on without work until
-the next gateway joins the frontends again.
+The gateway monitors the group, kills lost epochs, and relays messages. It has no HTTP port, no journal and no model.
+The launcher starts it beside the group's supervisor. If it crashes, the group stays idle until the next gateway has
+rejoined the frontends.
 """
 
 from __future__ import annotations
@@ -26,26 +26,28 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
-#: seconds between two reports of the group's load
-TICK = 0.25
-#: When a cloud takes the machine back, the group has left so many seconds before.
-LAST_SECONDS = 2.0
-#: A machine that still runs so many seconds after its end stays.
-STAYS = 60.0
+#: the time between two calls of `SharedGroup.tick`
+TICK_S = 0.25
+#: The group leaves this long before a cloud reclaims the machine.
+LEAVE_MARGIN_S = 2.0
+#: A machine that still runs this long after the announced time is assumed to stay.
+RECLAIM_TIMEOUT_S = 60.0
 
 
 class GatewayRefusedError(Exception):
-    """The frontends have refused this group, and another try would not help."""
+    """The frontends have refused this group, and a retry would not help."""
 
 
 async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
-    """Serve until SIGTERM, or until a cloud takes the machine back. Raises GatewayRefusedError, or the exception of a
-    task that failed."""
+    """Serve until SIGTERM, or until a cloud reclaims the machine.
+
+    Raises GatewayRefusedError, or the exception of a task that failed.
+    """
     from sglang_kevlar.cluster.gateway import spot_watch
     from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
     from sglang_kevlar.runtime.monitor.loop_heartbeat import beats
 
-    gc.freeze()  # imports are no garbage, and a collection that looks at all of them may take longer than a lease
+    gc.freeze()  # imports are not garbage, and a collection that scans them may take longer than a lease
     gc.enable()
     loop = asyncio.get_running_loop()
     ending, leaving = asyncio.Event(), asyncio.Event()
@@ -66,7 +68,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
         if notice is None or notice.seconds is None or not notice.is_imminent:
             shared.doubt(None if notice is None else notice.why)
         else:
-            seconds, why = max(0.0, notice.seconds - LAST_SECONDS), notice.why
+            seconds, why = max(0.0, notice.seconds - LEAVE_MARGIN_S), notice.why
             leaving.set()
 
     watching: asyncio.Task[None] | None = None
@@ -85,7 +87,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
             if shared.is_refused:
                 raise GatewayRefusedError("; ".join(f"{at}: {why}" for at, why in shared.refused.items()))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TICK):
+                async with asyncio.timeout(TICK_S):
                     await leaving.wait()
         reason = "the group shuts down"
         shared.leave(why)
@@ -93,15 +95,15 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
         while shared.is_needed and loop.time() < deadline:
             shared.tick()
             shared.group.check()
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK_S)
     finally:
         if watching is not None:
             watching.cancel()
         shared.close(reason)
     if not ending.is_set():
-        # The machine ends, too. If it does not, the launcher starts the next gateway, and the group serves again.
+        # The machine should stop now. If it does not, the launcher restarts the gateway, and the group serves again.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds + STAYS):
+            async with asyncio.timeout(seconds + RECLAIM_TIMEOUT_S):
                 await ending.wait()
 
 

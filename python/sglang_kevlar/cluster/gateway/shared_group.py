@@ -1,9 +1,9 @@
 """Shares one group among the frontends that it has joined.
 
-Each request belongs to one frontend, by its wire id. The first connected frontend of --join is the *primary*. Only that
-one changes the group (its weights, adapters and caches), and says which other group keeps its shadow. Other frontends
-cannot know of such a change, and would get other answers than they expect. So while a change is in effect, they see the
-group as down.
+Each request belongs to one frontend, by its wire id. The first connected frontend of --join is the *primary*. Only the
+primary changes the group (its weights, adapters and caches), and chooses which group holds its KV replica. Other
+frontends cannot know of such a change, and would get outputs that they do not expect. So while a change is in effect,
+they see the group as down.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from sglang_kevlar.worker.messages import StartedReqOutput
 
 logger = logging.getLogger(__name__)
 
-#: seconds between two reports of the group's load
+#: the time between two reports of the group's load
 STATE_INTERVAL = 1.0
-#: While one frontend refuses a new group, others may not be there yet that take it: for so many seconds.
+#: How long a new group that one frontend refuses waits for another frontend, which may not be up yet.
 REFUSED_GRACE = 300.0
-#: Seconds within which a server that has changed the group may come back.
-#: Then the group restarts without the changes, for the others.
+#: How long a server that has changed the group has to reconnect. After that, the group restarts without the changes, so
+#: that the other frontends can use it.
 CHANGES_GRACE = 30.0
 
 
@@ -56,36 +56,36 @@ class SharedGroup:
 
     def __init__(self, plan: LaunchPlan, paths: Paths, key: ClusterKey | None, instance: str) -> None:
         assert plan.join is not None and plan.configuration is not None
-        self.group = LocalGroup(plan, paths, self._on_answer, self._on_change)
+        self.group = LocalGroup(plan, paths, self._on_group_message, self._on_change)
         #: why frontends refused this group for good, by their address
         self.refused: dict[str, str] = {}
         self._log = RareLog(logger)
         #: the number of the frontend that each request of this epoch belongs to, by wire id
         self._owners: dict[str, int] = {}
-        #: By kind of answer: the numbers of the frontends that asked, because the group answers in the order in which
-        #: it was asked. -1 stands for a frontend that is gone.
-        self._asked: defaultdict[type, deque[int]] = defaultdict(deque)
+        #: By reply type: the numbers of the frontends that wait for one, because the group replies in request order. -1
+        #: stands for a frontend that is gone.
+        self._awaiting_reply: defaultdict[type, deque[int]] = defaultdict(deque)
         #: names of the frontends with a session
         self._joined: dict[int, str] = {}
         self._was_joined = False
         self._began = time.monotonic()
-        #: whether the group is to end when no frontend needs it any more
+        #: whether the group exits once no frontend needs it
         self._leaving = False
-        #: why it may end soon, beside what is known of its processes
+        #: reasons why the group may exit soon, in addition to the suspicions about its processes
         self._doubts: list[str] = []
         #: name of the frontend whose changes are in effect; None if there are none
         self._changed_by: str | None = None
-        #: number of the frontend that last sent a request that only the primary may send, and that gets the answer
+        #: number of the frontend that last sent a request that only the primary may send; it gets the reply
         self._controller: int | None = None
         self._away_since: float | None = None
         self._epoch = -1
         self._stated: dict[int, tuple[GroupState, float]] = {}
         self._identity = Identity(name=plan.join.name, host=plan.join.host, instance=instance)
         self._configuration, self._key = plan.configuration, key
-        #: how many answers the group gives to a question
-        self._parts = plan.attention_parts
-        #: the ways to the frontends, by number
-        self._ways: dict[int, Dialler] = {}
+        #: how many replies the group sends to one query: one per DP rank
+        self._dp_size = plan.attention_parts
+        #: the connection to each frontend, by number
+        self._diallers: dict[int, Dialler] = {}
         self._numbers = itertools.count()
         self._lookup = Lookup(plan.join.frontends, self._connected, self._dial)
 
@@ -94,51 +94,51 @@ class SharedGroup:
         self._lookup.start()
 
     def close(self, reason: str) -> None:
-        """Leave all frontends. They get what the group has sent so far, and move the rest of their requests."""
+        """Leave all frontends. They get what the group has sent so far, and migrate their remaining requests."""
         self.group.flush()
         self._lookup.close()
-        for way in self._ways.values():
-            way.close(reason)
+        for dialler in self._diallers.values():
+            dialler.close(reason)
         self.group.close()
 
     def _connected(self) -> set[str]:
-        return {self._ways[number].address for number in self._joined}
+        return {self._diallers[number].address for number in self._joined}
 
     def _dial(self, addresses: list[str]) -> None:
-        """Have a way to each of these frontends, and to no other."""
-        for number, way in list(self._ways.items()):
-            if way.address not in addresses:
-                way.close("no name of --join stands for this address any more")
-                del self._ways[number]
+        """Keep a connection to each of these frontends, and to no other."""
+        for number, dialler in list(self._diallers.items()):
+            if dialler.address not in addresses:
+                dialler.close("no name of --join stands for this address any more")
+                del self._diallers[number]
                 self._stated.pop(number, None)
-                self.refused.pop(way.address, None)
-        dialled = {way.address for way in self._ways.values()}
+                self.refused.pop(dialler.address, None)
+        dialled = {dialler.address for dialler in self._diallers.values()}
         for address in addresses:
             if address not in dialled:
                 number = next(self._numbers)
                 end = GroupSession(self._identity, self._configuration, self.group.state(), time.monotonic(), number)
-                way = self._ways[number] = Dialler(address, self._key, end, partial(self._on_session, number))
-                way.start()
+                dialler = self._diallers[number] = Dialler(address, self._key, end, partial(self._on_session, number))
+                dialler.start()
 
-    def _first(self, *numbers: int) -> int:
-        """Of these frontends and those that are joined, the one that may change the group."""
-        return min({*self._joined, *numbers}, key=lambda number: self._lookup.order(self._ways[number].address))
+    def _primary(self, *numbers: int) -> int:
+        """The primary among ``numbers`` and the frontends that are joined."""
+        return min({*self._joined, *numbers}, key=lambda number: self._lookup.order(self._diallers[number].address))
 
     @property
     def is_refused(self) -> bool:
-        """Whether all frontends refuse the group, or some do and no other has taken it for long."""
-        if self._ways and len(self.refused) == len(self._ways):
+        """Whether all frontends refuse the group, or some do and no other has accepted it within the grace period."""
+        if self._diallers and len(self.refused) == len(self._diallers):
             return True
         waited = time.monotonic() - self._began > REFUSED_GRACE
         return len(self.refused) > 0 and not self._was_joined and waited
 
     def doubt(self, why: str | None) -> None:
-        """Let the frontends prefer other groups, for this reason. None ends that."""
+        """Make the frontends prefer other groups, for this reason. None withdraws the reason."""
         self._doubts = [] if why is None else [why]
         self._on_change()
 
     def leave(self, why: str) -> None:
-        """Ask the frontends to let other groups go on with their requests."""
+        """Ask the frontends to migrate their requests to other groups."""
         self._leaving = True
         self.doubt(f"{why}: the group {TOLD_TO_END}")
 
@@ -146,7 +146,9 @@ class SharedGroup:
     def is_needed(self) -> bool:
         """Whether a frontend still has requests here. A frontend ends its session when it has none.
 
-        One to which the group is down because of another one's changes has none, and does not know that it leaves."""
+        A frontend that sees the group as down because of another's changes has none, and does not learn that the group
+        is leaving.
+        """
         users = [name for name in self._joined.values() if self._changed_by in (None, name)]
         return bool(users) and self.group.serving_epoch is not None
 
@@ -164,27 +166,27 @@ class SharedGroup:
     def _state_all(self, now: float) -> None:
         state = self.group.state()
         if state.epoch != self._epoch:
-            # A new epoch has the configured weights and nobody's requests.
+            # A new epoch has the configured weights and no requests.
             self._epoch, self._changed_by = state.epoch, None
         if state.phase != "ready":
             self._owners.clear()
-            self._asked.clear()
+            self._awaiting_reply.clear()
         # Frontends without a session get a new state, too, because a join begins with it.
-        for number in self._ways:
+        for number in self._diallers:
             self._state(number, state, now)
 
     def _state(self, number: int, state: GroupState, now: float) -> None:
-        state = msgspec.structs.replace(state, primary=number == self._first(number))
+        state = msgspec.structs.replace(state, primary=number == self._primary(number))
         if self._changed_by not in (None, self._joined.get(number)) and state.phase == "ready":
             why = "its weights or adapters were changed at run time, by a server that is not this one"
             state = msgspec.structs.replace(state, phase="down", kind="unfit", cause=why, init_info=None)
         if self._doubts:
             state = msgspec.structs.replace(state, suspicions=[*state.suspicions, *self._doubts])
-        said, at = self._stated.get(number, (None, 0.0))
-        if said is not None and _without_load(said) == _without_load(state) and now - at < STATE_INTERVAL:
+        previous, at = self._stated.get(number, (None, 0.0))
+        if previous is not None and _without_load(previous) == _without_load(state) and now - at < STATE_INTERVAL:
             return
         self._stated[number] = state, now
-        self._ways[number].change_state(state)
+        self._diallers[number].change_state(state)
 
     # ---- sessions ------------------------------------------------------------------------------------------------
 
@@ -194,22 +196,24 @@ class SharedGroup:
         elif isinstance(event, KillMessage):
             self.group.kill(event.epoch, event.cause, event.planned)
         elif isinstance(event, WelcomeMessage):
-            logger.info("joined the frontend at %s", self._ways[number].address)
+            logger.info("joined the frontend at %s", self._diallers[number].address)
             for other in [other for other, name in self._joined.items() if name == event.frontend]:
-                self._ways[other].leave("it has another address, too")
+                self._diallers[other].leave("it has another address, too")
             self._joined[number] = event.frontend
-            self.refused.pop(self._ways[number].address, None)
+            self.refused.pop(self._diallers[number].address, None)
             self._was_joined = True
             self._on_change()
         elif isinstance(event, Ended):
-            logger.warning("the session with %s ended: %s: %s", self._ways[number].address, event.kind, event.reason)
+            logger.warning(
+                "the session with %s ended: %s: %s", self._diallers[number].address, event.kind, event.reason
+            )
             self._joined.pop(number, None)
             if self._leaving:
-                self._ways[number].leave("the group shuts down")
+                self._diallers[number].leave("the group shuts down")
             self._forget(number)
             self._on_change()
         elif isinstance(event, NotJoined) and event.retry_s is None:
-            self.refused[self._ways[number].address] = event.reason
+            self.refused[self._diallers[number].address] = event.reason
 
     def _free_of_changes(self, now: float) -> None:
         """Restart the group if the server that changed it is gone. Otherwise the other frontends could never use it."""
@@ -222,12 +226,12 @@ class SharedGroup:
             self.group.kill(epoch, "the server that changed its weights, adapters or settings is gone", planned=True)
 
     def _forget(self, number: int) -> None:
-        """A frontend is gone, and with it the clients of its requests."""
+        """Abort the requests of a frontend that is gone, because its clients are gone too."""
         if self._controller == number:
             self._controller = None
-        for asked in self._asked.values():
-            for place, who in enumerate(asked):
-                asked[place] = -1 if who == number else who
+        for awaiting in self._awaiting_reply.values():
+            for place, frontend in enumerate(awaiting):
+                awaiting[place] = -1 if frontend == number else frontend
         for rid in self._requests_of(number):
             del self._owners[rid]
             if self.group.serving_epoch is not None:
@@ -242,10 +246,10 @@ class SharedGroup:
         try:
             message = wire.decode_request(payload)
         except wire.NotEncodableError as problem:
-            self._ways[number].reject(f"a request that cannot be read: {problem}")
+            self._diallers[number].reject(f"a request that cannot be read: {problem}")
             return
         if epoch != self.group.serving_epoch:
-            return  # this epoch is lost, which the frontend will hear soon
+            return  # this epoch is lost, which the frontend will soon learn
         if isinstance(message, TokenizedGenerateReqInput | TokenizedEmbeddingReqInput):
             if message.rid in self._owners:
                 self._refuse(number, epoch, message.rid, "a request of this id runs already")
@@ -257,14 +261,14 @@ class SharedGroup:
                 if self._owners.get(rid) == number:
                     self.group.send(msgspec.structs.replace(message, rid=rid, abort_all=False))
         elif isinstance(message, TransferKvReq) and message.source == self.group.kv_source:
-            self.group.send(message)  # only the group that gets the KV answers
+            self.group.send(message)  # only the receiving group replies
         elif isinstance(message, CopyKvEarlyReq | TransferKvReq):
             if self._owners.setdefault(message.rid, number) == number:
                 self.group.send(message)
         elif wire.reads(message):
-            self._asked[wire.READS[type(message)]].extend([number] * self._parts)
+            self._awaiting_reply[wire.READS[type(message)]].extend([number] * self._dp_size)
             self.group.send(message)
-        elif number == self._first():
+        elif number == self._primary():
             if isinstance(message, wire.CHANGES):
                 self._changed_by = self._joined[number]
                 self._on_change()
@@ -272,13 +276,12 @@ class SharedGroup:
                 self._controller = number
             self.group.send(message)
         elif not isinstance(message, ShadowPlanReq):
-            # A frontend asks whether it is the primary before it sends this.
-            # Another one has become the primary meanwhile.
+            # A frontend checks that it is the primary before it sends this, so the primary has changed since.
             self._log("not primary", "ignored %s from a frontend that may not change the group", type(message).__name__)
 
     # ---- from the group ------------------------------------------------------------------------------------------
 
-    def _on_answer(self, epoch: int, message: Any) -> None:
+    def _on_group_message(self, epoch: int, message: Any) -> None:
         if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
             self._outputs(epoch, message)
         elif isinstance(message, AbortReq | StartedReqOutput | CopiedKvOutput):
@@ -289,8 +292,8 @@ class SharedGroup:
             if owner is not None:
                 self._send(owner, epoch, message)
         elif (read := wire.read_answered_by(message)) is not None:
-            asked = self._asked[read]
-            if asked and (number := asked.popleft()) >= 0:
+            awaiting = self._awaiting_reply[read]
+            if awaiting and (number := awaiting.popleft()) >= 0:
                 self._send(number, epoch, message)
         elif self._controller is not None:
             self._send(self._controller, epoch, message)
@@ -326,15 +329,15 @@ class SharedGroup:
         try:
             payload = wire.encode(message)
         except wire.NotEncodableError as problem:
-            self._log("answer", "an answer was not sent: %s", problem)
+            self._log("reply", "a reply was not sent: %s", problem)
             return
         self._outgoing(number, epoch, payload)
 
     def _outgoing(self, number: int, epoch: int, payload: bytes) -> None:
         try:
-            self._ways[number].outputs(epoch, payload)
+            self._diallers[number].outputs(epoch, payload)
         except ValueError as too_large:
-            self._ways[number].reject(f"an answer is too large to be sent: {too_large}")
+            self._diallers[number].reject(f"an output is too large to be sent: {too_large}")
 
 
 def _without_load(state: GroupState) -> GroupState:

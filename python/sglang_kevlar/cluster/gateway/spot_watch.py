@@ -1,4 +1,4 @@
-"""Asks a cloud, on its machine, whether it is about to take the machine back (--cloud-notices)."""
+"""Polls a cloud's instance metadata for notices that the machine is about to be reclaimed (--cloud-notices)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from sglang_kevlar.runtime.processes.port_probe import open_url
 
 logger = logging.getLogger(__name__)
 
-#: Seconds between two looks. Of the 30 s that two of the clouds leave, few should pass.
-LOOK = 2.0
-TIMEOUT = 2.0
-#: Azure switches its scheduled events on at the first request, and answers none until then.
+#: Two of the clouds give only 30 s of notice, so little of that should pass between two polls.
+POLL_INTERVAL_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
+#: Azure enables scheduled events at the first request, and does not respond until that is done.
 AZURE_FIRST_ANSWER_S = 120.0
-_MOST_BYTES = 1 << 20
-#: seconds for which AWS's token is valid; each look takes a new one
+_MAX_RESPONSE_BYTES = 1 << 20
+#: the lifetime of AWS's token in seconds; each poll fetches a new one
 _TOKEN = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
 _AZURE = {"Metadata": "true"}
 
@@ -34,8 +34,8 @@ def _get(url: str, headers: dict[str, str], method: str = "GET") -> str | None:
     """None if there is no such item."""
     request = urllib.request.Request(url, headers=headers, method=method)
     try:
-        with open_url(request, TIMEOUT, by_proxy=False) as answer:
-            text: str = answer.read(_MOST_BYTES).decode()
+        with open_url(request, REQUEST_TIMEOUT_S, by_proxy=False) as response:
+            text: str = response.read(_MAX_RESPONSE_BYTES).decode()
             return text.strip()
     except urllib.error.HTTPError as error:
         if error.code == 404:
@@ -57,7 +57,7 @@ def _google(url: str) -> Notice | None:
 
 @functools.cache
 def _azure_name(url: str) -> str:
-    """Asked once, because all groups of a machine together may send only five requests a second."""
+    """Fetched once, because all groups of a machine together may send only five requests per second."""
     name = _get(f"{url}/metadata/instance/compute/name?api-version=2021-02-01&format=text", _AZURE)
     if name is None:
         raise LookupError("the machine has no name")
@@ -74,22 +74,22 @@ CLOUDS: dict[str, Callable[[str], Notice | None]] = {"aws": _aws, "google": _goo
 
 
 async def watch(cloud: str, url: str, on_notice: Callable[[Notice | None], None]) -> None:
-    """Tell each new notice, and None when the cloud withdraws it. A machine that does not answer says nothing."""
-    log, said = RareLog(logger), None
-    patient_until = time.monotonic() + (AZURE_FIRST_ANSWER_S if cloud == "azure" else 0.0)
+    """Call ``on_notice`` with each new notice, and with None when it is withdrawn. A failed poll changes nothing."""
+    log, reported = RareLog(logger), None
+    quiet_until = time.monotonic() + (AZURE_FIRST_ANSWER_S if cloud == "azure" else 0.0)
     while True:
         try:
             notice = await asyncio.to_thread(CLOUDS[cloud], url)
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
-            if not (isinstance(error, TimeoutError) and time.monotonic() < patient_until):
-                log("cloud", "--cloud-notices: %s does not answer as %s does: %s", url, cloud, error)
+            if not (isinstance(error, TimeoutError) and time.monotonic() < quiet_until):
+                log("cloud", "--cloud-notices: %s does not respond as %s does: %s", url, cloud, error)
         else:
             kind = None if notice is None else (notice.why, notice.is_imminent)
-            if kind != said:
+            if kind != reported:
                 if notice is None:
                     logger.warning("The cloud has withdrawn its notice")
                 else:
                     logger.warning("%s%s", notice.why, "" if notice.seconds is None else f" in {notice.seconds:.0f} s")
                 on_notice(notice)
-            said = kind
-        await asyncio.sleep(LOOK)
+            reported = kind
+        await asyncio.sleep(POLL_INTERVAL_S)

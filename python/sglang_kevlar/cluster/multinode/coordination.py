@@ -1,8 +1,8 @@
-"""A group that is spread over several hosts: what its first node knows of the others, and what they have to do.
+"""Coordinates a multi-node group: what the first node knows of the others, and what they have to do.
 
 Every node counts its own epochs. For an epoch of the group, the first node orders each other node to start one. An
-order names the last epoch that the node has reported, and the node answers it with a state before it gets another. So
-each epoch of a node belongs to one order. An epoch that was not ordered in the present session is killed.
+order names the last epoch that the node has reported, and the node replies with a state before it gets another order.
+So each epoch of a node belongs to one order. An epoch that was not ordered in the current session is killed.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Tell:
     held_up: bool
 
 
-#: The last one: the epoch of the group cannot go on. It is ``passing`` if the group may well start with the same flags.
+#: `EpochEnd`: the group's epoch cannot continue. It is ``passing`` if a restart with the same flags may succeed.
 Effect = Order | Kill | Tell | EpochEnd
 
 
@@ -59,7 +59,7 @@ class _Node:
         self.ordered: int | None = None
         #: what the node was told last, in this epoch (`Tell`)
         self.told_held_up = False
-        #: why the node is not there
+        #: why the node is absent
         self.reason = "it has not joined"
 
 
@@ -136,7 +136,7 @@ class Nodes:
         node.session, node.host, node.state = session, host, state
         # Whatever this node runs was not ordered in this session.
         node.wanted = node.ordered = None
-        return _unwanted(node, "it is of an earlier session")
+        return _unwanted(node, "it belongs to an earlier session")
 
     def on_state(self, rank: int, state: GroupState) -> list[Effect]:
         node = self._nodes[rank]
@@ -148,13 +148,13 @@ class Nodes:
         if state.epoch < node.wanted or (state.epoch == node.wanted and state.phase in RUNNING):
             return []
         node.wanted = None
-        cause = state.cause if state.phase not in RUNNING else f"it went on to epoch {state.epoch} by itself"
+        cause = state.cause if state.phase not in RUNNING else f"it advanced to epoch {state.epoch} by itself"
         left = state.phase == "stopped"
         kind: LossKind = "left" if left else state.kind or "exit"
         lost = _lost(rank, node, cause, kind, passing=left)
         if left and node.session is not None:
-            # The node waits for this order before it ends its ranks.
-            # So no other rank sees them end before the reason is known.
+            # The node waits for this order before it kills its ranks, so no other rank sees them exit before the cause
+            # is known.
             return [lost, Kill(node.session, state.epoch, cause)]
         return [lost, *_unwanted(node, cause)]
 
@@ -188,14 +188,15 @@ def _unwanted(node: _Node, cause: str) -> list[Effect]:
 
 
 class Follower:
-    """Another node than the first: keeps the order that this node still has to carry out."""
+    """A node other than the first. Holds the order that this node still has to carry out."""
 
     def __init__(self) -> None:
         self.order: MeetingMessage | None = None
 
     def on_order(self, after: int, order: MeetingMessage, *, epoch: int, running: bool) -> bool:
-        """Take an order. ``epoch``: the last epoch of this node.
-        False: the order is meant for another state of this node."""
+        """Accept an order, given this node's last ``epoch``. Returns False if it is meant for another state of the
+        node.
+        """
         if after != epoch or running or self.order is not None:
             return False
         self.order = order

@@ -1,4 +1,4 @@
-"""The supervisor on every host but the first, for a group that is spread over several hosts.
+"""The supervisor on every node of a multi-node group but the first.
 
 It has a session with the supervisor of the first node (`cluster.multinode.head`), which orders it to start and end
 epochs. Without that session, it runs nothing.
@@ -31,19 +31,19 @@ from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 class Follower(NodeSupervisor):
     """Follows the orders of the first node, and reports to it."""
 
-    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError or ValueError."""
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **options: Any) -> None:
+        """``options``: the keyword arguments of `Supervisor`. Raises ClusterKeyError or ValueError."""
         self._orders = coordination.Follower()
-        #: No frontend sees this process. So its launcher watches it.
+        #: No frontend sees this process, so its launcher monitors it.
         self._heartbeat = loop_heartbeat(paths)
         self._shadows = ShadowReader(plan, paths)
         #: whether a rank of another node is held up, for which the ranks here may wait
         self._held_up_elsewhere = False
         #: the sockets to the first node that the loop polls
         self._dialled: list[zmq.Socket[bytes]] = []
-        #: the newest state of this node, if the first node has not been told yet
-        self._unsaid: GroupState | None = None
-        super().__init__(paths, plan, group, **how)
+        #: the newest state of this node, while it is not yet sent to the first node
+        self._unsent: GroupState | None = None
+        super().__init__(paths, plan, group, **options)
         # Only the first node decides whether a failed start ends the group.
         self._exit_on_failed_start = False
 
@@ -62,25 +62,27 @@ class Follower(NodeSupervisor):
         self._end_local_watch()
         self._dialler.close("this node shuts down")
 
-    def _look_elsewhere(self) -> None:
+    def _poll_other_nodes(self) -> None:
         self._heartbeat.listen()
-        self._judge()
-        self._say()
+        self._check_ranks()
+        self._send_state()
         self._dialler.turn()
         self._watch_connection()
 
     def _watch_connection(self) -> None:
-        """Poll the sockets of the current connection. Each try to connect makes new ones, and sending may end them."""
-        now_there = self._dialler.sockets
-        for each in [each for each in self._dialled if each not in now_there]:
+        """Poll the sockets of the current connection. Each connection attempt creates new ones, and a send may close
+        them.
+        """
+        current = self._dialler.sockets
+        for each in [each for each in self._dialled if each not in current]:
             self._unwatch(each)
-        for each in [each for each in now_there if each not in self._dialled]:
+        for each in [each for each in current if each not in self._dialled]:
             self._watch(each, lambda: None)
-        self._dialled = now_there
+        self._dialled = current
 
-    def _say(self) -> None:
+    def _send_state(self) -> None:
         """Send the state of this node, if it has changed."""
-        state, self._unsaid = self._unsaid, None
+        state, self._unsent = self._unsent, None
         if state is not None:
             self._dialler.change_state(state)
             self._watch_connection()
@@ -125,25 +127,25 @@ class Follower(NodeSupervisor):
     # -- an epoch
 
     def _start_at(self) -> float:
-        """Start at once when there is an order. The first node has waited for the back-off already."""
+        """Start as soon as there is an order. The first node has already waited for the backoff."""
         return 0.0 if self._orders.order is not None and super()._start_at() < float("inf") else float("inf")
 
     def _timeout_ms(self) -> int:
-        return 0 if self._unsaid is not None else min(super()._timeout_ms(), int(TICK * 1000))
+        return 0 if self._unsent is not None else min(super()._timeout_ms(), int(TICK * 1000))
 
     def _meeting(self) -> MeetingMessage:
         self._held_up_elsewhere = False
         return self._orders.take()
 
-    def _judge(self) -> None:
+    def _check_ranks(self) -> None:
         """End an epoch that is lost here, and tell the first node what its ranks may have to wait for."""
-        before = self._seen_here()
-        if (loss := self._look_here(self._held_up_elsewhere)) is not None:
+        before = self._local_status()
+        if (loss := self._poll_local_ranks(self._held_up_elsewhere)) is not None:
             self._end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind))
-        elif self._phase == "ready" and before != self._seen_here():
+        elif self._phase == "ready" and before != self._local_status():
             self._report()
 
-    def _seen_here(self) -> tuple[bool, list[str]]:
+    def _local_status(self) -> tuple[bool, list[str]]:
         """Whether a rank here is in a long step, and which ones are held up."""
         if self._local is None or self._phase != "ready":
             return False, []
@@ -153,7 +155,7 @@ class Follower(NodeSupervisor):
         if self._phase not in coordination.RUNNING or self._dialler.end.phase != "joined":
             super()._stop()
             return
-        # The first node is told before any process ends, and then orders the end. Otherwise its own ranks would fail
+        # Tell the first node before any process exits, and wait for its order. Otherwise its own ranks would fail
         # first, because they lose these, and would be taken for the cause.
         self._phase, self._cause, self._kind = "stopped", "this node shuts down", None
         self._pending_failures.clear()
@@ -164,10 +166,10 @@ class Follower(NodeSupervisor):
     def _what_next(self, delay: float) -> str:
         return "the first node says when to start again"
 
-    def _tell(self, report: GroupReportMessage) -> None:
+    def _send_report(self, report: GroupReportMessage) -> None:
         ranks = self._shadows.by_rank(self._group, report.epoch) if report.phase == "ready" else {}
-        busy, suspicions = self._seen_here()
-        self._unsaid = GroupState(
+        busy, suspicions = self._local_status()
+        self._unsent = GroupState(
             epoch=report.epoch,
             phase=report.phase,
             cause=report.cause,
@@ -181,4 +183,4 @@ class Follower(NodeSupervisor):
         )
         if report.kind is not None:
             # Sent at once, so that the first node knows the cause before its own ranks fail.
-            self._say()
+            self._send_state()

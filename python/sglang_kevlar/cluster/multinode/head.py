@@ -1,8 +1,8 @@
-"""The supervisor on the first host, for a group that is spread over several hosts.
+"""The supervisor on the first node of a multi-node group.
 
-It decides when an epoch begins and ends, on all hosts together. It starts an epoch when all other nodes have joined and
-have ended the last one. The group is ready when all nodes are. When the epoch ends on one node, or a node is lost, this
-supervisor ends the epoch on all nodes.
+It decides when an epoch begins and ends, for all nodes together. It starts an epoch when all other nodes have joined
+and have ended the previous one. The group is ready when all nodes are. When the epoch ends on one node, or a node is
+lost, this supervisor ends the epoch on all nodes.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
-#: seconds between two log lines that name the missing nodes
-_LOG_INTERVAL = 30.0
-#: When this supervisor ends, it tells the other nodes to connect again after this many seconds.
-_RETRY = 0.5
+#: the time between two log lines that name the missing nodes
+_LOG_INTERVAL_S = 30.0
+#: When this supervisor exits, it tells the other nodes to reconnect after this delay.
+_RECONNECT_DELAY_S = 0.5
 
 
 class Head(NodeSupervisor):
     """Gives orders to the supervisors of the other nodes (`cluster.multinode.follower`)."""
 
-    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **options: Any) -> None:
+        """``options``: the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         assert plan.node is not None
         self._nodes = coordination.Nodes(range(1, plan.node.count))
         #: The number of each node that has joined, by its session.
         self._ranks: dict[str, int] = {}
         self._lost: EpochEnd | None = None
         self._waiting = ""
-        self._told_at = 0.0
-        super().__init__(paths, plan, group, **how)
+        self._logged_at = 0.0
+        super().__init__(paths, plan, group, **options)
 
     # -- the other nodes
 
@@ -64,24 +64,24 @@ class Head(NodeSupervisor):
                 f"it is {here} on this host, which no other host can reach; give an address that others reach"
             )
         for each in self._listener.sockets:
-            self._watch(each, lambda: None)  # this only wakes the loop, which then calls `_look_elsewhere`
+            self._watch(each, lambda: None)  # this only wakes the loop, which then calls `_poll_other_nodes`
 
     def _disconnect(self) -> None:
-        self._listener.close("the first node ends", _RETRY)
+        self._listener.close("the first node ends", _RECONNECT_DELAY_S)
         super()._disconnect()
 
-    def _look_elsewhere(self) -> None:
+    def _poll_other_nodes(self) -> None:
         self._listener.turn()
         lost, self._lost = self._lost, None
         if lost is not None and self._members and not self._ending:
             self._end_epoch(lost)
         self._ready_if_all()
-        self._look_here()  # whether the epoch is lost is for the frontend to say
+        self._poll_local_ranks()  # the frontend decides whether the epoch is lost
         self._act(self._nodes.held_up(self._local is not None and bool(self._local.held_up)))
         self._waiting = "" if self._members or self._stop_deadline is not None else "; ".join(self._nodes.missing())
         now = time.monotonic()
-        if self._waiting and now - self._told_at >= _LOG_INTERVAL:
-            self._told_at = now
+        if self._waiting and now - self._logged_at >= _LOG_INTERVAL_S:
+            self._logged_at = now
             self._log(f"waiting for other nodes ({self._waiting})")
 
     def _on_event(self, event: Event) -> None:
@@ -127,7 +127,7 @@ class Head(NodeSupervisor):
         return min(super()._timeout_ms(), int(TICK * 1000))
 
     def _meeting(self) -> MeetingMessage:
-        """Order all other nodes to start the epoch, too, and tell them where the ranks meet."""
+        """Order all other nodes to start the epoch too, with the rendezvous address."""
         assert self._plan.node is not None
         host, port = split_address(self._plan.node.head)[0], meeting_port(self._plan, self._group)
         self._lost = None
@@ -148,20 +148,20 @@ class Head(NodeSupervisor):
 
     # -- reports
 
-    def _tell(self, report: GroupReportMessage) -> None:
+    def _send_report(self, report: GroupReportMessage) -> None:
         cause = report.cause
         if self._waiting and report.phase == "down":
             cause = f"{cause}; {self._waiting}" if cause else self._waiting
         there = {"busy_elsewhere": self._nodes.busy, "suspicions_elsewhere": self._nodes.suspicions}
-        super()._tell(msgspec.structs.replace(report, cause=cause, **there))
+        super()._send_report(msgspec.structs.replace(report, cause=cause, **there))
 
     def _shadow_endpoints(self) -> list[str]:
         node = self._plan.node
         assert node is not None
         share = len(self._plan.ranks)
-        said = [super()._shadow_endpoints()]
-        said += [state.shadow_endpoints if (state := self._nodes.state(r)) else [] for r in range(1, node.count)]
-        return [each for part in said for each in (part or [""] * share)] if any(said) else []
+        endpoints = [super()._shadow_endpoints()]
+        endpoints += [state.shadow_endpoints if (state := self._nodes.state(r)) else [] for r in range(1, node.count)]
+        return [each for part in endpoints for each in (part or [""] * share)] if any(endpoints) else []
 
     def _keep_counters(self, node: int, state: GroupState) -> None:
         """Write another node's shadow counters to files on this host, where the gateway reads them."""
@@ -171,5 +171,5 @@ class Head(NodeSupervisor):
         for rank, counters in zip(state.shadow_ranks, state.shadow, strict=False):
             if first <= rank < first + len(self._plan.ranks):
                 path = self._paths.shadow_counters(self._group, self._epoch, rank)
-                with contextlib.suppress(OSError):  # the disk is full: the group goes on without these figures
+                with contextlib.suppress(OSError):  # disk full: the group serves without these counters
                     write_whole(path, msgspec.json.encode(counters))

@@ -1,7 +1,7 @@
-"""SGLang's own command for one model over several hosts: ``launch_server --nnodes --node-rank --dist-init-addr``.
+"""SGLang's own command for a multi-node model: ``launch_server --nnodes --node-rank --dist-init-addr``.
 
-Each host runs the same command but for ``--node-rank``. Here they become one worker group over these hosts, which joins
-a frontend on the first host, as with `launch_worker_group --nnodes`.
+Each host runs the same command, except for ``--node-rank``. The hosts become one worker group, which joins a frontend
+on the first host, as with `launch_worker_group --nnodes`.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from sglang_kevlar.runtime.launcher import main, signals
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
 
 _FLAGS = ("--nnodes", "--node-rank", "--dist-init-addr")
-#: flags of ours that say something of this host, and not of the server
+#: the flags of SGLang-Kevlar that describe this host rather than the server
 _OF_HOST = ("cluster_key_file", "host_label", "advertise")
-#: The frontend listens for its group at the port behind that of ``--dist-init-addr``.
+#: The frontend listens for its group on the port after that of ``--dist-init-addr``.
 _NEXT_PORT = 1
-#: seconds before a launch is started again that something has killed
-_PAUSE = 1.0
+#: the delay before a launch that was killed is restarted
+_RESTART_DELAY_S = 1.0
 _PYTHON = (sys.executable, "-m")
 
 
 class LaunchesTogether:
     """Runs several launches as one server: a frontend, and the group that joins it.
 
-    Each launch cleans up after itself, and ends when this process does. One that ends by itself ends all others. One
-    that was killed is started again.
+    Each launch cleans up after itself, and exits when this process does. A launch that exits by itself stops all
+    others. A launch that was killed is restarted.
     """
 
     def __init__(self, launches: Sequence[tuple[str, Sequence[str]]]) -> None:
-        """Name, module and arguments of each. They are told to end one after the other, in this order."""
+        """``launches``: the name of each, with its module and arguments. They are stopped one by one, in this order."""
         self._commands = {name: [*_PYTHON, *command, "--owner-pid", str(os.getpid())] for name, command in launches}
         self._running: dict[str, Child] = {}
         self._due = dict.fromkeys(self._commands, 0.0)
@@ -47,7 +47,7 @@ class LaunchesTogether:
         self._signals = signals.record()
 
     def run(self) -> int:
-        """Returns the exit status of the launch that ended first."""
+        """Returns the first exit status that is not 0, or 0."""
         while self._running or not self._ending:
             self._start_due()
             self._wait()
@@ -67,7 +67,7 @@ class LaunchesTogether:
     def _wait(self) -> None:
         left = min(self._due.values(), default=float("inf")) - time.monotonic()
         ready, _, _ = select.select([self._signals], [], [], None if left == float("inf") else max(0.0, left))
-        if ready and any(map(_ends, self._signals.recv(64))):
+        if ready and any(map(_terminates, self._signals.recv(64))):
             if self._ending:  # the second signal: at once
                 for child in self._running.values():
                     child.signal(signal.SIGTERM)
@@ -75,14 +75,14 @@ class LaunchesTogether:
 
     def _on_exit(self, name: str, status: int) -> None:
         if status < 0 and not self._ending:
-            main.log(f"{name} {describe_exit(status)}; next start in {_PAUSE:g} s")
-            self._due[name] = time.monotonic() + _PAUSE
+            main.log(f"{name} {describe_exit(status)}; next start in {_RESTART_DELAY_S:g} s")
+            self._due[name] = time.monotonic() + _RESTART_DELAY_S
             return
         self._exit_status = self._exit_status or max(0, status)
         self._end_next()
 
     def _end_next(self) -> None:
-        """The first launch that still runs is told to end. The next one follows when it has."""
+        """Send SIGTERM to the first launch that still runs. The next one follows when it has exited."""
         self._ending = True
         self._due.clear()
         for name in self._commands:
@@ -91,8 +91,8 @@ class LaunchesTogether:
                 return
 
 
-def _ends(number: int) -> bool:
-    return number != signal.SIGCHLD and not signals.is_habit(number)
+def _terminates(number: int) -> bool:
+    return number != signal.SIGCHLD and not signals.is_ignored(number)
 
 
 def split(argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
@@ -112,7 +112,7 @@ def split(argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
 
 
 def run(node: NodeArgs, argv: Sequence[str]) -> int:
-    """Run this host's part until the end. ``argv``: all flags but those of the nodes. Returns the exit status."""
+    """Run this host's launches until they exit. ``argv``: all flags but the node flags. Returns the exit status."""
     members = launches(node, argv)
     return LaunchesTogether(members).run()
 
@@ -132,7 +132,7 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     name = re.sub(r"[^A-Za-z0-9.-]", "-", f"nodes-{host}-{port}")[:64]
     join = ["sglang_kevlar.cluster.join", "--join", at, "--name", name, *place, *of_host]
     if node.rank > 0:
-        # The first node says what is equal; SGLang's flags are given too, so that a difference is an error.
+        # The first node supplies the common flags. SGLang's are passed too, so that a difference is an error.
         return [("worker group", [*join, *theirs])]
     server = ["sglang_kevlar.entrypoints.launcher", *ours, "--worker-groups", "0", *theirs]
     if kevlar.listen is None:

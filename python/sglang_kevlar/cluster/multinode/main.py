@@ -1,7 +1,4 @@
-"""Starts the right supervisor for a group that is spread over several hosts:
-
-`head` on the first, `follower` elsewhere.
-"""
+"""Starts the supervisor of a multi-node group: `head` on the first node, `follower` on the others."""
 
 from __future__ import annotations
 
@@ -17,12 +14,12 @@ from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.main import Supervisor
 
 
-def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, how: dict[str, Any]) -> int:
-    """Run the supervisor of this node until it ends. Returns the exit status."""
+def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, options: dict[str, Any]) -> int:
+    """Run the supervisor of this node until it exits. Returns the exit status."""
     assert plan.node is not None
     kind: type[Supervisor] = Follower if plan.node.rank else Head
     try:
-        supervisor = kind(paths, plan, group, status=status, **how)
+        supervisor = kind(paths, plan, group, status=status, **options)
     except (ClusterKeyError, ValueError, zmq.ZMQError) as problem:
         if status is not None:
             status.send({"status": "failed", "cause": f"--dist-init-addr {plan.node.head}: {problem}"})

@@ -1,5 +1,4 @@
-"""The supervisor on one of several hosts of a group: what `cluster.multinode.head` and `cluster.multinode.follower`
-have in common."""
+"""What the supervisors of a multi-node group have in common (`cluster.multinode.head` and `follower`)."""
 
 from __future__ import annotations
 
@@ -23,9 +22,9 @@ from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 
 class LocalWatch:
-    """Watches the ranks of this host in one epoch that is ready. The supervisor itself sees when one of them ends.
+    """Monitors this host's ranks during one ready epoch. The supervisor itself sees when one of them exits.
 
-    On the first node, the `GroupMonitor` of a frontend or gateway finds the ranks that hang or are stopped.
+    On the first node, the `GroupMonitor` of a frontend or gateway detects the ranks that hang or are stopped.
     """
 
     def __init__(self, args: KevlarArgs, paths: Paths, group: int, epoch: int, members: Iterable[ProcessRef]) -> None:
@@ -38,8 +37,8 @@ class LocalWatch:
             except OSError:
                 continue  # the process is dead, and its supervisor is about to see that
         self._compilers = CompilerWatch(lambda: [os.getpid()])
-        #: when `look` is to be called again
-        self.next_look = 0.0
+        #: when to call `poll` next
+        self.next_poll = 0.0
         #: whether a rank here is in a long phase, for which ranks of other nodes may wait
         self.busy = False
 
@@ -48,9 +47,9 @@ class LocalWatch:
         """A suspicion for each rank here that a debugger or a CPU limiter holds up."""
         return self._evidence.held_up
 
-    def look(self, now: float, held_up_elsewhere: bool = False) -> Loss | None:
+    def poll(self, now: float, held_up_elsewhere: bool = False) -> Loss | None:
         """``held_up_elsewhere``: whether ranks here may wait for one of another node that is held up."""
-        self.next_look = now + CALM_INTERVAL
+        self.next_poll = now + CALM_INTERVAL
         # An idle rank waits for the first rank, which runs on another node. That node judges the first rank.
         obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE, compilers=self._compilers)
         self.busy = any(lasts_long(beat, self._args, now) for beat in obs.beats.values())
@@ -72,7 +71,7 @@ class _Handler(logging.Handler):
 
 
 def log_by(write: Callable[[str], None]) -> None:
-    """Write all log records of our package from WARNING on with ``write``, which never waits for the terminal."""
+    """Send this package's log records of level WARNING and above to ``write``, which never blocks."""
     logger = logging.getLogger("sglang_kevlar")
     logger.handlers = [_Handler(write)]
     logger.propagate = False
@@ -81,17 +80,17 @@ def log_by(write: Callable[[str], None]) -> None:
 class NodeSupervisor(Supervisor):
     """Watches the ranks of its host while their epoch is ready."""
 
-    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **how: Any) -> None:
-        """``how`` has the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
+    def __init__(self, paths: Paths, plan: LaunchPlan, group: int, **options: Any) -> None:
+        """``options``: the keyword arguments of `Supervisor`. Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
         #: None while no epoch is ready
         self._local: LocalWatch | None = None
-        super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._rendezvous, **how)
+        super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._rendezvous, **options)
         log_by(self._log)
         self._phase = "down"
 
     @abstractmethod
     def _meeting(self) -> MeetingMessage:
-        """Where the ranks of the next epoch meet."""
+        """The rendezvous address of the next epoch."""
 
     def _rendezvous(self) -> Rendezvous:
         meeting = self._meeting()
@@ -106,7 +105,7 @@ class NodeSupervisor(Supervisor):
             self._local.close()
             self._local = None
 
-    def _look_here(self, held_up_elsewhere: bool = False) -> Loss | None:
+    def _poll_local_ranks(self, held_up_elsewhere: bool = False) -> Loss | None:
         """Check whether the processes of this node are alive and make progress."""
         if self._phase != "ready":
             self._end_local_watch()
@@ -115,4 +114,4 @@ class NodeSupervisor(Supervisor):
         if self._local is None:
             members = [ProcessRef(m.name, *m.process.identity) for m in self._members.values()]
             self._local = LocalWatch(self._plan.kevlar, self._paths, self._group, self._epoch, members)
-        return self._local.look(now, held_up_elsewhere) if now >= self._local.next_look else None
+        return self._local.poll(now, held_up_elsewhere) if now >= self._local.next_poll else None

@@ -1,7 +1,4 @@
-"""Orders of the first node of a group on several hosts to the other nodes.
-
-They come inside `cluster.protocol.RequestsMessage`.
-"""
+"""The orders of a multi-node group's first node to the other nodes, inside `cluster.protocol.RequestsMessage`."""
 
 from __future__ import annotations
 
@@ -14,9 +11,9 @@ from sglang_kevlar.cluster.protocol import Short
 
 
 class MeetingMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="start"):
-    """Start the ranks of this node. Those of all nodes meet at this address, which is new for each epoch."""
+    """Start the ranks of this node. All nodes' ranks rendezvous at this address, which is new for each epoch."""
 
-    #: None: this host, for a group that is on no other
+    #: None for a group that is on this host alone
     host: Short | None = None
     port: Annotated[int, Meta(ge=1, le=65535)]
 

@@ -1,4 +1,4 @@
-"""Decides about groups that compute prompts: whether there can be so many, and how their KV gets to the others."""
+"""Plans PD disaggregation: whether the number of prefill groups is possible, and how their KV reaches decode groups."""
 
 from __future__ import annotations
 
@@ -26,12 +26,13 @@ _MODULES = {"nixl": "nixl", "mori": "mori"}
 def decided(
     plan: LaunchPlan, server_args: Any, view: Any, argv: Sequence[str], *, copies: bool, few: str, others: bool
 ) -> LaunchPlan:
-    """The plan, and whether SGLang's transfer takes KV from one group to the other. If not, they read it in memory,
-    where they can, or in copies from other hosts.
+    """Return the plan with ``transfers_kv``: whether SGLang's KV transfer moves KV from prefill to decode groups.
 
-    ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are not more groups.
-    ``others``: whether there may be groups of other launches. Raises LaunchRefusedError if the operator asks for what
-    cannot be.
+    Without it, decode groups read the KV from shared memory where they can, or from copies sent by other hosts.
+
+    ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are no more groups.
+    ``others``: whether groups of other launches may serve too. Raises LaunchRefusedError if the flags ask for something
+    impossible.
     """
     kevlar = plan.kevlar
     if not kevlar.prefill_groups and not others:
@@ -40,7 +41,7 @@ def decided(
     if kevlar.prefill_groups > active or (kevlar.prefill_groups == active and not others):
         why = f", because {few}" if few else ""
         raise LaunchRefusedError(
-            f"--prefill-groups {kevlar.prefill_groups}: leaves no group for the answers, because {active} of "
+            f"--prefill-groups {kevlar.prefill_groups}: leaves no group for decoding, because {active} of "
             f"--worker-groups serve{why}; give more --worker-groups"
         )
     backend = server_args.disaggregation_transfer_backend
@@ -50,11 +51,11 @@ def decided(
         return plan
     reason = _why_not(plan, view) if copies else "these flags or this model spread KV over the ranks, or keep it there"
     if reason is None:
-        logger.info("KV goes from groups that compute prompts to the others by SGLang's transfer (%s).", backend)
+        logger.info("Prefill groups send KV to decode groups by SGLang's KV transfer (%s).", backend)
         return msgspec.structs.replace(plan, transfers_kv=True)
     if asked and kevlar.prefill_groups:
         raise LaunchRefusedError(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
-    logger.warning("KV cannot go from groups that compute prompts to the others: %s.", reason)
+    logger.warning("KV transfer from prefill to decode groups is off: %s.", reason)
     return plan
 
 

@@ -1,5 +1,4 @@
-"""The processes that copy the KV of a group's ranks to other groups (`kv.replication.copier`), as its supervisor sees
-them."""
+"""The supervisor's side of the processes that replicate a group's KV cache (`kv.replication.copier`)."""
 
 from __future__ import annotations
 
@@ -12,17 +11,17 @@ from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, spawn
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 
-#: seconds until a copier that died is replaced: at first, and at most
-_REPLACE = (0.1, 30.0)
+#: the first and the longest delay before a failed copier is replaced
+_RESTART_BACKOFF_S = (0.1, 30.0)
 
 
 class Copiers(SupervisorPlugin):
-    """Each belongs to one epoch of a rank. If it dies, the rank goes on, and another one begins."""
+    """Runs one copier per rank and epoch. If a copier crashes, its rank keeps serving and the copier is restarted."""
 
     def __init__(self, context: SupervisorContext) -> None:
         super().__init__(context)
         self._epoch = 0
-        #: by rank, with the time of their start
+        #: each copier with its start time, by rank
         self._running: dict[int, tuple[Child, float]] = {}
         #: when to start the next one, by rank
         self._due: dict[int, float] = {}
@@ -45,10 +44,10 @@ class Copiers(SupervisorPlugin):
             rank for rank in ranks if os.path.exists(self.context.paths.copy_order(self.context.group, epoch, rank))
         ]
         self._due = dict.fromkeys(wanted, 0.0)
-        self._backoffs = {rank: Backoff(*_REPLACE) for rank in wanted}
+        self._backoffs = {rank: Backoff(*_RESTART_BACKOFF_S) for rank in wanted}
 
     def step(self) -> None:
-        """Start those for which it is time."""
+        """Start the copiers that are due."""
         now = time.monotonic()
         for rank in [rank for rank, due in self._due.items() if due <= now]:
             del self._due[rank]
@@ -78,7 +77,7 @@ class Copiers(SupervisorPlugin):
         self.context.unwatch(child.pidfd)
         status = child.reap()
         assert status is not None
-        with contextlib.suppress(FileNotFoundError):  # or it would seem to go on
+        with contextlib.suppress(FileNotFoundError):  # stale counters would suggest that it still runs
             os.unlink(self.context.paths.copier_counters(self.context.group, self._epoch, rank))
         now = time.monotonic()
         delay = self._backoffs[rank].failed(now - began)

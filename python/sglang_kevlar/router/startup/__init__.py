@@ -1,1 +1,1 @@
-"""What a frontend has to know of plain SGLang servers before it starts."""
+"""What a frontend must know about external workers before it starts."""

@@ -1,7 +1,7 @@
-"""Decides how a frontend starts in front of plain servers, and which of their requests it can read.
+"""Decides how a frontend starts in front of external workers, and which of their requests it can parse.
 
-It reads what it can of the model, as a server's own frontend does. If it cannot read the model at all, it still serves:
-with a small model of ours in that place, and all requests go to a server as they are.
+It loads the model's configuration, tokenizer and template, as a server's own frontend does. If it cannot load the model
+at all, it still serves: a small bundled model takes its place, and all requests are relayed to a worker unchanged.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: a small model of ours, in the place of one that cannot be read
-_SMALL = resources.files("sglang_kevlar").joinpath("demo", "model")
+#: the bundled model that takes the place of one that cannot be loaded
+_PLACEHOLDER_MODEL = resources.files("sglang_kevlar").joinpath("demo", "model")
 
 
 class Frontend(msgspec.Struct, frozen=True):
-    """How a frontend starts in front of plain servers."""
+    """How a frontend starts in front of external workers."""
 
     argv: list[str]
     unread: Unparsed
     init_info: dict[str, int | str]
-    #: see `flags.Chosen`
+    #: see `worker_flags.Chosen`
     settings: dict[str, Any]
     has_own_limits: bool
 
 
 def as_router(argv: Sequence[str], parse: Parse) -> ServerArgs:
-    """The operator's flags, before anybody knows the model."""
-    return parse([*argv, f"--model-path={_SMALL}"], False)
+    """Parse the operator's flags while the model is still unknown."""
+    return parse([*argv, f"--model-path={_PLACEHOLDER_MODEL}"], False)
 
 
 def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], parse: Parse) -> Frontend:
-    """``first`` waits for the first server. ``argv``: the operator's flags for SGLang. Raises LaunchRefusedError."""
+    """``first`` waits for the first worker. ``argv``: the operator's flags for SGLang. Raises LaunchRefusedError."""
     from sglang.srt.server_args import ServerArgs
 
     try:
@@ -65,7 +65,7 @@ def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], p
         operators = worker_flags.of_operator(as_router(argv, parse))
         used = [
             *operators,
-            f"--model-path={_SMALL}",
+            f"--model-path={_PLACEHOLDER_MODEL}",
             f"--served-model-name={info.get('served_model_name') or info['model_path']}",
         ]
     return Frontend(used, unread, init_info(info), chosen.settings, chosen.has_own_limits)
@@ -86,7 +86,7 @@ def _read(
         manager.server_args = server_args
         manager.init_model_config()
         manager.init_tokenizer_and_processor()
-    except (Exception, SystemExit) as error:  # the parser exits at a value that it does not take
+    except (Exception, SystemExit) as error:  # the parser exits on an invalid value
         hint = "; --trust-remote-code runs the code of the model here, too" if info.get("trust_remote_code") else ""
         return argv, msgspec.structs.replace(
             unread, all=f"the servers' model cannot be read here ({_short(error)}){hint}"

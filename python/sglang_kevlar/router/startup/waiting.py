@@ -1,7 +1,7 @@
-"""A router without a server: nobody knows the model before the first one comes.
+"""Serves the port of a router that has no worker yet, and so does not know the model.
 
-Until then this answers at the router's port. It takes servers by `/workers`, and sends clients away. The frontend finds
-the servers in a file, and goes on at the same sockets.
+It registers workers through `/workers`, and responds to clients with 503. Once the first worker is ready, the frontend
+takes over the same sockets, and finds the workers in a file.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
 
-RETRY_AFTER = 5
-#: seconds in which a client that has just connected can send its request
-LAST_WORDS = 0.2
+RETRY_AFTER_S = 5
+#: time for a client that has just connected to send its request
+CLOSE_GRACE_S = 0.2
 
 
 class Waiting(WorkerRegistry):
     def __init__(self, args: KevlarArgs, paths: Paths, key: str | None) -> None:
         super().__init__(ExternalWorkers(args, 0, [], self._on_event, _never, _never), paths.servers, key)
-        #: what the first one that answers says of itself, by its URL
+        #: the server info of the first worker that responds, by its URL
         self.first: asyncio.Future[Mapping[str, ServerInfo]] = asyncio.get_running_loop().create_future()
 
     def _on_event(self, event: Event) -> None:
@@ -61,12 +61,12 @@ def application(servers: WorkerRegistry, key: str | None, admin_key: str | None)
     async def alive() -> Response:
         return Response()
 
-    async def nobody(request: Request) -> Response:
-        text = f"no server has come yet: add one by POST {routes.PATH}"
-        return own_refusal(Failure(503, text, "no_group", RETRY_AFTER))
+    async def no_worker(request: Request) -> Response:
+        text = f"no worker is registered yet: add one by POST {routes.PATH}"
+        return own_refusal(Failure(503, text, "no_group", RETRY_AFTER_S))
 
     app.add_api_route(FRONTEND_READY, alive, methods=["GET"])
-    app.add_api_route("/{path:path}", nobody, methods=["GET", "POST", "PUT", "DELETE"])
+    app.add_api_route("/{path:path}", no_worker, methods=["GET", "POST", "PUT", "DELETE"])
     if key or admin_key:
         http_api.check_keys(app, key, admin_key)
     probe_paths.install(app, only_routes=True)  # frameworks ask for /health before they add a server
@@ -77,12 +77,12 @@ class _Port(ExtraPort):
     async def close(self) -> None:
         for server in self._server.servers:
             server.close()
-        await asyncio.sleep(LAST_WORDS)
+        await asyncio.sleep(CLOSE_GRACE_S)
         await super().close()
 
 
 def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_args: Any) -> Mapping[str, ServerInfo]:
-    """Wait for the first server. Returns what it says of itself, by its URL."""
+    """Wait for the first worker. Returns its server info, by its URL."""
 
     async def wait() -> Mapping[str, ServerInfo]:
         servers = Waiting(args, paths, server_args.api_key)

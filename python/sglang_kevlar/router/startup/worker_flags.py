@@ -1,4 +1,4 @@
-"""Chooses a frontend's flags by what a plain server says of itself."""
+"""Derives a frontend's flags from the settings that an external worker reports."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
 
-def _taken() -> list[str]:
+def _adopted_settings() -> list[str]:
     from sglang.srt.arg_groups.arg_utils import namespace_of
     from sglang.srt.server_args import ServerArgs
 
@@ -29,10 +29,9 @@ def _taken() -> list[str]:
 
 
 def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
-    """A warning for each setting in which the servers differ. Raises UnusableWorkerError if they serve different
-    models."""
+    """A warning for each setting in which the workers differ. Raises UnusableWorkerError if their models differ."""
     (first, known), *others = servers.items()
-    warnings, taken = [], _taken()
+    warnings, taken = [], _adopted_settings()
     for url, info in others:
         if not model_names(known) & model_names(info):
             raise UnusableWorkerError(
@@ -40,8 +39,8 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
                 "router serves one model, so start one for each"
             )
         warnings += [
-            f"Answers depend on the server: {option(field)} is {known.get(field)} at {first}, and {info.get(field)} at "
-            f"{url}"
+            f"Responses depend on the worker: {option(field)} is {known.get(field)} at {first}, and "
+            f"{info.get(field)} at {url}"
             for field in settings.changed(settings.to_compare({field: known.get(field) for field in info}, taken), info)
             if field != "served_model_name"
         ]
@@ -51,19 +50,19 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
 class Chosen(msgspec.Struct, frozen=True):
     argv: list[str]
     unread: Unparsed
-    #: the worker's values of the settings that were taken, to notice when workers get other ones
+    #: the worker's values of the adopted settings, to detect when workers change them
     settings: dict[str, Any]
     #: whether the operator has given one of `settings.LIMITS`
     has_own_limits: bool
 
 
 def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Chosen:
-    """The flags for a frontend in front of this server.
+    """The flags for a frontend in front of this worker.
 
-    ``argv``: the operator's, which count more. ``kind``: SGLang's ``ServerArgs``.
+    ``argv``: the operator's flags, which take precedence. ``kind``: SGLang's ``ServerArgs``.
     """
     own = given(argv)
-    names = [name for name in _taken() if option(name) not in own]
+    names = [name for name in _adopted_settings() if option(name) not in own]
     values: dict[str, Any] = {
         name: flags_api.current_value(name, info[name]) for name in names if info.get(name) not in (None, [], {}, "")
     }
@@ -76,28 +75,30 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
         del values["tokenizer_path"]  # this is its default
     if _is_missing(values.get("model_path")) and (copy := value(argv, "--tokenizer-path")) is not None:
         values["model_path"] = copy
-    for name, kept_in in {"model_path": "all", "tokenizer_path": "all", "chat_template": "chat"}.items():
+    for name, scope in {"model_path": "all", "tokenizer_path": "all", "chat_template": "chat"}.items():
         if _is_missing(values.get(name)):
-            better = "--chat-template FILE" if kept_in == "chat" else "--tokenizer-path FOLDER"
-            why[kept_in] = f"the servers' {values.pop(name)} is not on this host; {better} names a copy"
+            better = "--chat-template FILE" if scope == "chat" else "--tokenizer-path FOLDER"
+            why[scope] = f"the servers' {values.pop(name)} is not on this host; {better} names a copy"
     if "model_path" in values and option("json_model_override_args") not in own:
-        # A frontend computes nothing, and SGLang refuses some quantized models where there is no GPU for them.
+        # A frontend runs no model, and SGLang refuses some quantized models on a host without a suitable GPU.
         overrides = json.loads(values.get("json_model_override_args", "{}"))
         values["json_model_override_args"] = json.dumps({**overrides, "quantization_config": None})
     flags, unknown = flags_for(kind, values)
-    for name, unheard in unknown.items():
-        why.setdefault(settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unheard}")
+    for name, unknown_value in unknown.items():
+        why.setdefault(
+            settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unknown_value}"
+        )
     has_own_limits = any(option(name) in own for name in settings.LIMITS)
     return Chosen([*flags, *argv], Unparsed(**why), settings.to_compare(info, names), has_own_limits)
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:
     """The flags of ``server_args`` that have nothing to do with the model."""
-    of_model = {*_taken(), "trust_remote_code"}
+    of_model = {*_adopted_settings(), "trust_remote_code"}
     fields = [name for name in type(server_args).__struct_fields__ if name not in of_model]
     return flags_for(type(server_args), {name: getattr(server_args, name) for name in fields})[0]
 
 
 def _is_missing(path: Any) -> bool:
-    """Whether this can only be the path of a file or folder, and there is none."""
+    """Whether this can only be a local path, and it does not exist."""
     return str(path).startswith(("/", "./", "../", "~")) and not os.path.exists(str(path))

@@ -1,4 +1,4 @@
-"""The command lines of a server's processes, and the settings that only our own programs give to a launcher."""
+"""The command lines of a server's processes, and the launcher's internal settings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sglang_kevlar.runtime.processes import run_dir as rundir
 
 FRONTEND = "frontend"
 _PYTHON = [sys.executable, "-m"]
-#: takes the place of the frontend in a launch whose frontends are on other hosts
+#: replaces the frontend in a launch whose frontends are on other hosts
 GATEWAY = "gateway"
 #: returns the command line of a role: "prepare", "frontend", "frontend1" and so on, "gateway" or "supervisor" (with the
 #: number of its group)
@@ -21,15 +21,15 @@ Commands = Callable[[str, int], list[str]]
 
 
 class Internal(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings that only our own programs give to the launcher, such as `sglang_kevlar.Engine`."""
+    """Launcher settings that only this package's own callers pass, such as `sglang_kevlar.Engine`."""
 
     #: whether the caller is the frontend itself
     groups_only: bool = False
-    #: whether this is a later node of a group, whose supervisor gets its orders from the first node
+    #: whether this is a follower node of a multi-node group, whose supervisor takes orders from the first node
     follows: bool = False
-    #: pid of the process with which the launcher has to end
+    #: pid of the owning process; the launcher exits when that process does
     owner_pid: int | None = None
-    #: which process stands between the groups and their clients
+    #: the role that connects the groups to their clients: `FRONTEND` or `GATEWAY`
     front: str = FRONTEND
     #: pipe that gets ``{"status": "prepared", "run_dir", "launch_id"}``, and then ``"ready"``, or ``"failed"`` with a
     #: cause
@@ -55,8 +55,10 @@ def engine_commands(
     sockets: Sequence[int] = (),
 ) -> Commands:
     """The command lines of the real processes.
-    ``left_open``: fields of ``kevlar`` still to be decided (`config.left_open`). ``sockets``: those at which clients
-    wait already (`HeldPorts.listen`)."""
+
+    ``left_open``: fields of ``kevlar`` that the preparation decides (`config.cli.left_open`). ``sockets``: descriptors
+    that the launcher already listens on (`HeldPorts.listen`).
+    """
     at = ["--run-dir", run_dir.path]
     if sockets:
         at += ["--sockets", *map(str, sockets)]

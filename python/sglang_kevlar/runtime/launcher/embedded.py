@@ -1,4 +1,4 @@
-"""Starts a server for a program that calls `launch_server`. The launcher is a child of that program, which waits."""
+"""Runs a server for a program that calls `launch_server`. The launcher is a child, and the program waits for it."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from contextlib import contextmanager, suppress
 from sglang_kevlar.runtime.processes.port_probe import open_url
 from sglang_kevlar.runtime.processes.status import start_launcher
 
-#: how many seconds the server has to answer whether it is healthy
-_ANSWER_TIME = 30.0
-#: seconds between two such questions
-_INTERVAL = 0.2
-#: how many seconds the server has to end when the program has failed
-_STOP_TIME = 10.0
+#: timeout of one health check
+_HEALTH_TIMEOUT_S = 30.0
+#: pause between two health checks
+_POLL_INTERVAL_S = 0.2
+#: how long the launcher has to exit after each SIGTERM, when the calling program has failed
+_STOP_TIMEOUT_S = 10.0
 
 
 class ServerFailed(RuntimeError):
-    """The server could not start, or ended with an error. The message has the launcher's reason."""
+    """The server could not start, or exited with an error. The message has the launcher's reason."""
 
 
 def serve(flags: Sequence[str], health_url: str, launch_callback: Callable[[], None] | None) -> None:
-    """Serve until a signal ends the server. Raises ServerFailed.
+    """Serve until a signal stops the server. Raises ServerFailed.
 
-    ``launch_callback`` is called when the server at ``health_url`` is healthy. The server ends when this process does,
+    ``launch_callback`` is called when the server at ``health_url`` is healthy. The server exits when this process does,
     for whatever reason.
     """
     launcher, status = start_launcher(flags)
     cause = ""
     try:
-        with _signals_go_to(launcher):
+        with _forwarding_signals(launcher):
             while message := status.wait():
                 if message["status"] == "ready" and launch_callback is not None:
                     _call_when_healthy(launcher, health_url, launch_callback)
@@ -42,11 +42,11 @@ def serve(flags: Sequence[str], health_url: str, launch_callback: Callable[[], N
                     cause = str(message.get("cause", ""))
             exit_status = launcher.wait()
     except BaseException:
-        # This is mostly an exception of the callback. A second signal ends a launcher at once.
+        # Usually an exception from the callback. A second signal makes the launcher exit immediately.
         for _ in range(2):
             launcher.terminate()
             with suppress(subprocess.TimeoutExpired):
-                launcher.wait(_STOP_TIME)
+                launcher.wait(_STOP_TIMEOUT_S)
         raise
     finally:
         status.close()
@@ -55,8 +55,8 @@ def serve(flags: Sequence[str], health_url: str, launch_callback: Callable[[], N
 
 
 @contextmanager
-def _signals_go_to(launcher: subprocess.Popen[bytes]) -> Iterator[None]:
-    """Pass SIGTERM and SIGINT on, so that the server can finish its requests. Only the main thread can set handlers."""
+def _forwarding_signals(launcher: subprocess.Popen[bytes]) -> Iterator[None]:
+    """Forward SIGTERM and SIGINT, so that the server can drain. Only the main thread can set handlers."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -72,13 +72,13 @@ def _signals_go_to(launcher: subprocess.Popen[bytes]) -> Iterator[None]:
 
 
 def _call_when_healthy(launcher: subprocess.Popen[bytes], url: str, callback: Callable[[], None]) -> None:
-    # This process asks its own server, whose certificate may name another host.
+    # The server is this process's own child, and its certificate may name another host.
     context = ssl._create_unverified_context()
     while launcher.poll() is None:
         try:
-            open_url(url, _ANSWER_TIME, context, by_proxy=False).close()
+            open_url(url, _HEALTH_TIMEOUT_S, context, by_proxy=False).close()
         except OSError:
-            time.sleep(_INTERVAL)
+            time.sleep(_POLL_INTERVAL_S)
         else:
-            callback()  # whose errors are for the program
+            callback()  # exceptions propagate to the calling program
             return

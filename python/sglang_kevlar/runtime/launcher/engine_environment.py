@@ -11,10 +11,10 @@ from sglang_kevlar.config.given_flags import value
 
 
 def prepare(upstream_argv: Sequence[str], only_routes: bool = False) -> None:
-    """For all processes of a server, before the first of them imports torch."""
+    """Set them for all processes of a server. Call this before the first process imports torch."""
     os.environ.update(cuda_toolkit.variables(os.environ))
     if only_routes:
         os.environ[sglang_cpu.NO_MODEL] = "1"
     if value(upstream_argv, "--device") == "cpu":
-        # Upstream and our CPU platform ask torch for devices, and not this flag.
+        # SGLang and the CPU platform ask torch for devices, and ignore this flag.
         os.environ["CUDA_VISIBLE_DEVICES"] = ""

@@ -1,7 +1,7 @@
-"""Finds processes whose loop stands still. The launcher ends them, and starts the next ones.
+"""Detects processes whose event loop has stalled, so that the launcher can kill and restart them.
 
-These are frontends, gateways, and on the later hosts of a group its supervisors. Frontends and gateways watch all other
-processes in the same way (`runtime.monitor.group_monitor`).
+It covers frontends, gateways, and the supervisors on follower nodes. Frontends and gateways monitor all other processes
+by the same method (`runtime.monitor.group_monitor`).
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import Child
 
-#: seconds between two looks, and how many of them the time between two looks counts at most
-LOOK = 1.0
-#: The loop of a frontend may stand still for so many seconds, if --hang-timeout is less: a rank that is given up costs
-#: its requests a moment, and a frontend costs its clients their connections.
-LEAST = 10.0
+#: the time between two polls, which is also the most that one interval counts towards a hang
+POLL_INTERVAL_S = 1.0
+#: Lower bound of --hang-timeout for a frontend. Killing a rank only stalls its requests, but killing a frontend drops
+#: its clients' connections.
+MIN_HANG_TIMEOUT_S = 10.0
 
 
 class _Watched:
@@ -34,29 +34,31 @@ class _Watched:
 
 class LoopWatch:
     def __init__(self, paths: Paths, kevlar: KevlarArgs, supervisors: bool) -> None:
-        """``supervisors``: whether these are supervisors, and not frontends or gateways."""
+        """``supervisors``: whether the monitored processes are supervisors rather than frontends or gateways."""
         self._paths = paths
-        self._args = KevlarArgs(hang_timeout=SUPERVISOR_HANGS if supervisors else max(LEAST, kevlar.hang_timeout))
+        self._args = KevlarArgs(
+            hang_timeout=SUPERVISOR_HANGS if supervisors else max(MIN_HANG_TIMEOUT_S, kevlar.hang_timeout)
+        )
         self._watched: dict[Child, _Watched] = {}
-        #: when `look` is to be called again
-        self.next_look = 0.0
+        #: when to call `poll` next
+        self.next_poll = 0.0
 
-    def look(self, running: Iterable[Child], now: float) -> list[tuple[Child, float]]:
-        """The processes in ``running`` that hang, each with the seconds since its loop turned."""
-        self.next_look = now + until_next(now, LOOK)
+    def poll(self, running: Iterable[Child], now: float) -> list[tuple[Child, float]]:
+        """The processes in ``running`` that hang, each with the seconds since its last loop iteration."""
+        self.next_poll = now + until_next(now, POLL_INTERVAL_S)
         found = []
         for child in running:
             try:
                 watched = self._watched.get(child) or self._watch(child)
             except OSError:
-                continue  # it has just ended, or there is no room for another file; the next look tries again
-            watched.evidence = watched.evidence or EpochWatch(self._args, now, LOOK)
+                continue  # the process has just exited, or descriptors have run out; the next poll retries
+            watched.evidence = watched.evidence or EpochWatch(self._args, now, POLL_INTERVAL_S)
             seen, _ = observe([watched.process], self._args, now)
-            # A process that was stopped by a signal is no more than silent. One with a debugger is given minutes.
+            # A process stopped by a signal merely counts as silent. One under a debugger gets minutes.
             loss = watched.evidence.observe(Observation(seen.beats, cpu=seen.cpu, traced=seen.traced), now)
             if loss is not None:
                 found.append((child, now - loss.since))
-                watched.evidence = None  # if the process does not end at once, it is told again, but not in each look
+                watched.evidence = None  # a process that survives is reported again, but not in every poll
         return found
 
     def _watch(self, child: Child) -> _Watched:

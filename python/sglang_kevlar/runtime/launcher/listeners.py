@@ -23,6 +23,6 @@ def listeners(host: str, port: int, kevlar: KevlarArgs) -> list[Listener]:
 
 
 def known_listeners(kevlar: KevlarArgs, upstream_argv: Sequence[str]) -> list[Listener]:
-    """The same by the flags for SGLang, with its defaults."""
+    """`listeners`, with host and port from SGLang's unparsed flags or their defaults."""
     host, port = value(upstream_argv, "--host"), value(upstream_argv, "--port")
     return listeners(host or "127.0.0.1", int(port or 30000), kevlar)

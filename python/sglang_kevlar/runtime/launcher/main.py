@@ -1,7 +1,6 @@
-"""The launcher: it starts, watches and restarts all other processes of a server, and ends them.
+"""The launcher starts, monitors, restarts and stops all other processes of a server.
 
-It imports neither torch nor SGLang. It has one thread, which waits for pidfds, status pipes and signals with a
-selector.
+It imports neither torch nor SGLang. Its only thread waits for pidfds, status pipes and signals with a selector.
 """
 
 from __future__ import annotations
@@ -56,9 +55,9 @@ from sglang_kevlar.runtime.processes.process import (
 from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 from sglang_kevlar.version import __version__
 
-#: how many files a process of SGLang wants to have open
-FILES = 65535
-#: how many seconds the supervisors then have to end their groups
+#: the limit of open files that SGLang's processes ask for
+OPEN_FILES_LIMIT = 65535
+#: how long the supervisors have to stop their groups, after the frontend has exited
 STOP_TIMEOUT = 30.0
 
 
@@ -73,7 +72,7 @@ class MultiNodeLauncher(Protocol):
 
 
 class _Role:
-    """A process that has to be kept running."""
+    """A slot for one process, which the launcher restarts whenever it exits."""
 
     def __init__(self, name: str, group: int | None, backoff: Backoff) -> None:
         self.name = name
@@ -81,13 +80,13 @@ class _Role:
         self.backoff = backoff
         self.child: Child | None = None
         self.status: StatusReader | None = None
-        #: of a frontend or gateway; supervisors never wait for a reader by themselves
+        #: only for a frontend or gateway; a supervisor makes its own output non-blocking
         self.output: FrontendOutput | None = None
-        #: when the present process said that it was ready
+        #: when the current process reported that it was ready
         self.ready_at: float | None = None
         #: whether any process of this role was ever ready
         self.was_ready = False
-        #: when the process is to be started next; None while it runs, and when it must not be started
+        #: when to start the next process; None while one runs, and during shutdown
         self.due: float | None = None
         self.cause = ""
 
@@ -102,10 +101,12 @@ class Launcher:
         kevlar: KevlarArgs,
         internal: Internal,
         commands: Commands,
-        told: socket.socket,
+        signal_socket: socket.socket,
         ports: HeldPorts,
     ) -> None:
-        """``told``: the socket of `signals.record`."""
+        """``internal``: settings from the program that started the launcher. ``commands``: the command line of each
+        role. ``signal_socket``: the result of `signals.record`. ``ports``: the ports that are already reserved.
+        """
         self._ports = ports
         self._paths = Paths(run_dir.path)
         self._janitor = janitor
@@ -120,22 +121,22 @@ class Launcher:
         self._roles: list[_Role] = []
         self._hangs = LoopWatch(self._paths, kevlar, supervisors=internal.follows)
         self._full_disks = full_disks.FullDiskNotes(run_dir.path)
-        self._notes = StartupProgress(self._say)
-        self._next = StandbyFrontend(
-            lambda turn: self._spawn(self._roles[0], turn), self._watch, self._selector.unregister
+        self._progress = StartupProgress(self._log_progress)
+        self._standby = StandbyFrontend(
+            lambda promotion_fd: self._spawn(self._roles[0], promotion_fd), self._watch, self._selector.unregister
         )
         self._exit_status = 0
-        #: what is being ended ("frontend", which may be a gateway, or "groups"); None while the server runs
+        #: the stage of the shutdown: "frontend" (which may be a gateway), then "groups"; None while the server runs
         self._ending: str | None = None
         self._deadline = float("inf")
-        self._signals = told
-        self._watch(told.fileno(), self._on_signal)
+        self._signals = signal_socket
+        self._watch(signal_socket.fileno(), self._on_signal)
         self._watch_owner()
 
     # -- start
 
     def run(self) -> int:
-        """Serve until a signal comes, or an error that no restart would cure. Returns the exit status."""
+        """Serve until a signal arrives, or an error occurs that no restart would fix. Returns the exit status."""
         status = self._prepare()
         if status is not None:
             return status
@@ -145,28 +146,28 @@ class Launcher:
                 self._ports.keep(listeners(plan.host, plan.port, plan.kevlar))
         except PortTakenError as taken:
             log(str(taken))
-            self._tell_owner(status="failed", cause=str(taken))
+            self._notify_owner(status="failed", cause=str(taken))
             return EXIT_CONFIG
         self._roles = self._roles_of(plan.kevlar.worker_groups, plan.frontends)
         if plan.frontends > 1 or plan.kevlar.next_epoch == "off":
-            self._next.end()
-        # Nothing of this process's own: ranks keep their KV there, and it has to outlive them and their supervisors.
+            self._standby.end()
+        # The launcher only holds this memory: the ranks' KV caches and weights must outlive ranks and supervisors.
         self._pools = persistent_memory.create(self._paths.pools, plan.lasting_memory)
         if plan.keeps_on_device:
             self._keeper = DescriptorKeeper(self._paths.kept_descriptors)
             self._watch(self._keeper.fileno(), self._keeper.answer)
-        self._tell_owner(status="prepared", run_dir=self._paths.run_dir, launch_id=self._run_dir.launch_id)
-        self._notes.begin("the server's processes start; each loads SGLang's code before it says more")
+        self._notify_owner(status="prepared", run_dir=self._paths.run_dir, launch_id=self._run_dir.launch_id)
+        self._progress.begin("starting the server's processes; each imports SGLang before it logs anything")
         for role in self._roles:
             role.due = 0.0
         while not self._finished():
             self._start_due()
             self._step()
-            self._look()
+            self._check_health()
         return self._exit_status
 
     def _roles_of(self, count: int, frontends: int) -> list[_Role]:
-        os.environ[SERVERS_ENV] = str(max(1, count))  # each group shares the cores as a server does
+        os.environ[SERVERS_ENV] = str(max(1, count))  # groups divide the cores as separate servers do
         groups: list[tuple[str, int | None]] = [(f"g{g}.supervisor", g) for g in range(count)]
         fronts = [] if self._internal.groups_only else [self._internal.front]
         fronts += [f"{front}{number}" for front in fronts for number in range(1, frontends)]
@@ -175,10 +176,10 @@ class Launcher:
         return [_Role(name, group, Backoff(*backoff)) for name, group in frontend + groups]
 
     def _prepare(self) -> int | None:
-        """Resolve SGLang's arguments. Returns an exit status if the launch ends with that, else None."""
+        """Run the preparation, which writes the plan. Returns an exit status if the launch must stop, else None."""
         if self._ending is not None:
             return self._exit_status
-        self._notes.begin("SGLang's code is loaded to check the flags and the model's configuration")
+        self._progress.begin("importing SGLang to check the flags and the model's configuration")
         command = self._commands("prepare", 0)
         child = self._preparation = spawn("prepare", command, pass_fds=self._ports.listening)
         record(self._paths.processes, "prepare", child.identity)
@@ -193,7 +194,7 @@ class Launcher:
             return self._exit_status
         if status == 0:
             return None
-        self._tell_owner(status="failed", cause="the launch was refused, see standard error")
+        self._notify_owner(status="failed", cause="the launch was refused, see standard error")
         if status < 0:
             log(f"preparation {describe_exit(status)}")
         return status if status > 0 else 1
@@ -205,35 +206,35 @@ class Launcher:
                 try:
                     self._start(role)
                 except OSError as error:
-                    # The machine has no room for another process. What still serves has to go on.
+                    # The machine has no capacity for another process. The processes that still serve must continue.
                     if not self._any_ready():
                         raise
                     delay = role.backoff.failed(0.0)
                     role.due = now + delay
                     log(f"{role.name} cannot be started: {error}; next try in {delay:g} s")
-        if now >= self._next.due:
-            self._next.make()
+        if now >= self._standby.due:
+            self._standby.spawn()
 
     def _start(self, role: _Role) -> None:
-        """Raises OSError if there cannot be another process."""
+        """Raises OSError if the process cannot be created."""
         role.due, role.ready_at, role.cause = None, None, ""
-        waits = self._next.take() if role.group is None else None
-        role.child, role.status, role.output = waits or self._spawn(role)
+        standby = self._standby.promote() if role.group is None else None
+        role.child, role.status, role.output = standby or self._spawn(role)
         record(self._paths.processes, role.name, role.child.identity)
         self._watch(role.child.pidfd, lambda: self._on_exit(role))
         self._watch(role.status.fileno(), lambda: self._on_status(role))
 
-    def _spawn(self, role: _Role, turn: int | None = None) -> Started:
-        """Raises OSError. ``turn``: see `StandbyFrontend`."""
+    def _spawn(self, role: _Role, promotion_fd: int | None = None) -> Started:
+        """Raises OSError. ``promotion_fd``: makes the process a standby (`StandbyFrontend`)."""
         status, output = StatusReader(), None
         command = self._commands(role.name, 0) if role.group is None else self._commands("supervisor", role.group)
         command = [*command, "--status-fd", str(status.writer)]
         if role.group is not None and not self._any_ready():
             command.append("--exit-on-failed-start")
         passed = [status.writer, *(self._ports.listening if role.group is None else [])]
-        if turn is not None:
-            command += ["--turn-fd", str(turn)]
-            passed.append(turn)
+        if promotion_fd is not None:
+            command += ["--turn-fd", str(promotion_fd)]
+            passed.append(promotion_fd)
         start = functools.partial(spawn, role.name, command, pass_fds=passed)
         try:
             if role.group is None:
@@ -251,32 +252,32 @@ class Launcher:
     # -- the loop
 
     def _step(self) -> None:
-        deadlines = [self._deadline, self._notes.due, self._next.due]
+        deadlines = [self._deadline, self._progress.due, self._standby.due]
         deadlines += [role.due for role in self._roles if role.due is not None]
         if self._may_hang():
-            deadlines.append(self._hangs.next_look)
+            deadlines.append(self._hangs.next_poll)
         left = min(deadlines) - time.monotonic()
         for key, _ in self._selector.select(None if left == float("inf") else max(0.0, left)):
-            # An earlier handler of this round may have closed this file.
+            # An earlier handler in this loop iteration may have closed this file.
             if self._selector.get_map().get(key.fd) is key:
                 key.data()
-        if time.monotonic() >= self._notes.due:
-            self._notes.look(self._not_ready())
+        if time.monotonic() >= self._progress.due:
+            self._progress.poll(self._not_ready())
         if time.monotonic() >= self._deadline:
-            self._out_of_patience()
+            self._on_shutdown_timeout()
 
     def _may_hang(self) -> list[Child]:
-        """The processes that nobody else watches. When the groups end, another deadline holds."""
+        """The processes that only the launcher monitors. None while the groups stop, which has its own deadline."""
         running = [] if self._ending == "groups" else self._running(frontend=not self._internal.follows)
         return [role.child for role in running if role.child is not None]
 
-    def _look(self) -> None:
+    def _check_health(self) -> None:
         now = time.monotonic()
-        if now >= self._hangs.next_look:
+        if now >= self._hangs.next_poll:
             for note in self._full_disks.new():
                 log(note)
-            for child, silent in self._hangs.look(self._may_hang(), now):
-                log(f"{child.name} (pid {child.pid}) hangs: its loop has not turned for {silent:.0f} s; killed")
+            for child, stalled_s in self._hangs.poll(self._may_hang(), now):
+                log(f"{child.name} (pid {child.pid}) hangs: its event loop has stalled for {stalled_s:.0f} s; killed")
                 child.kill()
 
     def _watch(self, fd: int, handler: Callable[[], None]) -> None:
@@ -287,7 +288,7 @@ class Launcher:
         return any(role.was_ready for role in self._roles if role.group is not None)
 
     def _not_ready(self) -> list[str]:
-        """What the start waits for. Further groups may come later."""
+        """What the startup still waits for. One ready group is enough."""
         if self._ending is not None:
             return []
         if self._preparation is not None:
@@ -308,10 +309,10 @@ class Launcher:
         for message in role.status.read():
             if message["status"] == "ready":
                 if role.group is not None and not self._any_ready():
-                    self._tell_owner(status="ready")
+                    self._notify_owner(status="ready")
                 role.was_ready = True
                 if role.name == FRONTEND:
-                    self._next.plan()
+                    self._standby.schedule()
                 role.ready_at = role.ready_at or time.monotonic()
             else:
                 role.cause = str(message.get("cause", ""))
@@ -349,13 +350,13 @@ class Launcher:
         if status == EXIT_CONFIG and (role.group is None or self._internal.follows or not self._any_ready()):
             self._fail(f"{what} cannot work with this configuration", role, EXIT_CONFIG)
         elif status == EXIT_FAILED_START and not self._any_ready():
-            self._fail(f"{what} failed to start, and no other has", role, 1)
+            self._fail(f"{what} failed to start, and no other group is ready", role, 1)
         elif role.group is None and not any(other.was_ready for other in self._roles if other.group is None):
-            # No client was served yet, and another try would fail for the same reason.
+            # No client was served yet, and a retry would fail for the same reason.
             self._fail(f"{what} {describe_exit(status)} before it was ready (its own messages are above)", role, 1)
         else:
             delay = role.backoff.failed(0.0 if role.ready_at is None else time.monotonic() - role.ready_at)
-            if role.name == FRONTEND and self._next.pids:
+            if role.name == FRONTEND and self._standby.pids:
                 delay = 0.0
             role.due = time.monotonic() + delay
             name = what if role.group is None else f"supervisor of {what}"
@@ -364,18 +365,17 @@ class Launcher:
     def _fail(self, text: str, role: _Role, status: int) -> None:
         message = f"{text}: {role.cause}" if role.cause else text
         log(message)
-        self._tell_owner(status="failed", cause=message)
+        self._notify_owner(status="failed", cause=message)
         self._exit_status = status
         self._end_frontend()
 
-    # -- the end
+    # -- shutdown
 
     def _end_frontend(self) -> None:
-        """Send SIGTERM to the frontend, which accepts no more requests and finishes the present ones.
-        Then the groups end."""
+        """Send SIGTERM to the frontends, which drain their requests. The groups are stopped afterwards."""
         self._ending = "frontend"
-        self._next.end()
-        self._ports.keep([])  # the next server may start while this one finishes its requests
+        self._standby.end()
+        self._ports.keep([])  # the next server may start while this one drains
         self._deadline = time.monotonic() + self._kevlar.drain_timeout + LAST_ANSWERS
         for role in self._roles:
             role.due = None
@@ -395,10 +395,10 @@ class Launcher:
             role.child.signal(signal.SIGTERM)
             role.child.signal(signal.SIGCONT)
 
-    def _out_of_patience(self) -> None:
+    def _on_shutdown_timeout(self) -> None:
         self._deadline = float("inf")
         if self._ending is not None:
-            log(f"{self._ending} did not end in time, killed")
+            log(f"{self._ending} did not exit in time, killed")
             self._exit_status = self._exit_status or 1
             self._kill_all()
 
@@ -411,16 +411,16 @@ class Launcher:
         for number in self._signals.recv(64):
             if number == signal.SIGCHLD:
                 self._reap_adopted()
-            elif signals.is_habit(number):
-                log(f"{signal.Signals(number).name} is ignored: there is nothing to read or to open again")
+            elif signals.is_ignored(number):
+                log(f"{signal.Signals(number).name} is ignored: there is nothing to reload or reopen")
             elif self._ending is None:
-                log("shutting down; signal again to end at once")
+                log("shutting down; signal again to exit immediately")
                 self._end_frontend()
             else:
                 self._kill_all()
 
     def _reap_adopted(self) -> None:
-        own = {role.child.pid for role in self._roles if role.child is not None} | self._next.pids
+        own = {role.child.pid for role in self._roles if role.child is not None} | self._standby.pids
         if self._preparation is not None:
             own.add(self._preparation.pid)
         reap_adopted({*own, self._janitor.pid})
@@ -441,18 +441,18 @@ class Launcher:
 
         self._watch(pidfd, gone)
 
-    def _say(self, what: str) -> None:
-        """Tell who watches the start why nothing comes for a while. An offline engine is as quiet as SGLang's."""
+    def _log_progress(self, what: str) -> None:
+        """Explain a long silence during startup. An offline engine logs nothing, like SGLang's."""
         if not self._internal.groups_only:
             log(what)
 
-    def _tell_owner(self, **message: object) -> None:
+    def _notify_owner(self, **message: object) -> None:
         if self._owner is not None:
             self._owner.send(message)
 
 
 def log(text: str) -> None:
-    """The server goes on when nobody reads its log, and when the disk with the log is full."""
+    """Write a log line. Never blocks or fails, even if the log is not being read or its disk is full."""
     passing(2).write(f"[{time.strftime('%Y-%m-%d %H:%M:%S')} kevlar] {text}\n".encode())
 
 
@@ -462,18 +462,20 @@ def launch(
     make_commands: Callable[[rundir.RunDir], Commands],
     ports: HeldPorts | None = None,
 ) -> int:
-    """Serve until the end, and leave nothing behind. Returns the exit status."""
+    """Serve until shutdown, then remove all processes and files. Returns the exit status."""
     try:
         run_dir = rundir.create(kevlar.run_dir, kevlar.worker_groups)
     except rundir.RunDirError as error:
         print(f"sglang-kevlar: error: {error}", file=sys.stderr)
         return EXIT_CONFIG
-    told = signals.record()
+    signal_socket = signals.record()
     _raise_file_limit()
     janitor = Janitor(run_dir)
     try:
         _set_environment(Paths(run_dir.path))
-        return Launcher(run_dir, janitor, kevlar, internal, make_commands(run_dir), told, ports or HeldPorts()).run()
+        return Launcher(
+            run_dir, janitor, kevlar, internal, make_commands(run_dir), signal_socket, ports or HeldPorts()
+        ).run()
     finally:
         run_dir.remove()
         janitor.dismiss()
@@ -482,17 +484,17 @@ def launch(
 def _set_environment(paths: Paths) -> None:
     """Set the environment variables that all processes of the server need."""
     os.environ["SGLANG_KEVLAR"] = "1"  # sglang_kevlar.upstream.plugin.ENABLE
-    # Upstream would make one directory for each process. All need the same one, before they import prometheus_client.
+    # SGLang would create one directory per process. All must share one, set before they import prometheus_client.
     os.makedirs(paths.prometheus, mode=0o700, exist_ok=True)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = paths.prometheus
 
 
 def _raise_file_limit() -> None:
-    """Let each process have as many open files as SGLang wants, or as many as it may."""
-    now, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = FILES if most == resource.RLIM_INFINITY else min(FILES, most)
+    """Raise the limit of open files to what SGLang asks for, or to the hard limit."""
+    now, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES_LIMIT if hard_limit == resource.RLIM_INFINITY else min(OPEN_FILES_LIMIT, hard_limit)
     if now != resource.RLIM_INFINITY and now < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard_limit))
 
 
 def version_text() -> str:
@@ -513,7 +515,7 @@ def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiN
         return 0
     signals.end_at_once()
     argv = removed_flags.translated(given_flags.named_fully(argv))
-    # A program that starts a server watches a single launch, so flags of several nodes are refused there.
+    # A program that embeds a server monitors a single launch, so multi-node flags are refused there.
     if multinode is not None and internal in (None, Internal()):
         node, argv = multinode.split(argv)
         if node is not None:
@@ -536,7 +538,7 @@ def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiN
         if kevlar.waits_for_servers:
             log(str(taken))
             return EXIT_CONFIG
-        log(f"{taken}. This is tried again when the flags are checked")
+        log(f"{taken}. Retrying after the flags are checked")
     with copied(kevlar.log_dir):
         return launch(
             kevlar,

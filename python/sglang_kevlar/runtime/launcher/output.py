@@ -1,7 +1,7 @@
-"""Passes on what the server's processes write to standard output and standard error, and copies it for --log-dir.
+"""Forwards the standard output and standard error of the server's processes, and copies them for --log-dir.
 
-A frontend never waits for that. Its clients would get no tokens while it waits for somebody to read its log: for a
-terminal that was told to stop by Ctrl-S, or for a program that hangs.
+A frontend must never block on its log, or its clients would get no tokens. The reader may be a terminal that was paused
+with Ctrl-S, or a program that hangs.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from sglang_kevlar.runtime.supervisor.stderr import MemberStderr, PassThrough
 
 @functools.cache
 def passing(fd: int) -> PassThrough:
-    """What this process writes to its own ``fd`` with."""
+    """The non-blocking writer for this process's own ``fd``."""
     return PassThrough(fd)
 
 
 class FrontendOutput:
-    """Of one process."""
+    """Forwards the output of one frontend or gateway."""
 
     def __init__(self, selector: selectors.BaseSelector, start: Callable[[int, int], Child]) -> None:
         """``start`` starts the process with these descriptors for its standard output and standard error."""
@@ -52,7 +52,7 @@ class FrontendOutput:
             write(self._selector, data, fd)
 
     def end(self) -> None:
-        """The process has ended. What it has written last may still be in its pipes."""
+        """Forward what is left in the pipes, and close them. Called when the process has exited."""
         for fd in list(self._pipes):
             while data := self._pipes[fd].read():
                 write(self._selector, data, fd)
@@ -65,28 +65,28 @@ class FrontendOutput:
 
 
 def write(selector: selectors.BaseSelector, data: bytes, fd: int) -> None:
-    """Write to this process's own ``fd``, later if it takes nothing now."""
+    """Write to this process's own ``fd``. What would block is written when ``fd`` becomes writable."""
     output = passing(fd)
     output.write(data)
     if output.waiting and output.fileno() not in selector.get_map():
-        selector.register(output.fileno(), selectors.EVENT_WRITE, functools.partial(_go_on, selector, output))
+        selector.register(output.fileno(), selectors.EVENT_WRITE, functools.partial(_flush, selector, output))
 
 
-def _go_on(selector: selectors.BaseSelector, output: PassThrough) -> None:
+def _flush(selector: selectors.BaseSelector, output: PassThrough) -> None:
     output.flush()
     if not output.waiting:
         selector.unregister(output.fileno())
 
 
-#: seconds for the last lines to reach the file
-_LAST_LINES = 5.0
+#: how long to wait for the last lines to reach the file
+_FLUSH_TIMEOUT_S = 5.0
 
 
 @contextmanager
 def copied(directory: str | None) -> Iterator[None]:
-    """Copy what this process and its children write from now on into a new file there. None: copy nothing.
+    """Copy the output of this process and its children into a new file in ``directory``. None: copy nothing.
 
-    Exits with 2 and a message if no file can be made.
+    Exits with status 2 and a message if the file cannot be created.
     """
     if directory is None:
         yield
@@ -98,8 +98,8 @@ def copied(directory: str | None) -> Iterator[None]:
     except OSError as error:
         cli.refuse(f"argument --log-dir: {error}")
     before = {fd: os.dup(fd) for fd in (1, 2)}
-    # A signal for the whole server must not end these programs before the others have written their last lines. With
-    # -p they go on when nobody reads their output any more.
+    # Own sessions, so that a signal to the whole server does not stop tee before the last lines are written. With -p,
+    # tee continues when its output is no longer read.
     copying = [
         subprocess.Popen(["tee", "-a", "-p", path], stdin=subprocess.PIPE, stdout=fd, stderr=fd, start_new_session=True)
         for fd in (1, 2)
@@ -118,4 +118,4 @@ def copied(directory: str | None) -> Iterator[None]:
             os.close(original)
         for program in copying:
             with suppress(subprocess.TimeoutExpired):
-                program.wait(_LAST_LINES)
+                program.wait(_FLUSH_TIMEOUT_S)

@@ -1,9 +1,9 @@
-"""Decides everything that all processes of a launch must agree
-on.
+"""The preparation decides everything that all processes of a launch must agree on.
 
 Only this process parses SGLang's flags. It checks what can be checked before anything starts, resolves the arguments,
 and writes ``server_args.pickle`` and ``plan.json`` into the run directory. It also decides what every process would
-otherwise decide for itself: the random seed, the ids of LoRA adapters, and the parsers for the chat template.
+otherwise decide for itself: the random seed, the ids of LoRA adapters, and the parsers for the chat template. Features
+take part through `runtime.launcher.plugins`.
 
 The exit status is 0, or 2 if SGLang cannot parse the command line (argparse), or ``EXIT_CONFIG`` if the launch cannot
 work.
@@ -57,16 +57,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: the environment variable with the operator's key, if no flag has it; `ctl` reads it, too
+#: the environment variable with the admin key, if no flag gives one; `ctl` reads it too
 ADMIN_API_KEY = "SGLANG_KEVLAR_ADMIN_API_KEY"
-#: Paths that are asked for every few seconds, so that the log would have little else.
+#: Paths that are polled every few seconds, and would flood the access log.
 PROBES = ("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history")
 
-#: the requests that each field of `config.plan.Unparsed` is about
-_PASSED = {
-    "all": "All requests go to a server as they are",
-    "chat": "Requests for a chat go to a server as they are",
-    "tools": "Requests with tools go to a server as they are",
+#: the start of the warning for each field of `config.plan.Unparsed`
+_RELAYED = {
+    "all": "All requests are relayed to a worker unchanged",
+    "chat": "Chat requests are relayed to a worker unchanged",
+    "tools": "Requests with tools are relayed to a worker unchanged",
 }
 
 
@@ -78,10 +78,10 @@ def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--launch-id", required=True)
     parser.add_argument("--kevlar", required=True, help="KevlarArgs as JSON")
-    parser.add_argument("--left-open", nargs="*", default=[], help="fields of it that are to be decided here")
-    parser.add_argument("--join", help="JoinArgs as JSON: one group of servers on other hosts, which listens nowhere")
-    parser.add_argument("--sockets", type=int, nargs="*", default=[], help="where clients wait for a router")
-    parser.add_argument("--no-http", action="store_true", help="an offline engine, which listens nowhere")
+    parser.add_argument("--left-open", nargs="*", default=[], help="fields of KevlarArgs to be decided here")
+    parser.add_argument("--join", help="JoinArgs as JSON: one worker group for frontends on other hosts, without HTTP")
+    parser.add_argument("--sockets", type=int, nargs="*", default=[], help="descriptors that the launcher listens on")
+    parser.add_argument("--no-http", action="store_true", help="an offline engine, without HTTP")
     own = parser.parse_args(argv[:split])
     kevlar = msgspec.json.decode(own.kevlar, type=KevlarArgs)
     join = None if own.join is None else msgspec.json.decode(own.join, type=JoinArgs)
@@ -108,8 +108,8 @@ def prepare(
 ) -> LaunchPlan:
     """Write the launch plan and the resolved arguments. Raises LaunchRefusedError.
 
-    ``left_open``: fields of ``kevlar`` that the operator did not set (`config.left_open`). ``sockets``: those at which
-    clients wait already (`HeldPorts.listen`).
+    ``left_open``: fields of ``kevlar`` that the operator did not set (`config.cli.left_open`). ``sockets``: descriptors
+    that the launcher already listens on (`HeldPorts.listen`).
     """
     request = LaunchRequest(paths, argv, join, sockets)
     for plugin in plugins:
@@ -128,9 +128,9 @@ def prepare(
     why_no_gpu = checks.why_no_gpu(server_args.device) if kevlar.worker_groups else ""
     _check_supported(server_args, node)
     if server_args.weight_cache_mode == "daemon":
-        server_args.weight_cache_mode = "off"  # such daemons would end with this launch, and speed up nothing
+        server_args.weight_cache_mode = "off"  # such daemons would exit with this launch, and speed up nothing
     frontends, why_fewer = frontend_count.choose(server_args, kevlar) if http else (1, "")
-    # The rest of SGLang sees a server with one such process, since each frontend is one.
+    # Each frontend is one tokenizer worker, so SGLang must see a server that has only one.
     server_args.tokenizer_worker_num, server_args.enable_http_worker_reuseport = 1, False
     replicas = flags_api.replicas(server_args)
     if replicas != 1:
@@ -159,41 +159,41 @@ def prepare(
     if absent := flag_errors.missing(server_args.model_path):  # on a host that joins
         raise LaunchRefusedError(f"--model-path {absent}")
     if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
-        # The hub's client says nothing while it waits, and it may try for minutes.
-        logger.info("%s is no folder here. The model hub is asked for it.", server_args.model_path)
+        # The hub's client logs nothing while it waits, and it may retry for minutes.
+        logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
     _resolve(server_args)
     _check_supported(server_args, node, resolved=True)
     checks.attention_parts(flags_api.attention_parts(_decided(server_args)), _model_config(server_args))
     used, kinds = _served(server_args)
-    again = any(row.fate == AGAIN or row.alone for row in used) or any(kind.fate == AGAIN for kind in kinds)
+    must_recompute = any(row.fate == AGAIN or row.alone for row in used) or any(kind.fate == AGAIN for kind in kinds)
     if not kevlar.only_routes:
         upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
-        again = again or not contract.holds_or_warn("kv-reuse")
-    if again:
+        must_recompute = must_recompute or not contract.holds_or_warn("kv-reuse")
+    if must_recompute:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
-    room = group_count.HostCapacity(_decided(server_args).device)
-    kevlar, reason = _with_groups(kevlar, left_open, server_args, room)
+    capacity = group_count.HostCapacity(_decided(server_args).device)
+    kevlar, reason = _with_groups(kevlar, left_open, server_args, capacity)
     if kevlar.worker_groups and join is None and server_args.weight_cache_mode == "off":
         checks.weights(server_args.model_path, _decided(server_args).load_format)
-    if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, room.memory):
+    if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, capacity.memory):
         logger.warning("%s.", warning)
-    said = f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
-    plan = _plan(paths, launch_id, kevlar, server_args, node, room.devices, said)
+    count_flag = f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
+    plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, count_flag)
     launch = ResolvedLaunch(
         server_args=server_args,
         view=_decided(server_args),
         argv=argv,
         join=join,
         has_remote_groups=join is not None or kevlar.listen is not None,
-        can_copy_kv=not again and node is None,
+        can_copy_kv=not must_recompute and node is None,
         why_no_more_groups=reason,
     )
     for plugin in plugins:
         plan = plugin.extend_plan(plan, launch)
-    why_no_next = "a group is on several hosts" if node else why_no_warm_standby(plan, launch.view)
+    why_no_standby = "the group spans several hosts" if node else why_no_warm_standby(plan, launch.view)
     for plugin in plugins:
-        why_no_next = why_no_next or plugin.why_no_warm_standby(plan, launch)
-    plan = msgspec.structs.replace(plan, makes_next=why_no_next is None, frontends=frontends)
+        why_no_standby = why_no_standby or plugin.why_no_warm_standby(plan, launch)
+    plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
     if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
         plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
     if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
@@ -202,20 +202,20 @@ def prepare(
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
     if join is None:
-        said = summary(kevlar, plan.gpu_ids, room.devices, reason, why_no_gpu, plan.makes_next)
-        logger.info("SGLang-Kevlar: %s.", said)
+        text = summary(kevlar, plan.gpu_ids, capacity.devices, reason, why_no_gpu, plan.makes_next)
+        logger.info("SGLang-Kevlar: %s.", text)
         if why_fewer:
             logger.warning("--tokenizer-worker-num: %d frontend(s) instead, because %s.", frontends, why_fewer)
         for what, why in msgspec.structs.asdict(plan.unread).items():
             if why:
-                logger.warning("%s, and are lost with it: %s.", _PASSED[what], why)
+                logger.warning("%s, and fail if that worker is lost: %s.", _RELAYED[what], why)
         if kevlar.only_routes:
             return plan
         logger.info("%s.", fates(used, kinds))
         if (kevlar.reform == "on" or kevlar.spare_ranks) and not plan.on_device:
             logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
-        if kevlar.next_epoch == "on" and why_no_next is not None:
-            logger.warning("--next-epoch on: no epoch is made ahead, because of this: %s.", why_no_next)
+        if kevlar.next_epoch == "on" and why_no_standby is not None:
+            logger.warning("--next-epoch on: the warm standby is off: %s.", why_no_standby)
         if warning := never_ran(used, kinds):
             logger.warning("%s.", warning)
     return plan
@@ -236,7 +236,7 @@ def _memory_saver_environment() -> dict[str, str]:
 
 
 def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join: JoinArgs | None) -> KevlarArgs:
-    """Turn upstream's --dp-size into worker groups: both say how many copies of the model serve."""
+    """Turn SGLang's --dp-size into worker groups: both give the number of model replicas."""
     flag = f"--dp-size {replicas}"
     if join is not None:
         raise LaunchRefusedError(f"{flag}: a launch that joins is one worker group; start this command once for each")
@@ -247,7 +247,7 @@ def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join
         )
     if kevlar.standby_groups >= replicas:
         raise LaunchRefusedError(
-            f"--standby-groups {kevlar.standby_groups}: must be less than {flag}, for one has to serve"
+            f"--standby-groups {kevlar.standby_groups}: must be less than {flag}, so that one group serves"
         )
     return msgspec.structs.replace(kevlar, worker_groups=replicas)
 
@@ -255,8 +255,10 @@ def _with_replicas(kevlar: KevlarArgs, replicas: int, free_to_choose: bool, join
 def _with_groups(
     kevlar: KevlarArgs, left_open: Collection[str], server_args: ServerArgs, host: group_count.HostCapacity
 ) -> tuple[KevlarArgs, str]:
-    """Decide what the operator left open.
-    Returns the new ``kevlar``, and why there are not more groups if that was a choice."""
+    """Choose the values that the operator did not set.
+
+    Returns the new ``kevlar``, and why there are no more groups if their number was chosen here.
+    """
     reason = ""
     if "worker_groups" in left_open:
         view = _decided(server_args)
@@ -270,7 +272,7 @@ def _with_groups(
 
 
 def _model_config(server_args: ServerArgs) -> Any:
-    """Upstream's configuration of the model; None if there is no model to load."""
+    """SGLang's model configuration; None if there is no model to load."""
     from sglang.srt.arg_groups.model_override_base import model_config_of
 
     return model_config_of(server_args) if _loads_model_config(server_args) else None
@@ -282,7 +284,7 @@ def _parse(argv: list[str]) -> ServerArgs:
     try:
         with flag_errors.short_errors(), flag_errors.more_accepted() as notes:
             server_args = prepare_server_args(argv)
-    except Exception as error:  # this is mostly due to the YAML file of --config; argparse itself exits
+    except Exception as error:  # usually from the YAML file of --config; argparse itself exits
         raise LaunchRefusedError(f"the flags could not be read: {describe_error(error)}") from error
     for note in notes:
         logger.warning("%s.", note)
@@ -300,7 +302,7 @@ def _parsed(argv: list[str], resolved: bool) -> ServerArgs:
 
 
 def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: bool = False) -> None:
-    """``resolved``: the arguments are resolved, so check upstream's own decisions as well."""
+    """``resolved``: whether the arguments are resolved, so that SGLang's own decisions are checked as well."""
     values, problems = _decided(server_args) if resolved else server_args, []
     if not is_untested():
         new = support_matrix.unknown(type(server_args).__struct_fields__)
@@ -315,7 +317,7 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
 
 
 def _known_fields(server_args: ServerArgs) -> frozenset[str]:
-    """Those that our tables know. A later release of SGLang may have dropped some, and have others."""
+    """The fields of this release that the support table knows. A later release may drop some and add others."""
     return support_matrix.known_fields().intersection(type(server_args).__struct_fields__)
 
 
@@ -331,7 +333,7 @@ def _served(server_args: ServerArgs) -> tuple[list[Served], list[Kind]]:
 
 
 def _decided(server_args: ServerArgs) -> Any:
-    """The values in effect. Where upstream has decided something, that counts and not the flag."""
+    """The values in effect, where SGLang's own decisions override the flags."""
     from sglang.srt.arg_groups.overrides import resolving_view
 
     return resolving_view(server_args)
@@ -342,7 +344,7 @@ def _loads_model_config(server_args: ServerArgs) -> bool:
 
 
 def _resolve(server_args: ServerArgs) -> None:
-    """Do what upstream's ``Engine._launch_subprocesses`` does before it starts a process, in the same order."""
+    """Do what SGLang's ``Engine._launch_subprocesses`` does before it starts a process, in the same order."""
     from sglang.srt.entrypoints.engine import _set_envs_and_config
     from sglang.srt.parser.template_detection import resolve_auto_parsers
     from sglang.srt.utils import configure_logger
@@ -363,7 +365,7 @@ def _resolve(server_args: ServerArgs) -> None:
             traceback.print_exc()
         if _came_from_model(error):
             model = repr(server_args.model_path)
-            model += "" if os.path.exists(server_args.model_path) else ", which is no folder here"
+            model += "" if os.path.exists(server_args.model_path) else ", which is not a local directory"
             raise LaunchRefusedError(f"cannot load the model {model}: {describe_error(error)}") from error
         raise LaunchRefusedError(f"SGLang refuses these flags: {describe_error(error)}") from error
 
@@ -372,10 +374,10 @@ _ENCODERS = ("Bert", "Contriever", "XLMRoberta")
 
 
 def compute_whole(server_args: Any, architectures: Iterable[str]) -> None:
-    """Turn off what would give encoders such as BERT wrong embeddings.
+    """Disable the radix cache and chunked prefill for encoders such as BERT, whose embeddings they would corrupt.
 
-    A token of an encoder depends on all others. SGLang caches the KV of encoders all the same, and cuts long prompts
-    into chunks, so that an embedding would depend on what was asked before.
+    In an encoder, each token depends on all others. SGLang still caches their KV and chunks long prompts, so an
+    embedding would depend on earlier requests.
     """
     from sglang.srt.arg_groups.overrides import declare_resolution
 
@@ -400,9 +402,9 @@ def _plan(
     server_args: ServerArgs,
     node: NodeArgs | None,
     available: int | None,
-    said: str,
+    count_flag: str,
 ) -> LaunchPlan:
-    """``available``: how many GPUs there are; None on a CPU. ``said``: the flag that sets the number of groups."""
+    """``available``: the number of GPUs; None on a CPU. ``count_flag``: the flag that sets the number of groups."""
     from importlib.metadata import version
 
     view = _decided(server_args)
@@ -415,13 +417,13 @@ def _plan(
         base=view.base_gpu_id,
         step=view.gpu_id_step,
         available=available,
-        said=said,
+        count_flag=count_flag,
     )
     one_socket = view.weight_cache_mode != "off" and view.weight_cache_socket is not None
     if one_socket and (ranks > 1 or len({*itertools.chain(*devices)}) > 1):
         raise LaunchRefusedError(
-            f"--weight-cache-socket {view.weight_cache_socket}: is one daemon's, which has the weights of one rank on "
-            "one device; leave it out, and each rank finds the daemon of its device"
+            f"--weight-cache-socket {view.weight_cache_socket}: names one daemon, which holds the weights of one rank "
+            "on one device; leave it out, and each rank finds the daemon of its device"
         )
     return LaunchPlan(
         version=PROTOCOL_VERSION,
@@ -440,8 +442,10 @@ def _plan(
 
 
 def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:
-    """How many ranks a node has.
-    Upstream gives a node whole pipeline stages, or a stage whole nodes. Raises LaunchRefusedError."""
+    """How many ranks each node has. Raises LaunchRefusedError.
+
+    SGLang gives a node whole pipeline stages, or a stage whole nodes.
+    """
     if pp % nodes and (nodes % pp or tp % (nodes // pp)):
         raise LaunchRefusedError(
             f"--nnodes {nodes}: must divide --pp-size ({pp}), or be a multiple of it that splits --tp-size ({tp})"
@@ -450,11 +454,11 @@ def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:
 
 
 def assign_devices(
-    groups: int, ranks: int, *, base: int, step: int, available: int | None, said: str = ""
+    groups: int, ranks: int, *, base: int, step: int, available: int | None, count_flag: str = ""
 ) -> list[list[int]]:
-    """The GPU of every rank of every group. Within a group upstream counts ``base + rank * step``.
+    """The GPU of every rank of every group. Within a group, SGLang counts ``base + rank * step``.
 
-    Each group begins behind the one before. If ``available`` is None there are no GPUs, and all numbers are 0. Raises
+    Each group starts after the previous one. If ``available`` is None there are no GPUs, and all numbers are 0. Raises
     LaunchRefusedError.
     """
     if available is None:
@@ -463,17 +467,17 @@ def assign_devices(
         return []
     ids = [[base + (group * ranks + rank) * step for rank in range(ranks)] for group in range(groups)]
     highest = ids[-1][-1]
-    said = said or f"--worker-groups {groups}"
+    count_flag = count_flag or f"--worker-groups {groups}"
     if highest >= available:
         where = "" if (base, step) == (0, 1) else f" up to index {highest} (--base-gpu-id {base}, --gpu-id-step {step})"
         alone = ""
         if groups > 1 and ids[0][-1] < available:
             alone = (
-                f"; one group needs {ranks}, and can replace a rank that dies on its device: --worker-groups 1 "
+                f"; one group needs {ranks}, and can replace a crashed rank on its device: --worker-groups 1 "
                 f"--reform on --spare-ranks 1"
             )
         raise LaunchRefusedError(
-            f"{said} with {ranks} rank(s) each (tp-size x pp-size) needs {groups * ranks} "
+            f"{count_flag} with {ranks} rank(s) each (tp-size x pp-size) needs {groups * ranks} "
             f"GPU(s){where}, but torch sees {available}{alone}"
         )
     return ids

@@ -1,32 +1,32 @@
-"""Says what a start still waits for, so that the log is never silent for long."""
+"""Logs what the startup still waits for, so that the log is never silent for long."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
 
-#: seconds between two lines
-EVERY = 10.0
+#: the time between two lines
+LOG_INTERVAL_S = 10.0
 
 
 class StartupProgress:
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log = log
         self._began = 0.0
-        #: when to call `look` at the latest (monotonic time)
+        #: when to call `poll` at the latest (monotonic time)
         self.due = float("inf")
 
     def begin(self, what: str) -> None:
-        """A part of the start begins that may take long."""
-        self._say(what)
+        """Announce a startup stage that may take long."""
+        self._log(what)
         self._began = time.monotonic()
-        self.due = self._began + EVERY
+        self.due = self._began + LOG_INTERVAL_S
 
-    def look(self, late: Sequence[str]) -> None:
-        """``late``: what is not ready yet; empty when the start is over."""
+    def poll(self, late: Sequence[str]) -> None:
+        """``late``: what is not ready yet; empty when the startup is complete."""
         now = time.monotonic()
         if not late:
             self.due = float("inf")
         elif now >= self.due:
-            self.due = now + EVERY
-            self._say(f"not ready after {now - self._began:.0f} s: {', '.join(late)}")
+            self.due = now + LOG_INTERVAL_S
+            self._log(f"not ready after {now - self._began:.0f} s: {', '.join(late)}")

@@ -27,7 +27,7 @@ def load() -> None:
 
         from sglang_kevlar.upstream import plugin
 
-        # SGLang would only log the errors of these two, with a traceback, and go on.
+        # SGLang would only log errors of these two calls, with a traceback, and continue.
         sglang_cpu.register()
         plugin.hooks()
         os.environ[plugin.ENABLE] = "1"
@@ -44,7 +44,7 @@ def load() -> None:
 
 
 def _check_untested_release() -> None:
-    """One message now is better than one from each process later, and worth the imports."""
+    """Check all roles now. One early message instead of one per process is worth the extra imports."""
     contract.check("frontend")
     if not sglang_cpu.loads_no_model():
         contract.check("rank")

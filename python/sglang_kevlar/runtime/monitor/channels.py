@@ -17,17 +17,17 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel, ChannelFullError, Place
 from sglang_kevlar.runtime.monitor.loads import LoadFile
 
-#: how many messages a group may leave unread before we take it for unable to read
+#: how many messages a group may leave unread before it counts as unable to read
 SEND_HWM = 65_536
-#: seconds within which a ready group has to connect to us; it tries every 10 ms
+#: how long a ready group has to connect; it retries every 10 ms
 CONNECT_TIMEOUT = 10.0
-CONNECT_POLL = 0.002
+CONNECT_POLL_INTERVAL_S = 0.002
 
 
 class EpochSockets:
-    """Upstream's scheduler and detokenizer connect to the sockets that are bound here.
+    """Binds the sockets that SGLang's scheduler and detokenizer connect to.
 
-    Their names contain the epoch, so processes of another epoch cannot connect. Raises ZMQError.
+    Their addresses contain the epoch, so processes of another epoch cannot connect. Raises ZMQError.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], paths: Paths, group: int, epoch: int) -> None:
@@ -64,10 +64,10 @@ class GroupChannel(Channel):
         self._tells_plans = tells_plans
         self._sockets = sockets
         self._outputs, self._requests = sockets.outputs, sockets.requests
-        # The sockets of `zmq.asyncio` would take several times as long for a message.
+        # The sockets of `zmq.asyncio` would take several times as long per message.
         self._readable = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(self._outputs.FD, self._look)
+        self._loop.add_reader(self._outputs.FD, self._on_readable)
 
     def tells_plans(self) -> bool:
         return self._tells_plans
@@ -77,7 +77,7 @@ class GroupChannel(Channel):
         while not self.closed and not self._requests.poll(0, zmq.POLLOUT):
             if time.monotonic() > deadline:
                 return False
-            await asyncio.sleep(CONNECT_POLL)
+            await asyncio.sleep(CONNECT_POLL_INTERVAL_S)
         return not self.closed
 
     def send(self, message: Any) -> None:
@@ -91,8 +91,8 @@ class GroupChannel(Channel):
     def _has_message(self) -> bool:
         return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)
 
-    def _look(self) -> None:
-        """The descriptor is readable for other reasons, too, and until the socket is asked what has happened."""
+    def _on_readable(self) -> None:
+        """ZMQ's descriptor also becomes readable without a message, and stays so until ``EVENTS`` is read."""
         if self._has_message():
             self._readable.set()
 

@@ -1,7 +1,7 @@
-"""Watches the worker groups of this host: reads their reports, notices processes that end, stop or hang, and kills
-epochs that were given up.
+"""Monitors the worker groups of this host: reads their reports, detects processes that exit, stop or hang, and kills
+epochs that were declared lost.
 
-All of this runs on the event loop that called ``start``. `core.membership` takes every decision.
+Everything runs on the event loop that called ``start``. `core.membership` makes every decision.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS
 logger = logging.getLogger(__name__)
 
 MAX_REPORT_BYTES = 1 << 20
-#: How many seconds a running supervisor has to kill an epoch that was given up. Then the frontend kills its members.
-SUPERVISOR_KILL_TIME = 0.5
+#: How long a running supervisor has to kill a lost epoch. After that, the frontend kills the members itself.
+SUPERVISOR_KILL_TIMEOUT_S = 0.5
 
 
 class _Watched:
@@ -45,7 +45,7 @@ class _Watched:
         self.processes: dict[ProcessRef, ProcessWatch] = {}
         #: the last epoch whose supervisor was asked to kill it
         self.kill_requested = -1
-        #: runs out when the frontend has to kill that epoch itself
+        #: fires when the frontend has to kill that epoch itself
         self.kill_timer: asyncio.TimerHandle | None = None
 
     def supervisor(self) -> ProcessWatch | None:
@@ -53,7 +53,7 @@ class _Watched:
 
 
 class GroupMonitor(GroupSource):
-    """`runtime.monitor.local_groups` adds the channels to these groups."""
+    """Monitors the local groups. The subclass in `runtime.monitor.local_groups` adds the channels to them."""
 
     table: GroupMembership
 
@@ -64,26 +64,26 @@ class GroupMonitor(GroupSource):
         self._decoder = msgspec.msgpack.Decoder(GroupReportMessage)
         self._watched = [_Watched() for _ in self.table.groups]
         self._compilers = CompilerWatch(lambda: [w.report.supervisor.pid for w in self._watched if w.report])
-        self._heard = asyncio.Event()
+        self._has_report = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._log = RareLog(logger)
 
     def start(self) -> None:
-        """Bind the control socket and begin to watch. This replaces the socket of a frontend that died."""
+        """Bind the control socket, replacing that of a crashed frontend, and start monitoring."""
         self._loop = asyncio.get_running_loop()
         self._unlink_socket()
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 100)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_REPORT_BYTES)
-        # A supervisor that restarted may use the routing id of the one before.
+        # A restarted supervisor may use the routing id of its predecessor.
         self._socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         self._socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self._socket.bind(self._paths.control)
         self._tasks = [self._loop.create_task(self._receive()), self._loop.create_task(self._observe())]
 
     def close(self) -> None:
-        """Stop watching. The groups live on for the next frontend. Only epochs that were given up are killed now."""
+        """Stop monitoring. The groups keep running for the next frontend; only lost epochs are killed now."""
         if not self._tasks:
             return  # `start` was never called
         for task in self._tasks:
@@ -127,7 +127,7 @@ class GroupMonitor(GroupSource):
                 return
             except Exception:
                 self._log("receive", "receiving a report of a group failed", exc_info=True)
-            # Receiving does not suspend while messages are there. So let the other tasks of the loop run.
+            # Receiving does not suspend while messages are queued, so yield to the other tasks.
             await asyncio.sleep(0)
 
     def _on_frames(self, frames: list[bytes]) -> None:
@@ -139,7 +139,7 @@ class GroupMonitor(GroupSource):
             )
             return
         self._watched[report.group].sender = sender
-        self._heard.set()
+        self._has_report.set()
         gone = self._watch(report)
         self.act(self.table.on_report(report, time.monotonic(), gone))
 
@@ -147,7 +147,7 @@ class GroupMonitor(GroupSource):
         """Watch the processes that the report names, and no others. Returns the names of those that are dead."""
         watched = self._watched[report.group]
         if report.epoch != watched.epoch:
-            # A group has one epoch at a time. No process of the last one may go on living.
+            # A group has one current epoch. No process of the previous one may survive.
             self._kill_members(report.group, watched.epoch)
             watched.epoch = report.epoch
         watched.report = report
@@ -164,7 +164,7 @@ class GroupMonitor(GroupSource):
                     gone.add(ref.name)
                     continue
                 except OSError as e:
-                    # We may be out of descriptors, which proves nothing about the process. The next report tries again.
+                    # Running out of descriptors proves nothing about the process. The next report retries.
                     self._log(f"watch {report.group}", "cannot watch %s of group %d: %s", ref, report.group, e)
                     continue
                 watched.processes[ref] = watch
@@ -202,7 +202,7 @@ class GroupMonitor(GroupSource):
 
     async def _observe(self) -> None:
         while True:
-            await self._heard.wait()
+            await self._has_report.wait()
             serving = []
             for g in self.table.groups.values():
                 try:
@@ -232,13 +232,13 @@ class GroupMonitor(GroupSource):
         supervisor = self._watched[group].supervisor()
         if supervisor is not None and self.table.needs_another_supervisor(group, time.monotonic()):
             self._log(f"supervisor {group}", "the supervisor of group %d hangs, and is killed", group)
-            supervisor.kill()  # the launcher starts the next one
+            supervisor.kill()  # the launcher restarts it
 
     def end(self, order: KillGroupMessage) -> None:
         watched = self._watched[order.group]
         first = order.epoch > watched.kill_requested
         watched.kill_requested = max(order.epoch, watched.kill_requested)
-        # The supervisor also sees when a process dies, and knows better than we do of what it died.
+        # The supervisor also sees a process exit, and knows the cause better.
         if watched.sender is not None and not (first and order.kind == "exit"):
             frames = [watched.sender, msgspec.msgpack.encode(order)]
             future = asyncio.ensure_future(self._socket.send_multipart(frames, flags=zmq.NOBLOCK))
@@ -249,7 +249,7 @@ class GroupMonitor(GroupSource):
             return
         supervisor = watched.supervisor()
         able = supervisor is not None and supervisor.state() not in "TtX"
-        delay = SUPERVISOR_KILL_TIME if able else 0.0
+        delay = SUPERVISOR_KILL_TIMEOUT_S if able else 0.0
         watched.kill_timer = self._loop.call_later(delay, self._kill_members, order.group, order.epoch)
 
     def _kill_members(self, group: int, epoch: int) -> None:

@@ -1,9 +1,8 @@
-"""Writes and reads heartbeat pages (`runtime.monitor.heartbeat_page` has their layout).
+"""Writes and reads heartbeat pages (`core.heartbeat` has their layout).
 
-Writing means two copies into mapped memory, which take a few microseconds and no system call. The page lies in memory
-without a name, and its path is a link to that. On a disk, the kernel would protect the page while it writes it back,
-and the next heartbeat would have to wait. In /dev/shm there may be no room, and systemd deletes the files of a user who
-logs out (RemoveIPC=).
+A write is two copies into mapped memory: a few microseconds, and no system call. The page is a memfd, and its path is a
+symlink to that. On a disk, the kernel would write-protect the page during writeback, which would delay the next
+heartbeat. /dev/shm may be full, and systemd deletes a user's files there at logout (RemoveIPC=).
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from sglang_kevlar.core.heartbeat import LAYOUT, PAGE_SIZE, Heartbeat, Phase, pa
 _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
 _READ_ATTEMPTS = 50
-#: seconds between two turns of a loop that has nothing to do
+#: the time between two heartbeats of an idle loop
 TURN = 0.5
 
 
@@ -47,7 +46,7 @@ class HeartbeatWriter:
             os.close(self._file)
 
     def start(self) -> None:
-        """The process is not ready to serve, though it may have computed something already."""
+        """The process is not ready to serve, although it may have run a warm-up already."""
         self._begin(Phase.STARTING, 0)
 
     def forward(self, tokens: int) -> None:
@@ -59,7 +58,7 @@ class HeartbeatWriter:
         self._begin(Phase.CONTROL, 0)
 
     def wait(self) -> None:
-        """The process has nothing to do until another process sends something, however long that takes."""
+        """The process waits, without a time limit, for a message from another process."""
         self._begin(Phase.WAITING, 0)
 
     def detokenize(self, tokens: int = 0) -> None:
@@ -67,14 +66,14 @@ class HeartbeatWriter:
         self._begin(Phase.DETOKENIZE, tokens)
 
     def idle(self) -> None:
-        """The loop found nothing to do in this turn. That begins a phase only if the process was not idle before."""
-        self._turn(Phase.IDLE)
+        """This loop iteration found no work. A new phase begins only if the process was not idle before."""
+        self._continue(Phase.IDLE)
 
     def listen(self) -> None:
-        """The loop turns, and would do so whatever other processes do. To be called every `TURN`, or more often."""
-        self._turn(Phase.LISTENING)
+        """One iteration of a loop that depends on no other process. Call this at least every `TURN`."""
+        self._continue(Phase.LISTENING)
 
-    def _turn(self, phase: Phase) -> None:
+    def _continue(self, phase: Phase) -> None:
         now = time.monotonic_ns()
         if self._phase is not phase:
             self._phase, self._phase_start, self._tokens = phase, now, 0
@@ -87,8 +86,8 @@ class HeartbeatWriter:
         self._write(now)
 
     def _write(self, now: int) -> None:
-        # On x86 other processes see these stores in their order. On other machines a reader could see half a write; the
-        # next heartbeat corrects that.
+        # On x86, other processes see these stores in order. On other architectures a reader could see a torn write,
+        # which the next heartbeat corrects.
         odd = self._sequence + 1
         beat = Heartbeat(self._phase, self._tokens, self._phase_start, now, self._steps)
         _SEQUENCE.pack_into(self._page, _SEQUENCE_OFFSET, odd)
@@ -106,9 +105,9 @@ class HeartbeatReader:
         self._last: Heartbeat | None = None
 
     def read(self) -> Heartbeat | None:
-        """The last complete heartbeat; None if there is no page, or the writer ended before the first call.
+        """The last complete heartbeat; None if there is no page, or the writer exited before the first call.
 
-        A writer that was stopped in the middle of a write leaves an incomplete page. Then the heartbeat before still
+        A writer that was stopped in the middle of a write leaves an incomplete page. The previous heartbeat then still
         counts.
         """
         if self._page is None and not self._open():
@@ -133,9 +132,9 @@ class HeartbeatReader:
         try:
             descriptor = os.open(self._path, os.O_RDONLY)
         except OSError:
-            return False  # the writer has not begun or is just ending, or this process can open no more files
+            return False  # the writer has not started or is exiting, or descriptors have run out
         try:
-            self._page = mmap.mmap(descriptor, PAGE_SIZE, prot=mmap.PROT_READ)  # which opens one more
+            self._page = mmap.mmap(descriptor, PAGE_SIZE, prot=mmap.PROT_READ)  # needs another descriptor
         except OSError:
             return False
         finally:

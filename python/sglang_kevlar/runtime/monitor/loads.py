@@ -1,4 +1,4 @@
-"""The load of each group for /v1/loads, from the snapshots that upstream's schedulers write."""
+"""The load of each group for /v1/loads, from the snapshots that SGLang's schedulers write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sglang_kevlar.core.group_source import Channel
 
 
 class GroupLoadReader:
-    """Has the interface of upstream's reader, with groups in the place of data-parallel ranks."""
+    """Has the interface of SGLang's reader, with groups in place of DP ranks."""
 
     def __init__(self, channels: Mapping[int, Channel]) -> None:
         self._channels = channels
@@ -30,19 +30,22 @@ class GroupLoadReader:
 
 
 class LoadFile:
-    """Reads the file of one group, but never waits for its lock. If a scheduler is stopped while it writes, it keeps
-    the lock. Waiting would stop this event loop, too, and then no one would notice that the scheduler is stopped."""
+    """Reads the load file of one group, without ever waiting for its lock.
+
+    A scheduler that is stopped while it writes keeps the lock. Waiting would block this event loop, which is the one
+    that has to detect the stopped scheduler.
+    """
 
     def __init__(self, plan: LaunchPlan, group: int, epoch: int) -> None:
-        #: how many schedulers of the group write there, each of requests of its own
-        self._parts = plan.attention_parts
+        #: how many DP ranks of the group write a snapshot into the file
+        self._dp_size = plan.attention_parts
         self._path = shm_path_for(instance_id(plan.launch_id, group, epoch))
         self._fd: int | None = None
         self._upstream: ShmLoadSnapshotReader | None = None
         self._last: LoadSnapshot | None = None
 
     def read(self) -> LoadSnapshot | None:
-        """The newest snapshot. While a new one is being written this is the one before."""
+        """The newest snapshot; the previous one while a write is in progress."""
         if self._fd is None:
             try:
                 self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
@@ -53,10 +56,10 @@ class LoadFile:
         except BlockingIOError:
             return self._last
         try:
-            # We have a shared lock, so upstream's reader gets its own at once.
+            # The shared lock is held, so SGLang's reader gets its own without waiting.
             if self._upstream is None:
-                self._upstream = ShmLoadSnapshotReader(self._path, dp_size=self._parts)
-            loads = [load for part in range(self._parts) if (load := self._upstream.read(part)) is not None]
+                self._upstream = ShmLoadSnapshotReader(self._path, dp_size=self._dp_size)
+            loads = [load for dp_rank in range(self._dp_size) if (load := self._upstream.read(dp_rank)) is not None]
             self._last = together(loads) if loads else None
         finally:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
@@ -69,12 +72,12 @@ class LoadFile:
             os.close(self._fd)
 
 
-#: These say how much of something is used. Of all others that are numbers, the parts have their sum.
-_SHARES = ("token_usage", "cache_hit_rate", "utilization")
+#: Ratios, which are averaged over the DP ranks. All other numbers are summed.
+_RATIOS = ("token_usage", "cache_hit_rate", "utilization")
 
 
 def together(loads: list[LoadSnapshot]) -> LoadSnapshot:
-    """The load of a group, of those of its parts. What is told in more detail is that of the first one."""
+    """The load of a group, from the loads of its DP ranks. Non-numeric details are those of the first rank."""
     first = loads[0]
     if len(loads) == 1:
         return first
@@ -83,7 +86,7 @@ def together(loads: list[LoadSnapshot]) -> LoadSnapshot:
         values = [getattr(load, name) for load in loads]
         if name in ("timestamp", "dp_rank") or not all(isinstance(value, int | float) for value in values):
             continue
-        changes[name] = sum(values) / len(values) if name in _SHARES else sum(values)
+        changes[name] = sum(values) / len(values) if name in _RATIOS else sum(values)
     return msgspec.structs.replace(first, timestamp=max(load.timestamp for load in loads), **changes)
 
 

@@ -1,4 +1,4 @@
-"""What an event loop does regularly, such as the heartbeat of a frontend or gateway for the launcher."""
+"""Periodic tasks of an event loop, such as the heartbeat that a frontend or gateway writes for the launcher."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sglang_kevlar.runtime.monitor.heartbeat import TURN, loop_heartbeat
 
 
 class Repeated:
-    """Calls ``act`` every so many seconds, as long as the event loop turns."""
+    """Calls ``act`` every ``seconds``, as long as the event loop runs."""
 
     def __init__(self, seconds: float, act: Callable[[], None]) -> None:
         self._seconds = seconds
@@ -24,7 +24,7 @@ class Repeated:
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def close(self) -> None:
-        """The process ends. If that takes long, the launcher helps it."""
+        """Cancel the task at shutdown. If the shutdown then takes too long, the launcher kills the process."""
         if self._task is not None:
             self._task.cancel()
 
@@ -35,5 +35,5 @@ class Repeated:
 
 
 def beats(paths: Paths) -> Repeated:
-    """By these `runtime.launcher.hangs` knows that the event loop turns."""
+    """The heartbeat from which `runtime.launcher.hangs` knows that the event loop runs."""
     return Repeated(TURN, loop_heartbeat(paths).listen)

@@ -1,4 +1,4 @@
-"""Watches one process of a worker group: whether it lives, what it says it does, and how much CPU it gets."""
+"""Monitors one process of a worker group: whether it is alive, its heartbeat, and how much CPU time it gets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, times_run
 
-_TICK = 1.0 / os.sysconf("SC_CLK_TCK")
+_TICK_S = 1.0 / os.sysconf("SC_CLK_TCK")
 #: how many threads of a process, and how many of its descendants, are counted for its CPU time
 _MAX_THREADS = 512
 _MAX_PROCESSES = 256
@@ -29,10 +29,10 @@ class ProcessWatch:
 
     def __init__(self, ref: ProcessRef, heartbeat: str | None = None) -> None:
         self.ref = ref
-        #: becomes readable when the process has ended
+        #: becomes readable when the process has exited
         self.pidfd = os.pidfd_open(ref.pid)
         self.sampled_at = 0.0
-        #: each becomes readable when a thread ends (`watch_threads`)
+        #: each becomes readable when a thread exits (`watch_threads`)
         self.thread_pidfds: set[int] = set()
         self._reader = HeartbeatReader(heartbeat) if heartbeat is not None else None
         self._beat: Heartbeat | None = None
@@ -44,7 +44,7 @@ class ProcessWatch:
         except OSError:
             os.close(self.pidfd)
             raise
-        # If the pidfd, which was opened before, were that of another process, these start ticks would be, too.
+        # The pidfd was opened first. If it belonged to a later process with this pid, the start ticks would too.
         fields = self._fields()
         if fields is None or int(fields[19]) != ref.start_ticks or self._is_dead(fields):
             self.close()
@@ -60,7 +60,7 @@ class ProcessWatch:
             self._reader.close()
 
     def watch_threads(self) -> set[int]:
-        """Watch a few threads (`open_threads`). Returns their pidfds. When one ends, look at ``state``."""
+        """Watch a few threads (`open_threads`), and return their pidfds. When a thread exits, check `state`."""
         opened = open_threads(self.ref.pid)
         self.thread_pidfds |= opened
         return opened
@@ -96,12 +96,12 @@ class ProcessWatch:
             fields = self._fields() if pid == self.ref.pid else _stat_fields(pid)
             if fields is None:
                 continue
-            # This includes what ended children used, so the sum does not fall when a compiler has finished.
+            # This includes reaped children, so the sum does not fall when a compiler has finished.
             run += sum(map(int, fields[11:15]))
             for task in _tasks(pid):
                 waited_ns += _schedstat_wait(task)
                 pids += _children(task)[: _MAX_PROCESSES - len(pids)]
-        return CpuTime(run * _TICK, waited_ns / 1e9)
+        return CpuTime(run * _TICK_S, waited_ns / 1e9)
 
     def kill(self) -> None:
         """Send SIGKILL. Nothing happens if the process is dead."""
@@ -129,9 +129,9 @@ def observe(
     leave_out: Phase | None = None,
     compilers: CompilerWatch | None = None,
 ) -> tuple[Observation, list[ProcessRef]]:
-    """Look once at all processes of an epoch. Returns what `EpochWatch` judges, and the processes that are dead.
+    """Sample all processes of an epoch. Returns the observation for `EpochWatch`, and the dead processes.
 
-    The heartbeats of processes in the phase ``leave_out`` are not judged.
+    Heartbeats in the phase ``leave_out`` are omitted.
     """
     beats: dict[str, Heartbeat] = {}
     cpu: dict[str, CpuTime] = {}
@@ -140,7 +140,7 @@ def observe(
     for process in processes:
         name = process.ref.name
         beat, _ = process.heartbeat()
-        # A new heartbeat does not show that the process lives: it may have died right after writing it.
+        # A new heartbeat does not prove that the process is alive: it may have crashed right after the write.
         state = process.state()
         if state == "X":
             dead.append(process.ref)
@@ -163,7 +163,7 @@ def observe(
 
 
 def _split_stat(data: bytes) -> list[bytes]:
-    """Split behind the name of the process, which stands in parentheses and may contain anything."""
+    """Split the fields after the process name, which is in parentheses and may contain anything."""
     return data[data.rfind(b")") + 2 :].split(b" ", 20)
 
 
@@ -193,8 +193,10 @@ def _schedstat_wait(task: str) -> int:
 
 
 def _children(task: str) -> list[int]:
-    """Processes that a thread started.
-    Where the kernel has no such list, the first thread gets those of all threads."""
+    """The processes that a thread started.
+
+    If the kernel has no per-thread list, the main thread gets the children of all threads.
+    """
     try:
         with open(f"{task}/children", "rb") as file:
             return [int(pid) for pid in file.read().split()]

@@ -1,42 +1,42 @@
-"""Finds places without room where every process of a server needs some to start."""
+"""Detects when a file system is full that every process of a server needs in order to start."""
 
 from __future__ import annotations
 
 import os
 
 SHARED_MEMORY = "/dev/shm"
-#: bytes with which a place counts as full; SGLang's processes need a part of that for their locks and load snapshots
-FULL = 1 << 20
-#: how much room a place needs before the log says again that it is full
-ROOM_AGAIN = 10 * FULL
+#: A file system with less free space counts as full. SGLang's locks and load snapshots need part of this.
+MIN_FREE_BYTES = 1 << 20
+#: how much free space a file system must regain before it is reported again
+RECOVERED_FREE_BYTES = 10 * MIN_FREE_BYTES
 
 
-def find(run_dir: str, least: int = FULL) -> list[str]:
-    """Which of shared memory and the run directory have less than ``least`` bytes left."""
-    return [place for place in (SHARED_MEMORY, run_dir) if _free(place) < least]
+def find(run_dir: str, min_bytes: int = MIN_FREE_BYTES) -> list[str]:
+    """Which of shared memory and the run directory have less than ``min_bytes`` bytes left."""
+    return [place for place in (SHARED_MEMORY, run_dir) if _free(place) < min_bytes]
 
 
 class FullDiskNotes:
-    """Says once of each place that it is full, until it has had room again."""
+    """Reports a full file system once, and again only after it has had free space in between."""
 
     def __init__(self, run_dir: str) -> None:
         self._run_dir = run_dir
-        self._said: set[str] = set()
+        self._reported: set[str] = set()
 
     def new(self) -> list[str]:
-        """What the log should say."""
+        """The log lines for file systems that have become full."""
         full = find(self._run_dir)
-        unsaid = [place for place in full if place not in self._said]
-        self._said = self._said.intersection(find(self._run_dir, ROOM_AGAIN)).union(full)
-        return [f"{place} is full: a process that dies may not start again before there is room" for place in unsaid]
+        unreported = [place for place in full if place not in self._reported]
+        self._reported = self._reported.intersection(find(self._run_dir, RECOVERED_FREE_BYTES)).union(full)
+        return [f"{place} is full: crashed processes may not restart until space is freed" for place in unreported]
 
 
 def _free(place: str) -> float:
     try:
-        room = os.statvfs(place)
-    except OSError:  # there is no such place on this host
+        usage = os.statvfs(place)
+    except OSError:  # the path does not exist on this host
         return float("inf")
-    if room.f_files and not room.f_ffree:
+    if usage.f_files and not usage.f_ffree:
         return 0
     # File systems keep a reserve for root.
-    return (room.f_bfree if os.geteuid() == 0 else room.f_bavail) * room.f_frsize
+    return (usage.f_bfree if os.geteuid() == 0 else usage.f_bavail) * usage.f_frsize

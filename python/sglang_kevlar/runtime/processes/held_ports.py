@@ -1,11 +1,11 @@
-"""Keeps the ports of a server, from its start until it is told to end.
+"""Reserves the ports of a server, from its start until its shutdown begins.
 
-Each is bound by a socket that never listens. So clients are refused until a frontend listens beside it, and the kernel
-gives the port to no outgoing connection.
+Each port is bound by a socket that never listens. So clients are refused until a frontend listens on the same port, and
+the kernel gives the port to no outgoing connection.
 
-Frontends bind with SO_REUSEADDR, and several of them with SO_REUSEPORT. So could those of another server, and a client
-would get either. Therefore a server also claims a name for each address. Linux keeps such names apart by network, like
-ports, and forgets them when the process ends.
+Frontends bind with SO_REUSEADDR, and with SO_REUSEPORT if there are several. Another server's frontends could do the
+same, and a client would reach either server. So a server also claims an abstract Unix socket name for each address.
+Like ports, these names are per network namespace, and are released when the process exits.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-#: how many connections wait at a socket at most; upstream's HTTP server has the same limit
-WAITING = 2048
-#: all abstract names of Unix sockets in this network
+#: the listen backlog; SGLang's HTTP server has the same
+BACKLOG = 2048
+#: lists all abstract Unix socket names in this network namespace
 _NAMES = Path("/proc/net/unix")
 _ANY = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
 
 class PortTakenError(Exception):
-    """Another program has the port, or nobody can listen there. The message is for the operator."""
+    """The port is in use, or the address cannot be bound. The message is for the operator."""
 
 
 #: where a frontend listens: flag, host and port
@@ -36,7 +36,7 @@ Listener = tuple[str, str, int]
 class HeldPorts:
     def __init__(self) -> None:
         self._held: dict[Listener, contextlib.ExitStack] = {}
-        #: descriptors of the sockets at which clients wait, see `listen`
+        #: descriptors of the listening sockets, see `listen`
         self.listening: list[int] = []
 
     def keep(self, listeners: Iterable[Listener]) -> None:
@@ -48,22 +48,24 @@ class HeldPorts:
             self._held[listener] = _hold(*listener)
 
     def listen(self, listener: Listener) -> None:
-        """Hold this port, and let clients connect from now on. Whoever inherits the sockets answers them, and while
-        nobody does they wait. Raises PortTakenError."""
+        """Hold this port, and let clients connect from now on. Raises PortTakenError.
+
+        Connections wait in the backlog until a process that inherits the sockets accepts them.
+        """
         sockets: list[socket.socket] = []
         self._held[listener] = _hold(*listener, sockets)
         for each in sockets:
-            each.listen(WAITING)
+            each.listen(BACKLOG)
             self.listening.append(each.fileno())
 
 
 def _hold(flag: str, host: str, port: int, sockets: list[socket.socket] | None = None) -> contextlib.ExitStack:
-    """``sockets`` gets those that are bound."""
+    """The bound sockets are appended to ``sockets``."""
     try:
         return _bind(host, port, [] if sockets is None else sockets)
     except OSError as error:
         if flag == "--listen" and isinstance(error, socket.gaierror):
-            return contextlib.ExitStack()  # ZMQ can also listen at a network device, by its name
+            return contextlib.ExitStack()  # ZMQ also accepts the name of a network interface
         where = host or "all addresses"
         raise PortTakenError(f"{flag} {port}: cannot listen on {where}: {error.strerror}") from error
 
@@ -115,7 +117,7 @@ def _claim(bound: socket.socket) -> socket.socket:
     claim = socket.socket(socket.AF_UNIX)
     try:
         claim.bind(f"\0{begin}{address}")
-        # Whoever claims looks only then. So of two that begin at once, one at least sees the other.
+        # Claim first, then check: of two servers that start together, at least one sees the other.
         claimed = {
             line.rpartition(f"@{begin}")[2]
             for line in _NAMES.read_text(encoding="utf-8").splitlines()

@@ -1,7 +1,7 @@
-"""Asks whether somebody listens at a port, without taking the port away.
+"""Probes whether a port has a listener, without occupying the port.
 
-On one host, a connection to a port where nobody listens may get that same port for its own end. It then leads to
-itself. Closed as usual, it would keep the port for another minute from the server that is waited for.
+A local connection to a port without a listener may get that same port as its source, and so connect to itself. Closed
+normally, it would block the port for another minute against the server that the caller is waiting for.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ NOBODY = "nobody listens there"
 
 
 def reach(host: str, port: int, timeout: float) -> None:
-    """Connect, and close the connection. Raises OSError if nobody listens."""
+    """Connect, and close the connection. Raises OSError if there is no listener."""
     with socket.create_connection((host, port), timeout) as connection:
         refuse_itself(connection)
 
 
 def refuse_itself(connection: socket.socket) -> None:
-    """Raises ConnectionRefusedError if ``connection`` leads to itself, and closes it then."""
+    """Close ``connection`` and raise ConnectionRefusedError if it is connected to itself."""
     if leads_to_itself(connection.fileno()):
         connection.close()
         raise ConnectionRefusedError(errno.ECONNREFUSED, NOBODY)
 
 
 def leads_to_itself(descriptor: int) -> bool:
-    """Whether this connection does. It then leaves nothing behind when it is closed."""
+    """Whether the socket is connected to itself. If so, it is set to close without TIME_WAIT."""
     try:
-        # It may be of another family. This one has the longest addresses.
+        # The real family may differ. AF_INET6 has the longest addresses, so it fits all.
         with socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as connection:
             own = connection.getsockname()
             if not isinstance(own, tuple) or own != connection.getpeername():
                 return False
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             return True
-    except OSError:  # it has ended
+    except OSError:  # the connection is closed
         return False
 
 
@@ -75,7 +75,7 @@ def open_url(
     *,
     by_proxy: bool = True,
 ) -> Any:
-    """Like `urllib.request.urlopen`. ``by_proxy``: whether a proxy that the environment names may be asked."""
+    """Like `urllib.request.urlopen`. ``by_proxy``: whether a proxy from the environment may be used."""
     handlers: list[Any] = [_Handler, _SecureHandler(context)]
     if not by_proxy:
         handlers.append(urllib.request.ProxyHandler({}))

@@ -1,8 +1,8 @@
 """Starts processes, and makes sure that none is confused with another, forgotten or orphaned.
 
-Each child gets a session of its own. So Ctrl-C reaches only the launcher, and a child can be killed together with what
-it has started. A child dies with its parent: every entry module calls `die_with_parent` first. The run directory has a
-record of each child for the janitor. This module needs Linux and only the standard library.
+Each child gets its own session. So Ctrl-C reaches only the launcher, and a child can be killed together with its
+descendants. A child is killed when its parent exits: every entry point calls `die_with_parent` first. The run directory
+has a record of each child for the janitor. This module needs Linux and only the standard library.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ PARENT_ENV = "SGLANG_KEVLAR_PARENT"
 _SWITCHES = re.compile(rb"^voluntary_ctxt_switches:\s*(\d+)", re.MULTILINE)
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-#: Tools send these to a whole service, to have it read its configuration or open its log again, as with
-#: ``systemctl kill -s HUP``. By default they end a process.
-HABITS = (signal.SIGHUP, signal.SIGUSR1)
-#: how many seconds the children of a dead process have to end by themselves
-_LAST_WISH = 1.0
+#: Tools send these to a whole service to make it reload its configuration or reopen its log, as with ``systemctl kill
+#: -s HUP``. By default they terminate a process.
+RELOAD_SIGNALS = (signal.SIGHUP, signal.SIGUSR1)
+#: how long the children of a dead process have between SIGTERM and SIGKILL
+_TERM_GRACE_S = 1.0
 #: makes a rank or a detokenizer print the Python stacks of its threads; no library of SGLang's uses this signal
 DUMP_STACKS = signal.SIGRTMIN + 7
 
@@ -42,8 +42,8 @@ class ProcessId(NamedTuple):
     start_ticks: int
 
 
-#: Flags in /proc/PID/stat of a process that has got a fatal signal, or has begun to exit. The pidfd tells the end only
-#: when the exit is complete. For a process with much memory, or one that writes a core file, that is seconds later.
+#: Flags in /proc/PID/stat of a process that has received a fatal signal, or has begun to exit. The pidfd becomes
+#: readable only when the exit is complete, which takes seconds with much memory or a core dump.
 _EXITING = 0x4  # PF_EXITING
 DYING = _EXITING | 0x400  # PF_SIGNALED
 
@@ -62,7 +62,7 @@ def _stat(pid: int | str) -> _Stat | None:
             content = file.read()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The second field is the name of the process, which may contain anything. All behind its last ")" is plain.
+    # The second field is the process name, which may contain anything. The fields after its last ")" are simple.
     fields = content[content.rindex(b")") + 2 :].split()
     return _Stat(fields[0].decode(), int(fields[1]), int(fields[6]), int(fields[3]), int(fields[19]))
 
@@ -76,7 +76,7 @@ def identify(pid: int) -> ProcessId | None:
 def times_run(pid: int) -> int:
     """A number that grows when the process runs, and stays the same while the process is stopped.
 
-    It is how often the first thread has given up its CPU. A kernel that does not count this has 0.
+    It counts the main thread's voluntary context switches, and is 0 on a kernel that does not count them.
     """
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
@@ -115,10 +115,9 @@ def _all_processes() -> Iterator[tuple[int, _Stat]]:
 
 
 def die_with_parent() -> None:
-    """Make the kernel kill this process when its parent dies, or exit now if the parent is dead. Entry modules call
-    this first.
+    """Make the kernel kill this process when its parent exits, or exit now if the parent is already gone.
 
-    Imports take seconds. If this came after them, a parent that died meanwhile would leave an orphan.
+    Entry points call this first. Imports take seconds, and a parent that exited during them would leave an orphan.
     """
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(os.environ.get(PARENT_ENV, os.getppid())):
@@ -126,8 +125,10 @@ def die_with_parent() -> None:
 
 
 def end_process(status: int = 0) -> NoReturn:
-    """End without the interpreter's own clean-up. It takes 1.5 s of a core where SGLang was imported, and triton's
-    bindings report a page of leaked types at it."""
+    """Exit without the interpreter's finalization.
+
+    With SGLang imported, finalization takes 1.5 s of CPU time, and triton's bindings print a page of leaked types.
+    """
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -135,7 +136,7 @@ def end_process(status: int = 0) -> NoReturn:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of all processes below this one whose own parent dies. They have to be reaped."""
+    """Become the subreaper of all descendants. The caller must reap those that it adopts (`reap_adopted`)."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
@@ -145,26 +146,26 @@ def open_pidfd(process: ProcessId) -> int | None:
         pidfd = os.pidfd_open(process.pid)
     except ProcessLookupError:
         return None
-    # The pid may have been given to another process before we opened it.
+    # The pid may have been reused before the pidfd was opened.
     if identify(process.pid) != process:
         os.close(pidfd)
         return None
     return pidfd
 
 
-#: flag of pidfd_open(2) for a handle to a thread, which becomes readable when the thread ends (Linux 6.9)
+#: flag of pidfd_open(2) for a handle to a thread, which becomes readable when the thread exits (Linux 6.9)
 _PIDFD_THREAD = os.O_EXCL
-#: How many threads of a process are watched. The last thread to end frees the memory, which may take long.
+#: How many threads of a process are watched. The last thread to exit frees the memory, which may take long.
 _THREADS_WATCHED = 3
-#: When a thread of a process ends, the process may be ending, too. It is looked at after these delays, in seconds.
+#: When a thread exits, its process may be exiting too. The process is checked after these delays, in seconds.
 THREAD_END_CHECKS = (0.0, 0.001, 0.003, 0.01)
 
 
 def open_threads(pid: int) -> set[int]:
-    """Pidfds of a few threads besides the first; none on kernels that have no such handles.
+    """Pidfds of a few threads besides the main thread; none on kernels without thread pidfds.
 
     The pidfd of a process becomes readable only when its memory is freed, which may be seconds after it was killed. Its
-    other threads end at once. But a thread may also end while its process goes on.
+    other threads exit immediately. But a thread may also exit while its process keeps running.
     """
     opened: set[int] = set()
     try:
@@ -172,7 +173,7 @@ def open_threads(pid: int) -> set[int]:
         for thread in threads[:_THREADS_WATCHED]:
             opened.add(os.pidfd_open(thread, _PIDFD_THREAD))
     except OSError:
-        pass  # the process is gone, or the kernel has no such handles; its pidfd will tell its end
+        pass  # the process is gone, or the kernel has no thread pidfds; the process's pidfd reports the exit
     return opened
 
 
@@ -183,7 +184,7 @@ class Child:
     """
 
     def __init__(self, name: str, pid: int, wait: Callable[[], int]) -> None:
-        """``wait`` reaps the ended process and returns its exit status. A negative status is the number of a signal."""
+        """``wait`` reaps the process and returns its exit status. A negative status is the number of a signal."""
         self.name = name
         self.pid = pid
         self._wait = wait
@@ -194,7 +195,7 @@ class Child:
         self.identity = identity
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process. Nothing happens if it has ended."""
+        """Send a signal to the process. Nothing happens if it has exited."""
         if self._status is None:
             try:
                 signal.pidfd_send_signal(self.pidfd, number)
@@ -210,7 +211,7 @@ class Child:
         return times_run(self.pid)
 
     def ending(self) -> bool:
-        """Whether the process is dead or about to be. A large process may need seconds until all of it has ended."""
+        """Whether the process is dead or exiting. A large process may need seconds to exit completely."""
         stat = _stat(self.pid)
         return stat is None or stat.state in "ZX" or bool(stat.flags & DYING)
 
@@ -223,9 +224,9 @@ class Child:
             return -signal.SIGKILL
 
     def can_run(self) -> bool:
-        """Whether any thread of the process may still run. One that has begun to exit never returns to its program.
+        """Whether any thread of the process may still run. A thread that has begun to exit never returns to user code.
 
-        So a killed process writes nothing to shared memory once this is False, though its end may take long.
+        So once this is False, a killed process writes nothing more to shared memory, although its exit may take long.
         """
         try:
             threads = os.listdir(f"/proc/{self.pid}/task")
@@ -235,10 +236,11 @@ class Child:
         return any(stat is not None and stat.state not in "ZX" and not stat.flags & _EXITING for stat in stats)
 
     def kill(self) -> None:
-        """Kill the process with SIGKILL, and send SIGTERM to what it has started.
+        """Kill the process with SIGKILL, and send SIGTERM to its process group.
 
-        One of those may be Python's resource tracker, which removes the named semaphores of the dead process. It
-        ignores SIGTERM and ends when it has finished. `kill_recorded` kills others that ignore SIGTERM.
+        The group may contain Python's resource tracker, which removes the named semaphores of the dead process. The
+        tracker ignores SIGTERM and exits when it has finished. `kill_recorded` kills other processes that ignore
+        SIGTERM.
         """
         if self._status is None:
             self.signal(signal.SIGKILL)
@@ -260,9 +262,9 @@ class Child:
 
 
 @contextlib.contextmanager
-def without_habits() -> Iterator[None]:
-    """`HABITS` do nothing to a process that is started here, nor to what it starts."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, HABITS)
+def blocking_reload_signals() -> Iterator[None]:
+    """Processes that are started in this block, and their descendants, have `RELOAD_SIGNALS` blocked."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, RELOAD_SIGNALS)
     try:
         yield
     finally:
@@ -279,8 +281,10 @@ def spawn(
     environment: Mapping[str, str] | None = None,
 ) -> Child:
     """Start ``command``.
-    Call this only in the main thread: the kernel kills the child when the thread that started it ends."""
-    with without_habits():
+
+    Call this only in the main thread: the kernel kills the child when the thread that started it exits.
+    """
+    with blocking_reload_signals():
         popen = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -294,15 +298,15 @@ def spawn(
 
 
 def adopted(name: str, pid: int) -> Child:
-    """A child that another process has forked for us. It is ours since its parent's end (`adopt_orphans`)."""
+    """A child that another process forked, and that this one adopted when its parent exited (`adopt_orphans`)."""
     return Child(name, pid, lambda: os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
 def reap_adopted(own: Collection[int]) -> None:
-    """Reap ended children that are not in ``own``: orphans that have become ours.
+    """Reap the exited children that are not in ``own``, which are adopted orphans.
 
-    Process 1 of a container gets all orphans, other processes only after `adopt_orphans`. An ended child in ``own``
-    hides those that ended after it, and the kernel reports no child twice. So call this at SIGCHLD, and again after a
+    PID 1 of a container adopts all orphans, other processes only after `adopt_orphans`. An exited child in ``own``
+    hides those that exited after it, and the kernel signals no exit twice. So call this at SIGCHLD, and again after a
     child in ``own`` was reaped.
     """
     try:
@@ -327,9 +331,9 @@ def describe_exit(status: int) -> str:
 
 
 def record(directory: str, name: str, process: ProcessId) -> None:
-    """Write ``process`` down under ``name``, for `kill_recorded`. This replaces an earlier process of that name."""
+    """Record ``process`` under ``name`` for `kill_recorded`, replacing an earlier record of that name."""
     temporary = f"{directory}/.{name}"
-    # When the disk is full, the caller has to go on: others serve. The process ends with its parent all the same.
+    # A full disk must not stop the caller, whose other children serve. The process still exits with its parent.
     with contextlib.suppress(OSError):
         os.makedirs(directory, mode=0o700, exist_ok=True)
         with open(temporary, "w", encoding="utf-8") as file:
@@ -363,7 +367,7 @@ def recorded(directory: str, prefix: str = "") -> list[ProcessId]:
 
 
 def _left_in_sessions(leaders: Iterable[ProcessId]) -> list[ProcessId]:
-    """Processes that recorded ones have started and left behind. They are in the session of a recorded process."""
+    """The processes that remain in the sessions of the recorded ``leaders``."""
     since = {leader.pid: leader.start_ticks for leader in leaders}
     for pid in list(since):
         now = identify(pid)
@@ -380,13 +384,13 @@ def _left_in_sessions(leaders: Iterable[ProcessId]) -> list[ProcessId]:
 def kill_recorded(directory: str, prefix: str = "", wait: float = 10.0) -> bool:
     """Kill all recorded processes whose names begin with ``prefix``, and what is left in their sessions.
 
-    The recorded ones get SIGKILL at once. The others first have a moment to end by themselves. The caller is never
-    killed. Returns whether all were gone within ``wait`` seconds.
+    Recorded processes get SIGKILL immediately; the others get SIGTERM and a short grace period first. The caller is
+    never killed. Returns whether all were gone within ``wait`` seconds.
     """
     leaders = recorded(directory, prefix)
     gone = _send(leaders, signal.SIGKILL, wait)
     if left := _left_in_sessions(leaders):
-        gone = (_send(left, signal.SIGTERM, _LAST_WISH) or _send(left, signal.SIGKILL, wait)) and gone
+        gone = (_send(left, signal.SIGTERM, _TERM_GRACE_S) or _send(left, signal.SIGKILL, wait)) and gone
     return gone
 
 

@@ -1,8 +1,8 @@
 """The private run directory. A launch creates it, holds its lock, and removes it.
 
-The lock shows whether the launcher lives, because the kernel releases it however the launcher dies. The lock file
-contains the launch id, which is part of the names of that launch's shared memory. If a launcher dies without removing
-its directory, its janitor or a later launch does it.
+The lock shows whether the launcher is alive, because the kernel releases it however the launcher exits. The lock file
+contains the launch id, which is part of the names of that launch's shared memory. If a launcher crashes, its janitor or
+a later launch removes the directory.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from sglang_kevlar.runtime.processes.process import identify, kill_recorded, rec
 
 #: longest path of a unix socket: sun_path of unix(7) without its last zero
 SOCKET_PATH_LIMIT = 107
-#: for how many seconds we wait while the janitor of the last launch still cleans a run directory
-_HANDOVER = 15.0
+#: how long to wait while the janitor of the previous launch still cleans a run directory
+_HANDOVER_TIMEOUT_S = 15.0
 _LAUNCH_ID = re.compile("[0-9a-f]{8}")
 
 
@@ -39,8 +39,8 @@ class RunDir:
         self.path = path
         self.launch_id = launch_id
         self._lock = lock
-        # Many systems remove what nobody has used in the temporary directory for some days, and groups that start read
-        # these files again. systemd-tmpfiles leaves a directory alone that is locked itself.
+        # Many systems remove temporary files that were unused for some days, but restarting groups read these files
+        # again. systemd-tmpfiles skips a directory that is itself locked.
         self._directory = os.open(path, os.O_RDONLY)
         with contextlib.suppress(OSError):  # not every file system has such locks
             fcntl.flock(self._directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -63,7 +63,7 @@ def create(override: str | None, groups: int) -> RunDir:
     launch_id = secrets.token_hex(4)
     path = os.path.abspath(override) if override is not None else f"{base}/{_prefix()}{launch_id}"
     _check_length(path, groups)
-    deadline = time.monotonic() + _HANDOVER
+    deadline = time.monotonic() + _HANDOVER_TIMEOUT_S
     while time.monotonic() < deadline:
         run_dir = _claim(path, launch_id)
         if run_dir is not None:
@@ -80,9 +80,8 @@ def sweep(base: str) -> None:
 
 
 def remove_dead(path: str, expected_launch_id: str | None = None) -> bool:
-    """Remove a run directory if no one holds its lock and it is still that of the expected launch.
-    Returns whether it was."""
-    # Whoever expects a launch must not leave a new lock file where that launch is just removing its directory.
+    """Remove a run directory if it is unlocked and still belongs to the expected launch. Returns whether it did."""
+    # If a launch is expected, create no lock file: that launch may just be removing its directory.
     lock = _take_lock(path, create=expected_launch_id is None)
     if lock is None:
         return False
@@ -97,8 +96,8 @@ def remove_dead(path: str, expected_launch_id: str | None = None) -> bool:
 
 
 def remove_after(path: str, launch_id: str) -> None:
-    """Remove the run directory of a launcher that is about to die. It may hold the lock for a moment."""
-    deadline = time.monotonic() + _HANDOVER
+    """Remove the run directory of a launcher that is exiting, and may hold the lock for another moment."""
+    deadline = time.monotonic() + _HANDOVER_TIMEOUT_S
     while time.monotonic() < deadline and not remove_dead(path, launch_id):
         try:
             with open(Paths(path).lock, "rb") as lock:
@@ -110,7 +109,7 @@ def remove_after(path: str, launch_id: str) -> None:
 
 
 def remove_shared_memory(launch_id: str, infix: str = "") -> None:
-    """Remove what this launch keeps in shared memory: features of images, upstream's load snapshots, and so on."""
+    """Remove this launch's shared memory: image features, SGLang's load snapshots, and so on."""
     if _LAUNCH_ID.fullmatch(launch_id):
         for pattern in ("/dev/shm/*", f"{glob.escape(tempfile.gettempdir())}/sglang_load_collector_*"):
             for file in glob.glob(f"{pattern}kevlar-{launch_id}{infix}*"):
@@ -118,9 +117,9 @@ def remove_shared_memory(launch_id: str, infix: str = "") -> None:
 
 
 def end_recorded(paths: Paths, prefix: str = "") -> bool:
-    """Kill recorded processes, and remove the shared memory that upstream names after their pids.
+    """Kill recorded processes, and remove the shared memory that SGLang names after their pids.
 
-    That is 25 MB for each tensor-parallel group. Python's resource tracker removes it, unless it was killed, too.
+    That is 25 MB per tensor-parallel group. Python's resource tracker removes it, unless the tracker was killed too.
     """
     gone = kill_recorded(paths.processes, prefix)
     for process in recorded(paths.processes, prefix):
@@ -136,8 +135,8 @@ def _prefix() -> str:
 
 def _clean(path: str, launch_id: str) -> None:
     _clean_but_lock(path, launch_id)
-    # The lock file goes last: a launch that comes meanwhile would take files without one for somebody else's. If that
-    # launch has made a new lock file by now, the directory stays.
+    # Remove the lock file last: a concurrent launch would refuse a directory with files but no lock as foreign. If that
+    # launch has created a new lock file by now, the directory stays.
     _unlink(Paths(path).lock)
     with contextlib.suppress(OSError):
         os.rmdir(path)
@@ -181,7 +180,7 @@ def _claim(path: str, launch_id: str) -> RunDir | None:
 def _clean_but_lock(path: str, launch_id: str) -> None:
     end_recorded(Paths(path))
     remove_shared_memory(launch_id)
-    with contextlib.suppress(FileNotFoundError):  # somebody else has removed the directory
+    with contextlib.suppress(FileNotFoundError):  # another process has removed the directory
         for entry in os.scandir(path):
             if entry.is_dir(follow_symlinks=False):
                 shutil.rmtree(entry.path, ignore_errors=True)

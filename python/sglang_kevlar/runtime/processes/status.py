@@ -1,6 +1,6 @@
-"""How a child tells its parent about its start: lines of JSON through a pipe that it inherits.
+"""How a child reports its startup to its parent: lines of JSON through an inherited pipe.
 
-A line is ``{"status": "ready", ...}``, or ``{"status": "error" "failed", ...}`` with the reason.
+A line is ``{"status": "ready", ...}``, or has the status ``"error"`` or ``"failed"`` with the reason.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class StatusReader:
         return [json.loads(line) for line in lines]
 
     def wait(self) -> dict[str, object] | None:
-        """The next message, however long it takes to come; None if the child ended without one."""
+        """Block until the next message; None if the child exited without one."""
         while not self._unread and not self.closed:
             select.select([self._reader], [], [])
             self._unread += self.read()
@@ -63,7 +63,7 @@ class StatusReader:
 
 
 def start_launcher(flags: Sequence[str]) -> tuple[subprocess.Popen[bytes], StatusReader]:
-    """Start a launcher that ends when this process does. The second result reads what it says."""
+    """Start a launcher that exits when this process does. Returns it with the reader of its status messages."""
     status = StatusReader()
     command = [sys.executable, "-m", "sglang_kevlar.entrypoints.launcher"]
     command += ["--owner-pid", str(os.getpid()), "--status-fd", str(status.writer), *flags]

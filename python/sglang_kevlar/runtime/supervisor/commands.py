@@ -1,4 +1,4 @@
-"""The command lines of a worker group's processes, and the port at which its ranks meet."""
+"""The command lines of a worker group's processes, and the rendezvous port of its ranks."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Lets SGLang be imported without initialising CUDA, so that the process can still be forked.
+"""Lets SGLang be imported without initializing CUDA, so that the process can still be forked.
 
-A process that has initialised CUDA cannot be forked. Some modules ask for the GPU's type when they are imported, to
-choose their kernels: `sgl_kernel/load_utils.py`, FlashInfer and some of SGLang's own. So a short-lived child process
-asks CUDA, and `torch.cuda` in this process answers with what the child has found.
+A process that has initialized CUDA cannot be forked. Some modules query the GPU's type at import to choose their
+kernels: `sgl_kernel/load_utils.py`, FlashInfer and some of SGLang's own. So a short-lived child process queries CUDA,
+and `torch.cuda` in this process returns the child's results.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any
 
 import torch
 
-#: seconds that the child has to answer. With many GPUs, the driver takes several seconds to start.
-PATIENCE = 60.0
+#: how long the child has to reply. With many GPUs, the driver takes several seconds to start.
+PROBE_TIMEOUT_S = 60.0
 #: SGLang's `get_device_sm` asks NVML first, which would leave a thread in this process. If this function fails, it asks
 #: `torch.cuda` instead.
 _OF_NVML = "_get_nvml_device_index"
@@ -30,55 +30,55 @@ _OF_NVML = "_get_nvml_device_index"
 def from_a_child() -> Iterator[None]:
     """Inside this context, `torch.cuda` describes the devices without using them.
 
-    To be entered before anything uses the driver, and while the process has one thread. Nothing changes if there is no
-    device, or if the child does not answer.
+    Enter it before anything uses the driver, and while the process has one thread. Nothing changes if there is no
+    device, or if the child does not reply.
     """
-    devices = _ask() if torch.version.cuda or torch.version.hip else []
+    devices = _probe_in_child() if torch.version.cuda or torch.version.hip else []
     if not devices:
         yield
         return
     importing = True
 
-    def answered(name: str, answer: Callable[[Any], Any]) -> Callable[..., Any]:
-        former = getattr(torch.cuda, name)
+    def stubbed(name: str, result: Callable[[Any], Any]) -> Callable[..., Any]:
+        original = getattr(torch.cuda, name)
 
         # A module may have kept a reference to this function. After the imports, the function acts like the original.
         def function(device: Any = None) -> Any:
             if importing:
-                return answer(device)
-            return former() if device is None else former(device)
+                return result(device)
+            return original() if device is None else original(device)
 
         return function
 
-    def told(device: Any) -> dict[str, Any]:
+    def properties(device: Any) -> dict[str, Any]:
         index = torch.device(device).index if isinstance(device, str | torch.device) else device
         return devices[index or 0]
 
-    answers: dict[str, Callable[[Any], Any]] = {
+    stubs: dict[str, Callable[[Any], Any]] = {
         "is_available": lambda _: True,
         "device_count": lambda _: len(devices),
         "current_device": lambda _: 0,
-        "get_device_capability": lambda device: (told(device)["major"], told(device)["minor"]),
-        "get_device_name": lambda device: told(device)["name"],
-        "get_device_properties": lambda device: SimpleNamespace(**told(device)),
+        "get_device_capability": lambda device: (properties(device)["major"], properties(device)["minor"]),
+        "get_device_name": lambda device: properties(device)["name"],
+        "get_device_properties": lambda device: SimpleNamespace(**properties(device)),
     }
-    formers = {name: getattr(torch.cuda, name) for name in (*answers, _OF_NVML)}
+    originals = {name: getattr(torch.cuda, name) for name in (*stubs, _OF_NVML)}
     try:
-        for name, answer in answers.items():
-            setattr(torch.cuda, name, answered(name, answer))
-        setattr(torch.cuda, _OF_NVML, _not_asked)
+        for name, result in stubs.items():
+            setattr(torch.cuda, name, stubbed(name, result))
+        setattr(torch.cuda, _OF_NVML, _refuse_nvml)
         yield
     finally:
         importing = False
-        for name, former in formers.items():
-            setattr(torch.cuda, name, former)
+        for name, original in originals.items():
+            setattr(torch.cuda, name, original)
 
 
-def _not_asked(_: object) -> int:
+def _refuse_nvml(_: object) -> int:
     raise RuntimeError("NVML is not asked while SGLang is imported")
 
 
-def _ask() -> list[dict[str, Any]]:
+def _probe_in_child() -> list[dict[str, Any]]:
     """The properties of each device, with the names that `torch.cuda.get_device_properties` has for them."""
     reader, writer = os.pipe()
     child = os.fork()
@@ -91,14 +91,14 @@ def _ask() -> list[dict[str, Any]]:
         finally:
             os._exit(0)
     os.close(writer)
-    said = b""
-    with os.fdopen(reader, "rb") as answer:
-        if select.select([answer], [], [], PATIENCE)[0]:
-            said = answer.read()
+    output = b""
+    with os.fdopen(reader, "rb") as result:
+        if select.select([result], [], [], PROBE_TIMEOUT_S)[0]:
+            output = result.read()
         else:
             os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
-    return json.loads(said) if said else []
+    return json.loads(output) if output else []
 
 
 def _plain(properties: Any) -> dict[str, Any]:

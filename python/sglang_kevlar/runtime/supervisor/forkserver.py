@@ -1,15 +1,14 @@
-"""``python -m sglang_kevlar.runtime.supervisor.forkserver``: a process that has imported SGLang, and forks the members
-of a group.
+"""``python -m sglang_kevlar.runtime.supervisor.forkserver``: imports SGLang once, and forks the members of a group.
 
-Importing SGLang takes most of the time of a restart. This process does only that, and then waits. A fork of it can
-begin its work at once. That works only if the process has no second thread, no child and no use of CUDA. Otherwise it
-says so, and the supervisor starts members as usual.
+Importing SGLang takes most of the time of a restart. The fork server does only that and then waits, so a fork can begin
+its work immediately. This requires that the process has no second thread and no child, and has not initialized CUDA.
+Otherwise it reports why, and the supervisor starts members cold.
 
-The supervisor asks over a socket with ``{"module": "...", "argv": [...]}`` and three file descriptors: the member's
-standard error, the pipe for its reports, and the pipe for its orders. The answer is ``{"pid": N}`` or ``{"error":
-"..."}``. The member's parent ends at once, so that the member becomes a child of the supervisor
-(`runtime.processes.process.adopt_orphans`). It then waits for one byte in the pipe of orders. If that does not come,
-the supervisor does not know of the member, and the member ends.
+The supervisor sends ``{"module": "...", "argv": [...]}`` over a socket, with three file descriptors: the member's
+standard error, the pipe for its status messages, and the pipe for its orders. The reply is ``{"pid": N}`` or
+``{"error": "..."}``. The member's parent exits immediately, so that the supervisor adopts the member
+(`runtime.processes.process.adopt_orphans`). The member then waits for one byte in the pipe of orders. If the pipe
+closes instead, the supervisor does not know of the member, which exits.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from sglang_cpu import cgroups
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 
-#: the most bytes of a message, and how many file descriptors come with a request
+#: the size limit of a message in bytes, and how many file descriptors come with a request
 MESSAGE_LIMIT = 1 << 16
 DESCRIPTORS = 3
 #: The environment variable with the members' value of OMP_NUM_THREADS, or "" if they have none.
@@ -42,7 +41,7 @@ OMP_ENV = "SGLANG_KEVLAR_OMP_NUM_THREADS"
 #: the memory allocator of Arrow, which Transformers imports if it is installed.
 ARROW = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 TORCH = {"OMP_NUM_THREADS": "1"}
-#: modules whose ``main`` a member may run, and their names for the check of SGLang
+#: the modules that a member may run, each with ``preload`` and ``main``, and their roles in the check of SGLang
 MEMBERS = ("sglang_kevlar.entrypoints.rank", "sglang_kevlar.entrypoints.detokenizer")
 ROLES: tuple[Literal["rank", "detokenizer"], ...] = ("rank", "detokenizer")
 
@@ -79,7 +78,7 @@ def _open_files() -> list[str]:
 
 
 def serve(channel: socket.socket) -> None:
-    """Report whether this process can be forked. Then fork a member for each request, until the supervisor has gone."""
+    """Report whether this process can be forked. Then fork a member for each request, until the supervisor exits."""
     gc.collect()
     gc.freeze()  # in each fork, the garbage collector would write to all these objects, and so copy their memory
     gc.enable()
@@ -90,13 +89,13 @@ def serve(channel: socket.socket) -> None:
         if not data:
             return
         try:
-            answer: dict[str, object] = {"pid": _fork(channel, data, descriptors)}
+            reply: dict[str, object] = {"pid": _fork(channel, data, descriptors)}
         except Exception as error:
-            answer = {"error": f"{type(error).__name__}: {error}"}
+            reply = {"error": f"{type(error).__name__}: {error}"}
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
-        channel.send(json.dumps(answer).encode())
+        channel.send(json.dumps(reply).encode())
 
 
 def _fork(channel: socket.socket, data: bytes, descriptors: list[int]) -> int:
@@ -108,9 +107,9 @@ def _fork(channel: socket.socket, data: bytes, descriptors: list[int]) -> int:
     if len(descriptors) != DESCRIPTORS:
         raise ValueError(f"{len(descriptors)} descriptors instead of {DESCRIPTORS}")
     reader, writer = os.pipe()
-    between = os.fork()
-    if between == 0:
-        # This process forks the member and ends at once, by which the supervisor becomes the member's parent.
+    intermediate = os.fork()
+    if intermediate == 0:
+        # This process forks the member and exits, so that the supervisor adopts the member.
         try:
             member = os.fork()
             if member == 0:
@@ -122,16 +121,16 @@ def _fork(channel: socket.socket, data: bytes, descriptors: list[int]) -> int:
         finally:
             os._exit(0)
     os.close(writer)
-    with os.fdopen(reader) as told:
-        pid = told.read()
-    os.waitpid(between, 0)
+    with os.fdopen(reader) as pipe:
+        pid = pipe.read()
+    os.waitpid(intermediate, 0)
     if not pid:
         raise OSError("the fork failed")
     return int(pid)
 
 
 def _become(module: str, argv: list[str], stderr: int, ready: int, orders: int) -> NoReturn:
-    """Run ``module`` in this process, as if Python had been started with it, and then end the process."""
+    """Run ``module`` in this process, as if Python had been started with it, and then exit."""
     status = 1
     try:
         os.setsid()
@@ -174,7 +173,7 @@ def _import_the_rest() -> None:
     for module in MEMBERS:
         importlib.import_module(module).preload()
     for role in ROLES:
-        # A member whose check fails makes it again, and reports what has changed.
+        # If the check fails, the member repeats it and reports what has changed.
         with contextlib.suppress(UpstreamMismatchError):
             check_upstream(role)
     # `torch.compile` imports this at its first call, and every model worker calls it.
@@ -186,7 +185,7 @@ def main() -> None:
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--channel-fd", type=int, required=True)
     args = parser.parse_args()
-    gc.disable()  # imports make no garbage, but the collector's searches for it would take a third of their time
+    gc.disable()  # imports make no garbage, but collections would take a third of their time
     channel = socket.socket(fileno=args.channel_fd)
     channel.set_inheritable(False)
     plan = read_json(Paths(args.run_dir).plan, LaunchPlan)

@@ -1,5 +1,6 @@
-"""Starts members of a group by forking the template (`runtime.supervisor.forkserver`), and decides when that is better
-not done."""
+"""Starts the members of a group through the fork server (`runtime.supervisor.forkserver`), and decides when to start
+them cold instead.
+"""
 
 from __future__ import annotations
 
@@ -16,51 +17,48 @@ from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.runtime.processes.process import Child, adopted, spawn
 from sglang_kevlar.runtime.supervisor.forkserver import ARROW, MESSAGE_LIMIT, OMP_ENV, TORCH
 
-#: seconds that the template has to answer. A fork takes some milliseconds.
-_ANSWER = 5.0
-#: A template that dies is replaced after the first number of seconds, and after longer times if that happens again. The
-#: second number is the longest.
-_REPLACE = (1.0, 60.0)
+#: how long the fork server has to reply. A fork takes a few milliseconds.
+_REPLY_TIMEOUT_S = 5.0
+#: the first and the longest delay before a failed fork server is replaced
+_RESTART_BACKOFF_S = (1.0, 60.0)
 
 
 class ForkServerClient:
-    """The supervisor's side of the template.
+    """The supervisor's side of the fork server.
 
-    A *warm* start forks the template, and a *cold* one starts Python anew. If something does not survive the fork, the
-    member fails to start. So after a warm start that failed, the next one is cold. If that succeeds, the fork may have
-    been to blame. If the same happens again, starts are cold for some time.
+    A *warm* start forks the fork server, and a *cold* start runs a new interpreter. If something does not survive the
+    fork, the member fails to start. So a failed warm start is followed by a cold one. If that succeeds, the fork may
+    have been the cause. If the same happens again, a circuit breaker opens, and starts are cold until it closes.
     """
 
     def __init__(
         self,
-        template: Sequence[str] | None,
-        patience: float,
+        command: Sequence[str] | None,
+        import_timeout: float,
         log: Callable[[str], None],
         watch: Callable[[int, Callable[[], None]], None],
         unwatch: Callable[[int], None],
     ) -> None:
-        """``template`` is the template's command line, or None if all starts are to be cold. ``patience`` is how many
-        seconds its imports may take.
-
-        ``watch`` lets a function be called when a file descriptor is readable, and ``unwatch`` ends that.
+        """``command``: the fork server's command line; None if all starts are cold. ``import_timeout``: seconds that
+        its imports may take. ``watch`` and ``unwatch`` add and remove a descriptor's handler in the supervisor's loop.
         """
-        self._template = template
-        self._patience = patience
+        self._command = command
+        self._import_timeout = import_timeout
         self._log = log
         self._watch = watch
         self._unwatch = unwatch
-        self._backoff = Backoff(*_REPLACE)
+        self._backoff = Backoff(*_RESTART_BACKOFF_S)
         self._child: Child | None = None
         self._channel: socket.socket | None = None
         self._ready_at: float | None = None
         self._deadline = float("inf")
-        #: when to start the next template, in monotonic seconds
-        self._due = float("inf") if template is None else 0.0
+        #: when to start the next fork server, in monotonic seconds
+        self._due = float("inf") if command is None else 0.0
         #: whether the current epoch began with a warm start
         self.warm = False
         #: whether the last start was warm and failed
         self.suspect = False
-        self._trust = CircuitBreaker()
+        self._breaker = CircuitBreaker()
 
     # -- for the supervisor's loop
 
@@ -70,7 +68,7 @@ class ForkServerClient:
 
     @property
     def importing(self) -> bool:
-        """Whether the template is still importing. To wait for it is then faster than a cold start."""
+        """Whether the fork server is still importing. Waiting for it is then faster than a cold start."""
         return not self.suspect and self._child is not None and self._ready_at is None
 
     @property
@@ -78,15 +76,12 @@ class ForkServerClient:
         return min(self._deadline, self._due)
 
     def step(self) -> Child | None:
-        """End a template that takes too long, or start one when it is time.
-
-        Returns a template that was just started.
-        """
+        """Kill a fork server that has timed out, or start one when it is due. Returns one that was just started."""
         now = time.monotonic()
         if now >= self._deadline and self._channel is not None and select.select([self._channel], [], [], 0)[0]:
-            self._on_message()  # it answered in time, but this process did not get to run
+            self._on_message()  # the reply came in time, but this process was not scheduled
         elif now >= self._deadline:
-            self._discard(f"its imports take longer than {self._patience:g} s")
+            self._discard(f"its imports take longer than {self._import_timeout:g} s")
         if now < self._due:
             return None
         try:
@@ -96,7 +91,7 @@ class ForkServerClient:
             return None
 
     def end(self) -> None:
-        """Kill the template. The members that it has forked go on."""
+        """Kill the fork server. The members that it has forked keep running."""
         self._due = self._deadline = float("inf")
         if self._child is not None and self._channel is not None:
             self._unwatch(self._channel.fileno())
@@ -109,14 +104,17 @@ class ForkServerClient:
     # -- for starts
 
     def begin(self, cold: bool = False) -> None:
-        """To be called when an epoch begins. With ``cold``, its start is cold, because it tries something else that may
-        fail: if both were tried at once, nobody would know which one failed."""
+        """Choose a warm or a cold start. Call this when an epoch begins.
+
+        ``cold``: force a cold start, because the epoch retries something else that may fail. With both at once, a
+        failure could not be attributed.
+        """
         self.warm = self._ready_at is not None and not self.suspect and not cold
 
     def fork(self, name: str, command: Sequence[str], stderr: int, ready: int, orders: int) -> Child | None:
         """Fork a member, which runs ``command``, a Python module. Returns None if the member has to be started cold.
 
-        The member begins when it gets one byte (`orders.OrderWriter.let_go`).
+        The member begins when it gets one byte (`orders.OrderWriter.release`).
         """
         if not self.warm or self._channel is None:
             return None
@@ -125,10 +123,10 @@ class ForkServerClient:
         request = json.dumps({"module": module, "argv": argv}).encode()
         try:
             socket.send_fds(self._channel, [request], [stderr, ready, orders])
-            answer = self._receive()
-            if isinstance(pid := answer.get("pid"), int):
+            reply = self._receive()
+            if isinstance(pid := reply.get("pid"), int):
                 return adopted(name, pid)
-            reason = str(answer.get("error", "no answer"))
+            reason = str(reply.get("error", "no reply"))
         except OSError as error:
             reason = str(error)
         self._discard(f"it does not fork: {reason}")
@@ -138,42 +136,40 @@ class ForkServerClient:
         """To be called when the epoch is ready."""
         now = time.monotonic()
         if self.suspect:
-            self._trust.failed(now)
-            if self._trust.is_open(now):
-                rest = self._trust.open_until - now
-                why = (
-                    f"{self._trust.failures} warm starts in a row failed, and each succeeded when it was repeated cold"
-                )
+            self._breaker.failed(now)
+            if self._breaker.is_open(now):
+                rest = self._breaker.open_until - now
+                why = f"{self._breaker.failures} warm starts in a row failed, and each succeeded when retried cold"
                 self._log(f"starts are cold for {rest:.0f} s, with all imports: {why}")
                 self.end()
-                self._due = self._trust.open_until
+                self._due = self._breaker.open_until
         elif self.warm:
-            self._trust.worked()
+            self._breaker.worked()
         self.suspect = False
 
     def failed(self) -> None:
-        """To be called when the epoch failed before it was ready, and nobody had ended it from outside."""
+        """Call this when the epoch failed by itself before it was ready."""
         # If this was a cold start, the fork is not to blame.
         self.suspect = self.warm
 
     def forget(self) -> bool:
         """Allow warm starts again, because an operator may have removed the cause. Returns whether they were off."""
-        aside = self._trust.is_open(time.monotonic())
-        if aside:
+        was_open = self._breaker.is_open(time.monotonic())
+        if was_open:
             self._due = 0.0
-        self._trust.worked()
+        self._breaker.worked()
         self.suspect = False
-        return aside
+        return was_open
 
-    # -- the template
+    # -- the fork server process
 
     def _start(self, now: float) -> Child:
-        assert self._template is not None
+        assert self._command is not None
         self._due = float("inf")
-        self._deadline = now + self._patience
+        self._deadline = now + self._import_timeout
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        ours.settimeout(_ANSWER)
-        command = [*self._template, "--channel-fd", str(theirs.fileno())]
+        ours.settimeout(_REPLY_TIMEOUT_S)
+        command = [*self._command, "--channel-fd", str(theirs.fileno())]
         environment = {**ARROW, **os.environ, **TORCH, OMP_ENV: os.environ.get("OMP_NUM_THREADS", "")}
         child = self._child = spawn("template", command, pass_fds=[theirs.fileno()], environment=environment)
         theirs.close()
@@ -182,17 +178,17 @@ class ForkServerClient:
         return child
 
     def _on_message(self) -> None:
-        """The template has reported that it is ready, or that it cannot be forked, or it has died."""
+        """The fork server has reported that it is ready or cannot be forked, or it has exited."""
         message = self._receive()
         if message.get("ready"):
             self._ready_at, self._deadline = time.monotonic(), float("inf")
         elif reason := message.get("unfit"):
             self._give_up(str(reason))
         else:
-            self._discard("it ended")
+            self._discard("it exited")
 
     def _receive(self) -> dict[str, object]:
-        """The template's next message. Empty if none came, or one that cannot be read."""
+        """The fork server's next message. Empty if none came, or if it is malformed."""
         assert self._channel is not None
         try:
             message = json.loads(self._channel.recv(MESSAGE_LIMIT) or b"{}")
@@ -201,10 +197,10 @@ class ForkServerClient:
         return message if isinstance(message, dict) else {}
 
     def _discard(self, reason: str) -> None:
-        """End this template, and start another one later. Until then, starts are cold."""
+        """Kill this fork server, and start another one later. Until then, starts are cold."""
         now = time.monotonic()
         delay = self._backoff.failed(0.0 if self._ready_at is None else now - self._ready_at)
-        self._log(f"template given up: {reason}; another one in {delay:g} s")
+        self._log(f"fork server discarded: {reason}; next start in {delay:g} s")
         self.end()
         self._due = now + delay
 

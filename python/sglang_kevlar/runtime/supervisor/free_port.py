@@ -1,4 +1,4 @@
-"""Finds a free port at which the ranks of a group can meet."""
+"""Finds a free rendezvous port for the ranks of a group."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import socket
 from collections.abc import Collection
 
 #: Most ports below this belong to services.
-_LOWEST = 10_000
+_MIN_PORT = 10_000
 _ATTEMPTS = 100
 
 
 def free_port(group: int, groups: int, taken: Collection[int] = ()) -> int:
-    """A port that is free, and that will most likely still be free when the ranks bind it some seconds later.
+    """A port that is free, and will most likely still be free when the ranks bind it some seconds later.
 
-    It is none of the ports that the kernel gives to outgoing connections, and none that another group of this server
-    could choose. ``taken`` are ports that some process will bind later.
+    It is outside the kernel's ephemeral range, and no other group of this server could choose it. ``taken``: ports that
+    another process will bind later.
     """
-    candidates = range(_LOWEST, _first_ephemeral())
+    candidates = range(_MIN_PORT, _first_ephemeral())
     if len(candidates) < 1000:  # nearly all ports of this host are for outgoing connections
-        candidates = range(_LOWEST, 65_536)
+        candidates = range(_MIN_PORT, 65_536)
     ours = candidates[group % groups :: groups]
     for _ in range(_ATTEMPTS):
         port = random.choice(ours)

@@ -22,9 +22,9 @@ def read_epoch(paths: Paths, group: int) -> int:
 
 
 def next_epoch(paths: Paths, group: int) -> int:
-    """Count one epoch more, and return its number.
+    """Increment the epoch counter, and return the new number.
 
-    The number is written to disk before the epoch begins, so that no two epochs ever have the same one.
+    The number is written to disk before the epoch begins, so that no two epochs ever share one.
     """
     epoch = read_epoch(paths, group) + 1
     write_whole(paths.epoch_file(group), str(epoch).encode())
@@ -41,7 +41,7 @@ def remove_of_all_processes(launch_id: str, group: int) -> None:
 
 
 def remove(paths: Paths, launch_id: str, group: int, living: Collection[int] = ()) -> None:
-    """Remove sockets, heartbeat files and shared memory of all epochs, but of those that are ``living``."""
+    """Remove the sockets, heartbeat files and shared memory of all epochs except those in ``living``."""
     epochs = {read_epoch(paths, group)} if living else set[int]()
     for file in glob.glob(f"{glob.escape(paths.run_dir)}/g{group}e[0-9]*.*"):
         epoch = int(os.path.basename(file).removeprefix(f"g{group}e").partition(".")[0])
@@ -58,8 +58,8 @@ def remove(paths: Paths, launch_id: str, group: int, living: Collection[int] = (
 def remove_metrics(paths: Paths, pid: int, counted: bool) -> None:
     """Remove the metrics of a dead process from Prometheus' multi-process files.
 
-    Its gauges are always removed, because they are out of date. Its counters stay if the process ever served
-    (``counted``), because the sums over all processes must not go back.
+    Its gauges are stale, and always removed. Its counters stay if the process ever served (``counted``), because the
+    sums over all processes must not decrease.
     """
     pattern = "gauge_*" if counted else "*"
     for file in glob.glob(f"{glob.escape(paths.prometheus)}/{pattern}_{pid}.db"):

@@ -1,11 +1,13 @@
-"""The parent process of one worker group.
+"""The supervisor: the parent process of one worker group.
 
-It starts the group's ranks and detokenizer. When one of them ends, it ends the epoch for all, and starts the next one.
-To start fast, it forks a process that has imported SGLang already (`runtime.supervisor.forkserver`). It reports the
-group's state to the frontend. When to start and end processes is decided in `runtime.supervisor.controller`.
+It starts the group's ranks and detokenizer. When one of them exits, it ends the epoch for all, and starts the next
+epoch. For a fast start, members are forked from a process that has already imported SGLang
+(`runtime.supervisor.forkserver`). The supervisor reports the group's state to the frontends.
+`runtime.supervisor.controller` decides when processes start and stop, and features take part through
+`runtime.supervisor.plugins`.
 
-The supervisor imports neither torch nor SGLang, so it starts at once, and few things can make it fail. It has one
-thread, because the kernel kills children when the thread that started them ends.
+The supervisor imports neither torch nor SGLang, so it starts immediately and has few causes of failure. It has one
+thread, because the kernel kills children when the thread that started them exits.
 """
 
 from __future__ import annotations
@@ -51,14 +53,14 @@ from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
-from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_room
+from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_capacity
 from sglang_kevlar.runtime.supervisor.stderr import PassThrough
 
-#: After these, a GPU may have written to memory at random.
-_CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
-#: Seconds to wait after a report before acting on what it says. The frontend has mostly received it by then.
-_HEARD = 0.05
-#: for the stacks of an epoch that hangs; less than the frontend waits before it kills the epoch itself
+#: After these signals, a GPU may have written to arbitrary memory.
+_FAULT_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
+#: How long to wait after a report before acting on it. The frontend has usually received it by then.
+_REPORT_DELIVERY_S = 0.05
+#: time for a hanging epoch to log its stacks; less than the frontend waits before it kills the epoch itself
 _STACKS_WITHIN_S = 0.3
 
 
@@ -73,14 +75,17 @@ class Supervisor(EpochController[Member]):
         commands: Commands,
         meet: Callable[[], Rendezvous],
         *,
-        template: Sequence[str] | None = None,
+        fork_server: Sequence[str] | None = None,
         status: StatusWriter | None = None,
         exit_on_failed_start: bool = False,
         plugins: Sequence[type[SupervisorPlugin]] = (),
     ) -> None:
-        """``commands`` are the command lines of the members, and ``template`` is that of the template, or None without
-        one. ``meet`` says where the ranks of the next epoch meet."""
-        os.environ.update(plan.rank_environment)  # for the template, and for members that start without it
+        """``commands``: the command line of each member. ``meet``: returns the rendezvous address of the next epoch.
+        ``fork_server``: the command line of the fork server; None for cold starts only. ``status``: the pipe to the
+        launcher. ``exit_on_failed_start``: see `EpochController`. ``plugins``: the features' classes, which are
+        instantiated here and called in this order.
+        """
+        os.environ.update(plan.rank_environment)  # for the fork server, and for cold starts
         self._paths = paths
         self._plan = plan
         self._group = group
@@ -96,11 +101,11 @@ class Supervisor(EpochController[Member]):
         self._dead: list[Member] = []
         self._next_report = 0.0
         #: the newest report, encoded
-        self._said = b""
+        self._last_report = b""
         self._handlers: dict[object, Callable[[], None]] = {}
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
-        self._warm = ForkServerClient(template, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
+        self._forks = ForkServerClient(fork_server, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
         context = SupervisorContext(paths, plan, group, self._log, self._watch, self._unwatch)
         self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
@@ -108,7 +113,7 @@ class Supervisor(EpochController[Member]):
             plan.kevlar,
             list(commands),
             makes_next=plan.makes_next,
-            warmth=self._warm,
+            fork_server=self._forks,
             clock=time.monotonic,
             exit_on_failed_start=exit_on_failed_start,
             on_device=plan.on_device,
@@ -119,18 +124,18 @@ class Supervisor(EpochController[Member]):
     # -- the loop
 
     def run(self) -> int:
-        """Run until SIGTERM, or until a failure that another try would not cure. Returns the exit status."""
+        """Run until SIGTERM, or until a failure that a retry would not fix. Returns the exit status."""
         self._clean_up()  # in case an earlier supervisor was killed, and left processes
         group_files.remove_of_all_processes(self._plan.launch_id, self._group)
         group_files.remove(self._paths, self._plan.launch_id, self._group)
         self._epoch = group_files.read_epoch(self._paths, self._group)
         adopt_orphans()
         while not self._finished():
-            self._look_elsewhere()
+            self._poll_other_nodes()
             now = time.monotonic()
-            if self._stop_deadline is None and (template := self._warm.step()) is not None:
-                # It has a name of its own, because processes under the group's name are ended with their epoch.
-                record(self._paths.processes, f"template{self._group}", template.identity)
+            if self._stop_deadline is None and (started := self._forks.step()) is not None:
+                # Not under the group's name, because processes recorded there are killed with their epoch.
+                record(self._paths.processes, f"template{self._group}", started.identity)
             if now >= self._start_at():
                 self._start()
             for plugin in self._plugins:
@@ -139,21 +144,21 @@ class Supervisor(EpochController[Member]):
             if now >= self._next_report:
                 self._report()
             for source, _ in self._poller.poll(self._timeout_ms()):
-                # An earlier handler in this round may have removed this one.
+                # An earlier handler in this loop iteration may have removed this one.
                 if (handler := self._handlers.get(source)) is not None:
                     handler()
             self._check_deadlines()
-        self._warm.end()
+        self._forks.end()
         self._phase = "stopped"
         self._report()
         self._disconnect()
         return self._exit_status
 
-    def _look_elsewhere(self) -> None:
-        """Handle messages of other hosts. `head` and `follower` override this, for groups on several hosts."""
+    def _poll_other_nodes(self) -> None:
+        """Handle messages from other hosts. The supervisors of multi-node groups override this."""
 
     def _timeout_ms(self) -> int:
-        deadlines = [self._next_report, self._next_deadline(), self._warm.next_deadline, self._early.next_deadline]
+        deadlines = [self._next_report, self._next_deadline(), self._forks.next_deadline, self._early.next_deadline]
         deadline = min(deadlines + [plugin.next_deadline for plugin in self._plugins])
         return max(0, int((deadline - time.monotonic()) * 1000) + 1)
 
@@ -174,32 +179,32 @@ class Supervisor(EpochController[Member]):
         self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead)
         return epoch
 
-    def _why_no_next(self) -> str:
-        return self._why_nothing_is_left() or why_no_room(self._paths, self._plan, self._group)
+    def _why_no_standby(self) -> str:
+        return self._why_state_is_unusable() or why_no_capacity(self._paths, self._plan, self._group)
 
-    def _why_nothing_is_left(self, lasting: bool = False) -> str:
-        return next(filter(None, (plugin.why_state_is_unusable(lasting) for plugin in self._plugins)), "")
+    def _why_state_is_unusable(self, permanent_only: bool = False) -> str:
+        return next(filter(None, (plugin.why_state_is_unusable(permanent_only) for plugin in self._plugins)), "")
 
     def _join(self, member: Member) -> None:
         member.join(self._order)
 
-    def _let_go_on(self, member: Member) -> None:
-        member.let_go_on(msgspec.structs.replace(self._order, ahead=False))
+    def _promote_member(self, member: Member) -> None:
+        member.promote(msgspec.structs.replace(self._order, ahead=False))
 
-    def _start_process(self, seat: str) -> Member:
-        return Member(seat, self._commands[seat], self._warm)
+    def _start_process(self, slot: str) -> Member:
+        return Member(slot, self._commands[slot], self._forks)
 
-    def _new_member(self, seat: str) -> Member:
-        member = self._start_process(seat)
+    def _new_member(self, slot: str) -> Member:
+        member = self._start_process(slot)
         record(self._paths.processes, f"g{self._group}.{member.record_name}", member.process.identity)
         self._watch(member.process.pidfd, partial(self._on_exit, member))
-        self._watch(member.ready_fd, partial(self._hear, member))
+        self._watch(member.ready_fd, partial(self._read_status, member))
         self._watch(member.stderr.fileno(), partial(self._on_stderr, member))
         return member
 
-    def _hear(self, member: Member) -> None:
+    def _read_status(self, member: Member) -> None:
         for message in member.messages():
-            self._on_said(member, message)
+            self._on_status(member, message)
         if member.ready_closed:
             self._unwatch(member.ready_fd)
 
@@ -233,11 +238,11 @@ class Supervisor(EpochController[Member]):
         self._unwatch(pidfd)
         status = member.process.reap()
         assert status is not None
-        self._hear(member)  # its last message may say more than its exit status
+        self._read_status(member)  # its last message may say more than its exit status
         while data := member.stderr.read():
             self._terminal.write(data)
-        # One that waits for its turn can write to nothing that others use (`kv.persistent.standby_memory`).
-        if -status in _CRASHES and not self._is_next(member):
+        # A warm standby cannot write to shared memory before its promotion (`kv.persistent.standby_memory`).
+        if -status in _FAULT_SIGNALS and not self._is_standby(member):
             for plugin in self._plugins:
                 plugin.on_memory_fault()
         self._on_dead(
@@ -254,25 +259,25 @@ class Supervisor(EpochController[Member]):
     def _on_early_end(self, member: Member) -> None:
         if self._members.get(member.name) is not member:
             return
-        self._hear(member)
+        self._read_status(member)
         status = member.process.early_status()
         self._on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
 
     def _report_first(self) -> None:
         self._report()
-        time.sleep(_HEARD)
+        time.sleep(_REPORT_DELIVERY_S)
 
     def _quit_cause(self) -> str:
         for member in self._members.values():
             if line := member.stderr.last_with("watchdog timeout"):
                 return f"{member.name}'s watchdog (--watchdog-timeout): {line}"
-        said = [f"{m.name}: {line}" for m in self._members.values() if (line := m.stderr.last_error())]
-        return " | ".join(["SIGQUIT, by which SGLang asks to end everything", *said])
+        values = [f"{m.name}: {line}" for m in self._members.values() if (line := m.stderr.last_error())]
+        return " | ".join(["SIGQUIT, by which SGLang asks to stop the server", *values])
 
     def _clean_up(self, dead: str = "") -> None:
-        """End the recorded processes of this group, or only those of one dead member, and wait for their end."""
+        """Kill the recorded processes of this group, or only those of one dead member, and wait for them to exit."""
         if not end_recorded(self._paths, f"g{self._group}.{dead}"):
-            self._log("processes of an earlier epoch do not end")
+            self._log("processes of an earlier epoch do not exit")
 
     def _on_epoch_gone(self) -> None:
         if not self._members:
@@ -283,7 +288,7 @@ class Supervisor(EpochController[Member]):
             forget(self._paths.processes, f"g{self._group}.{member.record_name}")
             group_files.remove_of_process(self._plan.launch_id, self._group, member.process.pid)
         self._dead.clear()
-        living = {member.epoch for member in (*self._members.values(), *self._next.members.values())}
+        living = {member.epoch for member in (*self._members.values(), *self._standby.members.values())}
         group_files.remove(self._paths, self._plan.launch_id, self._group, living)
         if self._exit_status and self._status is not None:
             self._status.send({"status": "failed", "cause": self._cause})
@@ -307,14 +312,14 @@ class Supervisor(EpochController[Member]):
         return [Paths(self._paths.run_dir, number).control for number in range(self._plan.frontends)]
 
     def _disconnect(self) -> None:
-        # A socket with CONFLATE loses what it has not sent yet when it is closed, whatever its linger time is. So the
-        # last report is repeated on a socket without CONFLATE.
+        # A socket with CONFLATE drops its unsent message on close, whatever its linger time. So the last report is
+        # repeated on a socket without CONFLATE.
         for control in self._controls:
             control.close(linger=0)
         for address in self._frontends():
             last: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
             last.connect(address)
-            last.send(self._said)
+            last.send(self._last_report)
             # On a busy machine, it may take half a second until the last report is sent.
             last.close(linger=500)
         zmq.Context.instance().term()
@@ -335,7 +340,7 @@ class Supervisor(EpochController[Member]):
         self._on_kill_order(message.epoch, message.cause, message.planned)
 
     def _dump_stacks(self, cause: str) -> None:
-        """Let the members of an epoch that hangs log their Python stacks, and end the epoch when they have had time."""
+        """Make the members of a hanging epoch log their Python stacks, and end the epoch shortly afterwards."""
         if self._phase != "ready" or "order" in self._pending_failures:
             return
         pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self._members.values())
@@ -349,7 +354,7 @@ class Supervisor(EpochController[Member]):
         self._next_report = now + REPORT_INTERVAL
         down = self._phase in ("down", "stopped")
         ready = self._phase == "ready"
-        must_wait = self._next.is_complete and self._why_nothing_is_left()
+        must_wait = self._standby.is_complete and self._why_state_is_unusable()
         report = GroupReportMessage(
             group=self._group,
             epoch=self._epoch,
@@ -358,40 +363,40 @@ class Supervisor(EpochController[Member]):
             members=[] if down else [ProcessRef(m.name, *m.process.identity) for m in self._members.values()],
             init_info=self._init_info() if ready else None,
             shadow_endpoints=self._shadow_endpoints() if ready else [],
-            cause="; ".join(filter(None, (self._cause, self._who_stays))),
+            cause="; ".join(filter(None, (self._cause, self._stuck_text))),
             kind=self._kind if down else None,
             retry_in=max(0.0, self._next_start - now) if down else 0.0,
             formed=self._formed if ready else None,
             formed_s=self._ready_at - self._started_at if ready and self._ready_at is not None else 0.0,
-            next_epoch="starting" if must_wait else self._next.state,
-            next_number=self._next.number if self._next.is_complete else None,
+            next_epoch="starting" if must_wait else self._standby.state,
+            next_number=self._standby.number if self._standby.is_complete else None,
         )
-        self._tell(report)
+        self._send_report(report)
 
-    def _tell(self, report: GroupReportMessage) -> None:
-        self._said = msgspec.msgpack.encode(report)
+    def _send_report(self, report: GroupReportMessage) -> None:
+        self._last_report = msgspec.msgpack.encode(report)
         for control in self._controls:
             try:
-                control.send(self._said, zmq.NOBLOCK)
+                control.send(self._last_report, zmq.NOBLOCK)
             except zmq.Again:
                 pass  # there is no frontend now; the next report is complete again
 
     def _shadow_endpoints(self) -> list[str]:
-        """The address of each rank's part of the shadow, in the order of ranks. Empty if no rank has one."""
-        said = [each.get(SHADOW_ENDPOINT) for each in self._said_by_ranks()]
-        return [str(endpoint or "") for endpoint in said] if any(said) else []
+        """The KV replication endpoint of each rank, in rank order. Empty if no rank has one."""
+        values = [each.get(SHADOW_ENDPOINT) for each in self._rank_infos()]
+        return [str(endpoint or "") for endpoint in values] if any(values) else []
 
     def _init_info(self) -> dict[str, object] | None:
-        """What the first rank said, and of all ranks where their weights came from and where others can have them."""
+        """The first rank's ready message, plus where all ranks loaded their weights from and where they offer them."""
         first = self._members.get("rank0")
         if first is None or first.init_info is None:
             return None
-        origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._said_by_ranks())
-        offers = [str(each.get(WEIGHTS_AT, "")) for each in self._said_by_ranks()]
+        origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._rank_infos())
+        offers = [str(each.get(WEIGHTS_AT, "")) for each in self._rank_infos()]
         return {**first.init_info, WEIGHTS_FROM: ", ".join(filter(None, origins)), WEIGHTS_AT: offers}
 
-    def _said_by_ranks(self) -> list[dict[str, object]]:
-        """What each rank of this host said when it was ready, in the order of ranks."""
+    def _rank_infos(self) -> list[dict[str, object]]:
+        """The ready message of each rank on this host, in rank order."""
         members = [self._members.get(f"rank{rank}") for rank in self._plan.ranks]
         return [member.init_info or {} for member in members if member is not None]
 
@@ -402,8 +407,8 @@ class Supervisor(EpochController[Member]):
         signal.set_wakeup_fd(theirs.fileno(), warn_on_full_buffer=False)
         self._wakeup_writer = theirs
         # These handlers do nothing: `_on_signal` reads the signals from the socket. SIG_IGN would be inherited by the
-        # members. Upstream's scheduler sends SIGQUIT to its parent to end the whole server, after an exception, and
-        # when its watchdog finds that it is stuck.
+        # members. SGLang's scheduler sends SIGQUIT to its parent to stop the whole server, after an exception and when
+        # its watchdog fires.
         signal.signal(signal.SIGQUIT, lambda *_: None)
         signal.signal(signal.SIGINT, lambda *_: None)
         signal.signal(signal.SIGTERM, lambda *_: None)
@@ -425,9 +430,9 @@ class Supervisor(EpochController[Member]):
             member.process.signal(signal.SIGTERM)
 
     def _reap_adopted(self) -> None:
-        """Reap processes that became children of this one when their parent ended, such as children of dead members."""
+        """Reap adopted orphans, such as the children of dead members."""
         members = {member.process.pid for member in self._all()}
-        reap_adopted(members.union(self._warm.pids, *(plugin.pids for plugin in self._plugins)))
+        reap_adopted(members.union(self._forks.pids, *(plugin.pids for plugin in self._plugins)))
 
     def _log(self, text: str) -> None:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S")
@@ -435,7 +440,7 @@ class Supervisor(EpochController[Member]):
 
 
 def _by_itself(status: int) -> bool:
-    """Whether nobody killed a process that ended with this status."""
+    """Whether a process with this exit status failed by itself, rather than being killed."""
     return status not in (-signal.SIGKILL, -signal.SIGTERM, EXIT_WEIGHTS_GONE)
 
 
@@ -468,10 +473,10 @@ def main(run: RunSupervisor = run_on_one_host) -> int:
     args = parser.parse_args()
     paths = Paths(args.run_dir)
     plan = read_json(paths.plan, LaunchPlan)
-    template = [sys.executable, "-m", "sglang_kevlar.runtime.supervisor.forkserver", "--run-dir", paths.run_dir]
+    command = [sys.executable, "-m", "sglang_kevlar.runtime.supervisor.forkserver", "--run-dir", paths.run_dir]
     status = None if args.status_fd is None else StatusWriter(args.status_fd)
     options: dict[str, Any] = {
-        "template": template if plan.kevlar.warm_start == "auto" else None,
+        "fork_server": command if plan.kevlar.warm_start == "auto" else None,
         "exit_on_failed_start": args.exit_on_failed_start,
     }
     return run(paths, plan, args.group, status, options)

@@ -1,4 +1,4 @@
-"""A process of a worker group, as its supervisor sees it: how it is started, what it reports, when and why it ended."""
+"""A process of a worker group, as its supervisor sees it: how it starts, what it reports, and when and why it exits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Member:
     """A rank or a detokenizer."""
 
     def __init__(self, name: str, command: Sequence[str], warm: ForkServerClient) -> None:
-        """Raises OSError if there cannot be another process."""
+        """Fork the member with ``warm`` if possible, else spawn it. Raises OSError if no process can be created."""
         self.name = name
         #: the epoch that the process belongs to, or 0 if it has joined none yet
         self.epoch = 0
@@ -35,7 +35,7 @@ class Member:
         ready, stderr, orders = self._status.writer, self.stderr.writer, self._orders.reader
         forked = warm.fork(name, command, stderr, ready, orders)
         if forked is not None:
-            self._orders.let_go()  # a forked process waits for this, until we know its pid
+            self._orders.release()  # a forked process waits until the supervisor knows its pid
         command = [*command, "--ready-fd", str(ready), "--orders-fd", str(orders)]
         try:
             self.process = forked or spawn(name, command, pass_fds=[ready, orders], stderr=stderr)
@@ -65,8 +65,8 @@ class Member:
         self.epoch, self.ready, self.init_info = order.epoch, False, None
         self._orders.send(order)
 
-    def let_go_on(self, order: Order) -> None:
-        """The epoch has ended that served while this process joined its own."""
+    def promote(self, order: Order) -> None:
+        """Promote this member of a warm standby."""
         self._orders.send(order)
 
     def messages(self) -> Iterator[dict[str, object]]:
@@ -79,16 +79,16 @@ class Member:
             yield message
 
     def describe_exit(self, status: int) -> str:
-        """How the process ended. The last error that it wrote is included, if that can be the reason."""
-        who = f"{self.name} (pid {self.process.pid})"
+        """How the process exited, with the last error that it logged if that can be the cause."""
+        name = f"{self.name} (pid {self.process.pid})"
         if status == EXIT_WEIGHTS_GONE:
-            return f"{who} ended because the weight cache daemon died, which held its weights"
-        told = f"{who} {describe_exit(status)}"
-        # If the process was killed from outside, its last error has nothing to do with its end.
-        # Behind SIGBUS, the last lines only list modules.
+            return f"{name} exited because the weight cache daemon that held its weights crashed"
+        text = f"{name} {describe_exit(status)}"
+        # If the process was killed from outside, its last error is unrelated. After SIGBUS, the last lines only list
+        # modules.
         explained = status in (0, -signal.SIGKILL, -signal.SIGTERM, -signal.SIGBUS)
         quoted = "" if explained else self.stderr.last_error()
-        return f"{told}: {quoted}" if quoted else told
+        return f"{text}: {quoted}" if quoted else text
 
     def close(self) -> None:
         self._status.close()
@@ -97,9 +97,9 @@ class Member:
 
 
 class EarlyEnds:
-    """Sees that a process ends, before all of it has ended. That takes long for one with much memory.
+    """Detects that a process is exiting, before the exit is complete, which takes long with much memory.
 
-    A few threads of each process are watched, which end at once when the process is killed.
+    It watches a few threads of each process, which exit immediately when the process is killed.
     """
 
     def __init__(
@@ -108,20 +108,22 @@ class EarlyEnds:
         unwatch: Callable[[int], None],
         on_ending: Callable[[Member], None],
     ) -> None:
-        """``watch`` lets a function be called when a file descriptor is readable, and ``unwatch`` ends that."""
+        """``watch`` and ``unwatch`` add and remove a descriptor's handler in the supervisor's loop. ``on_ending`` is
+        called with a member that is exiting.
+        """
         self._watch = watch
         self._unwatch = unwatch
         self._on_ending = on_ending
         self._threads: set[int] = set()
-        #: when to look at which process
-        self._looks: list[tuple[float, Member]] = []
+        #: when to check which process
+        self._checks: list[tuple[float, Member]] = []
 
     @property
     def next_deadline(self) -> float:
-        return min((when for when, _ in self._looks), default=float("inf"))
+        return min((when for when, _ in self._checks), default=float("inf"))
 
     def begin(self, members: Iterable[Member]) -> None:
-        """These processes serve now, and no others."""
+        """Watch these members, and no others."""
         self.end()
         for member in members:
             for thread in open_threads(member.process.pid):
@@ -133,20 +135,20 @@ class EarlyEnds:
             self._unwatch(thread)
             os.close(thread)
         self._threads.clear()
-        self._looks.clear()
+        self._checks.clear()
 
     def _on_thread_end(self, thread: int, member: Member) -> None:
         self._threads.discard(thread)
         self._unwatch(thread)
         os.close(thread)
         now = time.monotonic()
-        self._looks += [(now + delay, member) for delay in THREAD_END_CHECKS]
+        self._checks += [(now + delay, member) for delay in THREAD_END_CHECKS]
 
     def step(self) -> None:
-        """Look at the processes for which it is time."""
+        """Check the processes that are due."""
         now = time.monotonic()
-        due = [member for when, member in self._looks if when <= now]
-        self._looks = [(when, member) for when, member in self._looks if when > now]
+        due = [member for when, member in self._checks if when <= now]
+        self._checks = [(when, member) for when, member in self._checks if when > now]
         for member in due:
             if member.process.ending():
                 self._on_ending(member)

@@ -1,7 +1,7 @@
-"""Orders of a supervisor to the processes of its group, by which they join an epoch.
+"""The orders with which a supervisor makes the processes of its group join an epoch.
 
-A process is started without an epoch. It first imports SGLang, and loads its weights if it is a rank. Then it waits for
-an order, which is a line of JSON in a pipe.
+A process starts without an epoch. It first imports SGLang, and loads its weights if it is a rank. Then it waits for an
+order, which is a line of JSON in a pipe.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ class Rendezvous(NamedTuple):
 
 
 class Order(msgspec.Struct, frozen=True):
-    """Join this epoch. The ranks meet at port ``dist_port`` of ``dist_host``, or of this host if that is None."""
+    """Join this epoch. The rendezvous is at ``dist_port`` of ``dist_host``, or of this host if that is None."""
 
     epoch: int
     dist_port: int
     dist_host: str | None = None
-    #: whether to begin without the KV that an earlier rank has left
+    #: whether to discard the KV cache that an earlier rank left
     afresh: bool = False
-    #: Whether another epoch serves. A rank then waits, before it would use what that one uses, for a second order.
+    #: Whether the epoch is a warm standby. A rank then waits for a second order before it touches shared memory.
     ahead: bool = False
 
 
@@ -40,23 +40,24 @@ class OrderReader:
         self._file = os.fdopen(fd, "rb")
 
     def next(self) -> Order | None:
-        """Wait for the next order, without a limit. Returns None when the supervisor has gone."""
+        """Block until the next order. Returns None if the supervisor has exited."""
         line = self._file.readline()
         return msgspec.json.decode(line, type=Order) if line else None
 
 
 class OrderWriter:
-    """The supervisor's end. An order is far smaller than what a pipe takes at once, so writing does not wait."""
+    """The supervisor's end. An order is far smaller than the pipe's buffer, so a write never blocks."""
 
     def __init__(self) -> None:
         self.reader, self._writer = os.pipe()
 
     def close_reader(self) -> None:
-        """To be called when the process has got its end of the pipe."""
+        """Call this when the member has inherited its end of the pipe."""
         os.close(self.reader)
 
-    def let_go(self) -> None:
-        """Let a forked process go on. It waits for one byte before anything else (`runtime.supervisor.forkserver`)."""
+    def release(self) -> None:
+        """Release a forked process, which waits for one byte before it does anything
+        (`runtime.supervisor.forkserver`)."""
         os.write(self._writer, b"1")
 
     def send(self, order: Order) -> None:

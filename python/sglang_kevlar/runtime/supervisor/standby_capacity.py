@@ -1,4 +1,4 @@
-"""Says whether the processes of a group's next epoch can be made now, beside those that serve."""
+"""Decides whether the host has enough free memory for a warm standby beside the serving epoch."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pathlib import Path
 from sglang_cpu import cgroups
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 
-#: bytes that each rank takes for itself while it starts, and that are left for others
-_RANK = 1 << 30
+#: what each rank allocates for itself during startup, plus a reserve for other processes
+_BYTES_PER_RANK = 1 << 30
 
 
-def why_no_room(paths: Paths, plan: LaunchPlan, group: int) -> str:
-    """Empty if there is room."""
-    needed = len(plan.ranks) * _RANK
+def why_no_capacity(paths: Paths, plan: LaunchPlan, group: int) -> str:
+    """Why a warm standby does not fit; empty if it does."""
+    needed = len(plan.ranks) * _BYTES_PER_RANK
     if not plan.on_device and _packs_weights():
-        # Each rank packs weights that it does not have yet, before it maps those that are there.
+        # Each rank packs its own copy of the weights before it maps the shared one.
         needed += sum(
             _size(paths.shared_weights(group, rank)) or _size(paths.shared_weights(0, rank)) for rank in plan.ranks
         )

@@ -1,7 +1,4 @@
-"""Passes the standard error of a group's processes on to the terminal, and keeps the last lines of each.
-
-If a process dies, these lines say why.
-"""
+"""Forwards the standard error of a group's processes, and keeps the last lines of each to explain a crash."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from collections import deque
 #: The size of the pipe from a process. It is large, because a process blocks when its pipe is full, as when the
 #: supervisor is stopped for a while.
 _PIPE_SIZE = 1 << 20
-#: how many bytes to keep for a terminal that does not take them at once
+#: how many bytes to buffer for a reader that is not keeping up
 _PENDING_LIMIT = 1 << 20
 _LINES = 40
 _LINE_LIMIT = 300
@@ -40,7 +37,7 @@ class MemberStderr:
         return self._reader
 
     def close_writer(self) -> None:
-        """To be called when the process was started. Otherwise `read` would not notice its end."""
+        """Call this when the process has started. Otherwise `read` would not see the end of the pipe."""
         os.close(self.writer)
 
     def read(self) -> bytes | None:
@@ -73,7 +70,7 @@ class MemberStderr:
         return next((line for line in reversed(self._lines) if text in line), "")
 
     def forget(self) -> None:
-        """Forget all lines so far. To be called when the process is ready: they cannot explain a later death."""
+        """Forget all lines so far. Call this when the process is ready: they cannot explain a later crash."""
         self._lines.clear()
 
     def close(self) -> None:
@@ -81,9 +78,9 @@ class MemberStderr:
 
 
 class PassThrough:
-    """Writes to this process's own standard error, or output, without ever waiting.
+    """Writes to this process's own standard error or output without ever blocking.
 
-    If a reader is stuck, text is kept up to a limit, and lines that come after that are lost.
+    If the reader is stuck, text is buffered up to a limit, and further lines are dropped.
     """
 
     def __init__(self, fd: int = 2) -> None:
@@ -91,12 +88,12 @@ class PassThrough:
         kind = os.fstat(fd).st_mode
         if stat.S_ISFIFO(kind) or stat.S_ISCHR(kind):
             try:
-                # Opened anew, because O_NONBLOCK on the existing descriptor would apply to all programs that share it.
+                # Reopen it, because O_NONBLOCK on the existing descriptor would affect all programs that share it.
                 self._fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
             except OSError:
                 pass
         self._pending = bytearray()
-        #: how many lines were lost since the last one that was kept
+        #: how many lines were dropped since the last one that was buffered
         self._lost = 0
 
     def fileno(self) -> int:
@@ -112,7 +109,7 @@ class PassThrough:
         else:
             if self._lost:
                 lost, self._lost = self._lost, 0
-                self._pending += f"[{lost} lines of this log were lost, because nobody read it]\n".encode()
+                self._pending += f"[{lost} lines of this log were lost, because it was not being read]\n".encode()
             self._pending += data
         self.flush()
 

@@ -1,11 +1,11 @@
-"""Decides when the next epoch of a worker group is made: while the present one serves.
+"""Decides when a worker group starts its warm standby: the next epoch, which starts while the current one serves.
 
-Its processes import SGLang, meet each other and make their schedulers, over the KV pool that the present ones use. Then
-they wait. When the present epoch is lost, they go on in its place, as soon as none of its processes can write any more
-(`runtime.supervisor.controller`).
+The standby's processes import SGLang, set up their process group and build their schedulers over the KV pool that the
+current epoch uses. Then they wait. When the current epoch is lost, the standby is promoted as soon as no process of
+that epoch can write to memory any more (`runtime.supervisor.controller`).
 
-Processes that wait may die, and an epoch that took over may fail at once. After such failures in a row no epoch is made
-ahead for a time, and the group starts again by new processes.
+Waiting processes may crash, and are replaced with backoff. A promoted epoch may fail immediately; after consecutive
+such failures a circuit breaker opens, and the group restarts with new processes until it closes.
 """
 
 from __future__ import annotations
@@ -16,52 +16,52 @@ from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.group_messages import NextState
 
-#: Seconds that a group has served before its warm standby is started: none after a start, because the group may crash
-#: again at once, and a moment after a takeover, in which its requests resume.
-_AFTER_START, _AFTER_LOSS = 0.0, 0.25
-#: seconds until waiting processes are replaced of which one has died: at first, and at most
-_REPLACE = (5.0, 300.0)
-#: Seconds that an epoch has to take over whose processes wait for that. One that is still being made has as long, or so
-#: many times as long as the last epoch of new processes took to become ready.
-_TAKES_OVER_WITHIN, _PATIENCE = 10.0, 3.0
-#: After so many seconds of service an epoch that took over has shown that it works.
-_HEALTHY_AFTER = 5.0
+#: How long a group serves before its warm standby is started. No delay after a start, because the group may crash again
+#: at once; a short one after a promotion, during which its requests resume.
+_DELAY_AFTER_START_S, _DELAY_AFTER_PROMOTION_S = 0.0, 0.25
+#: the first and the longest delay before a failed standby is replaced
+_RESTART_BACKOFF_S = (5.0, 300.0)
+#: How long the promotion of a ready standby may take. A standby that is still starting gets as long, or this factor
+#: times the startup time of the last epoch of new processes.
+_PROMOTION_TIMEOUT_S, _STARTUP_TIME_FACTOR = 10.0, 3.0
+#: A promoted epoch that has served this long counts as a success.
+_HEALTHY_AFTER_S = 5.0
 
 M = TypeVar("M")
 
 
 class WarmStandby(Generic[M]):
-    """What is there of the next epoch. One object for the life of a supervisor."""
+    """The state of a group's warm standby. A supervisor has one instance for its lifetime."""
 
     def __init__(self, wanted: bool, start_timeout: float) -> None:
-        """``start_timeout``: seconds that a start may take."""
+        """``wanted``: whether the group has a warm standby at all. ``start_timeout``: seconds that a start may take."""
         self._wanted = wanted
         self._start_timeout = start_timeout
         self.number = 0
-        #: its processes, by seat; empty while there are none
+        #: the standby's processes, by slot; empty while there is no standby
         self.members: dict[str, M] = {}
-        #: seats whose processes wait for nothing but the end of the present epoch
+        #: the slots whose processes only wait for the promotion
         self._arrived: set[str] = set()
-        #: when a process of it failed last
+        #: when a process of a standby last failed
         self.failed_at = float("-inf")
-        #: whether the present epoch was made ahead
-        self.took_over = False
-        self._said = False
+        #: whether the current epoch is a promoted standby
+        self.was_promoted = False
+        self._logged = False
         self._began = 0.0
         #: how many seconds the last epoch of new processes took to become ready
-        self._took = 0.0
+        self._startup_s = 0.0
         self._due = float("inf")
-        self._pause = Backoff(*_REPLACE)
-        self._trust = CircuitBreaker()
+        self._backoff = Backoff(*_RESTART_BACKOFF_S)
+        self._breaker = CircuitBreaker()
 
     @property
     def due(self) -> float:
-        """When its processes may be started, if the group serves then."""
-        return max(self._due, self._trust.open_until) if self._wanted and not self.members else float("inf")
+        """When a standby may be started, if the group serves then."""
+        return max(self._due, self._breaker.open_until) if self._wanted and not self.members else float("inf")
 
     @property
     def late(self) -> float:
-        """When its processes have been starting for too long."""
+        """When the standby's startup times out."""
         return self._began + self._start_timeout if self.members and not self.is_complete else float("inf")
 
     @property
@@ -69,11 +69,11 @@ class WarmStandby(Generic[M]):
         return bool(self.members) and self._arrived == set(self.members)
 
     @property
-    def takes_over_within(self) -> float:
-        """Seconds that it may take once the present epoch is gone. One of its processes may hang."""
+    def promotion_timeout(self) -> float:
+        """Seconds that the promotion may take. There is a limit because a process of the standby may hang."""
         if self.is_complete:
-            return _TAKES_OVER_WITHIN
-        return max(_TAKES_OVER_WITHIN, min(self._start_timeout, _PATIENCE * self._took))
+            return _PROMOTION_TIMEOUT_S
+        return max(_PROMOTION_TIMEOUT_S, min(self._start_timeout, _STARTUP_TIME_FACTOR * self._startup_s))
 
     @property
     def state(self) -> NextState:
@@ -82,58 +82,58 @@ class WarmStandby(Generic[M]):
     def begin(self, number: int, members: dict[str, M], now: float) -> None:
         self.number, self.members, self._arrived, self._began = number, members, set(), now
 
-    def arrive(self, seat: str) -> None:
-        self._arrived.add(seat)
-        self._said = self._said and not self.is_complete
+    def arrive(self, slot: str) -> None:
+        self._arrived.add(slot)
+        self._logged = self._logged and not self.is_complete
 
     def take(self) -> tuple[int, dict[str, M]]:
-        """It is the present epoch from now on."""
+        """The standby becomes the current epoch. Returns its number and its processes."""
         members, self.members = self.members, {}
-        self.took_over = True
+        self.was_promoted = True
         return self.number, members
 
     def give_up(self) -> list[M]:
-        """Returns its processes, none of which is to be used."""
+        """Abandon the standby. Returns its processes, which the caller kills."""
         members, self.members = list(self.members.values()), {}
         return members
 
     def fail(self, now: float) -> None:
-        """A process of it has died, or could not be started."""
-        self._due = now + self._pause.failed(now - self._began)
+        """A process of the standby has exited, or could not be started. Schedule the retry."""
+        self._due = now + self._backoff.failed(now - self._began)
 
-    def say_once(self) -> bool:
-        """Whether nobody has said yet why it cannot be made."""
-        said, self._said = self._said, True
-        return not said
+    def should_log(self) -> bool:
+        """Whether to log why there is no standby. True only once, until a standby has become ready."""
+        logged, self._logged = self._logged, True
+        return not logged
 
     def serves(self, now: float, took: float) -> None:
-        """The present epoch is ready, after so many seconds."""
-        self._took = self._took if self.took_over else took
-        self._due = now + (_AFTER_LOSS if self.took_over else _AFTER_START)
+        """The current epoch is ready, after a startup of ``took`` seconds."""
+        self._startup_s = self._startup_s if self.was_promoted else took
+        self._due = now + (_DELAY_AFTER_PROMOTION_S if self.was_promoted else _DELAY_AFTER_START_S)
 
     def ended(self, served_for: float | None, by_itself: bool, now: float) -> None:
-        """The present epoch has ended. ``served_for``: seconds for which it served; None if it never became ready.
+        """The current epoch has ended. ``served_for``: seconds for which it served; None if it never became ready.
 
-        ``by_itself``: neither an operator nor a frontend ended it, and nobody killed one of its processes.
+        ``by_itself``: neither an operator nor a frontend ended it, and none of its processes was killed.
         """
-        if self.took_over and served_for is not None and served_for >= _HEALTHY_AFTER:
-            self._trust.worked()
-        elif self.took_over and by_itself:
-            self._trust.failed(now)
+        if self.was_promoted and served_for is not None and served_for >= _HEALTHY_AFTER_S:
+            self._breaker.worked()
+        elif self.was_promoted and by_itself:
+            self._breaker.failed(now)
 
     def starts_anew(self) -> None:
         """An epoch of new processes begins."""
-        self.took_over = False
+        self.was_promoted = False
 
     def forget(self, now: float) -> bool:
-        """An operator may have mended what failed. Returns whether no epoch was made ahead because of that."""
-        aside = self._trust.is_open(now)
-        self._trust.worked()
-        return aside
+        """Reset the circuit breaker, because an operator may have fixed the cause. Returns whether it was open."""
+        was_open = self._breaker.is_open(now)
+        self._breaker.worked()
+        return was_open
 
-    def set_aside(self, now: float) -> list[str]:
-        """A text for the log, if no epoch is made ahead for now."""
-        if not self._trust.is_open(now):
+    def breaker_notes(self, now: float) -> list[str]:
+        """A text for the log if the circuit breaker is open."""
+        if not self._breaker.is_open(now):
             return []
-        rest, failed = self._trust.open_until - now, self._trust.failures
-        return [f"for {rest:.0f} s no epoch is made ahead, because {failed} in a row that took over failed"]
+        rest, failed = self._breaker.open_until - now, self._breaker.failures
+        return [f"no warm standby for {rest:.0f} s, because {failed} promoted epochs in a row failed"]
