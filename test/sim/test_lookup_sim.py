@@ -1,4 +1,4 @@
-"""Frontends behind one name come and go, look-ups lag and fail, and a group keeps to those that live."""
+"""Frontends behind one DNS name come and go, lookups lag and fail, and a group follows the live frontends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class World:
         self.chance = random.Random(seed)
         self.now = 0.0
         self.live: set[str] = set()
-        #: what a look-up says, which lags behind
+        #: The result of a lookup, which lags behind.
         self.known: set[str] = set()
         self.found = FoundAddresses(NAMES, MOST)
         self.connected: set[str] = set()
@@ -43,7 +43,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_a_group_keeps_to_the_frontends_that_live(seed: int) -> None:
+def test_group_follows_the_live_frontends(seed: int) -> None:
     w = World(seed)
     for _ in range(w.chance.randrange(100)):
         w.frontends_change()
@@ -57,7 +57,7 @@ def test_a_group_keeps_to_the_frontends_that_live(seed: int) -> None:
     assert {*w.found.dialled(w.connected, w.now)} == w.live, "what is gone is dialled no more"
 
 
-def test_the_order_is_that_of_the_names_and_then_of_the_numbers() -> None:
+def test_frontends_are_ordered_by_name_and_then_by_address() -> None:
     found = FoundAddresses(["b:1", "a:1"], 16)
     found.found("a:1", ["10.0.0.9:1", "10.0.0.10:1", "9.0.0.1:1"], 0.0)
     found.found("b:1", ["[fd00::1]:1", "10.0.0.10:1"], 0.0)

@@ -23,7 +23,7 @@ from sglang_kevlar.cluster.sessions.link import Effect, Link
 SEEDS = 12
 
 
-def test_what_is_delivered_is_what_was_sent_and_every_group_joins_again() -> None:
+def test_delivered_messages_match_sent_ones_and_every_group_rejoins() -> None:
     worlds = [simulate(seed) for seed in range(SEEDS)]
     ends: Counter[str] = sum((Counter(world.ends) for world in worlds), Counter())
     assert set(ends) == {"silent", "over", "closed", "protocol", "left", "replaced"}, ends
@@ -44,45 +44,45 @@ def test_a_seed_replays_and_its_schedule_does() -> None:
     assert not simulate(7, frozenset()).faults.counts
 
 
-# What the invariants are worth: each of these is broken in one place, and must be found out.
+# Mutation tests: each breaks one rule, and the invariants must catch it.
 
 
 def caught(match: str, **search: Any) -> None:
     find_out(simulate, match, **search)
 
 
-def test_numbers_that_nobody_looks_at_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchecked_sequence_numbers_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Link, "arrived", lambda self, number: setattr(self, "expected", number + 1))
     caught("not a prefix")
 
 
-def test_a_last_message_that_nobody_misses_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undetected_loss_of_the_last_message_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Link, "on_beat", lambda self, beat: None)
     caught("never arrived", first=14, often={"from group lost": 10.0, "to group lost": 10.0})
 
 
-def test_no_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Link.tick
 
     def tick(self: Link, now: float, to: bytes) -> list[Effect] | None:
-        self._at = now  # no time passes
+        self._ticked_at = now  # no time passes
         return real(self, now, to)
 
     monkeypatch.setattr(Link, "tick", tick)
     caught("does not learn of the end|not whole")
 
 
-def test_a_lease_of_time_in_which_we_did_not_run_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_that_counts_our_own_stalls_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "MAX_TICK", 1000.0)
     caught("of watched time only", first=3)
 
 
-def test_no_beats_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "BEAT_INTERVAL", float("inf"))
+def test_missing_heartbeats_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link, "HEARTBEAT_INTERVAL_S", float("inf"))
     caught("where nothing was held up|not whole|not joined")
 
 
-def test_a_session_that_goes_on_after_its_end_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_that_continues_after_its_end_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = FrontendSession.end
 
     def end(self: FrontendSession, *args: Any, **options: Any) -> list[Effect]:
@@ -94,7 +94,7 @@ def test_a_session_that_goes_on_after_its_end_is_noticed(monkeypatch: pytest.Mon
     caught("after its end|ended twice")
 
 
-def test_a_second_session_of_one_name_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_session_of_one_name_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     class Forgetful(dict[str, FrontendSession]):
         def get(self, *args: Any) -> None:
             return None
@@ -112,7 +112,7 @@ def test_a_second_session_of_one_name_is_noticed(monkeypatch: pytest.MonkeyPatch
     caught("two sessions of")
 
 
-def test_requests_for_an_epoch_that_is_over_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_for_an_ended_epoch_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = GroupSession.on_message
 
     def on_message(self: GroupSession, message: ToGroup, now: float) -> list[Effect]:
@@ -124,7 +124,7 @@ def test_requests_for_an_epoch_that_is_over_are_noticed(monkeypatch: pytest.Monk
     caught("of a former epoch")
 
 
-def test_a_group_that_does_not_try_again_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_that_does_not_retry_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = GroupSession._wait
 
     def wait(self: GroupSession, seconds: float, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Splits a batch of outputs by the frontends that the requests belong to."""
+"""Splits a batch of outputs by the frontend that owns each request."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ Owner = TypeVar("Owner", bound=Hashable)
 
 
 class UnknownShapeError(ValueError):
-    """The batch cannot be split, because a field does not have one value for each request. The text names the field."""
+    """The batch cannot be split, because a field does not have one value per request. The message names the field."""
 
 
 def cut(batch: Any, owners: Sequence[Owner | None]) -> dict[Owner, Any]:
-    """Make a batch for each owner with its rows, in order.
-    Rows without an owner are left out. ``batch`` stays unchanged."""
+    """Build one batch for each owner, with that owner's rows in order.
+
+    Rows without an owner are dropped. ``batch`` is not modified.
+    """
     rows: dict[Owner, list[int]] = {}
     for row, owner in enumerate(owners):
         if owner is not None:

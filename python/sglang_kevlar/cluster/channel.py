@@ -1,4 +1,4 @@
-"""The channel to a group on another host: the part of its session that belongs to one epoch."""
+"""The channel to one epoch of a remote group, carried by the group's session."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from sglang_kevlar.cluster import wire
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import CannotSendError, Place, QueuedChannel
 
-#: How many outputs may wait for the frontend. If there are more, it cannot keep up, and gives the group up.
+#: Limit of queued outputs. A frontend that exceeds it cannot keep up, and fences the group.
 MAX_WAITING = 65_536
 
 
 class SessionChannel(QueuedChannel):
-    """The frontend's session with the group puts in what has arrived, decoded and in order.
+    """The frontend's session with the group puts received messages into this channel, decoded and in order.
 
     The gateway reports a group as ready only after the group has connected to the gateway.
     """
@@ -32,9 +32,10 @@ class SessionChannel(QueuedChannel):
         is_primary: Callable[[], bool] = lambda: False,
         may_change: bool = True,
     ) -> None:
-        """``send`` may raise CannotSendError, and ends the session if the group does not read. ``load``: returns the
-        load that the group reported last. ``is_primary``: whether this frontend is the first of those that the group
-        has joined. ``may_change``: whether the first one may change the group.
+        """``send``: sends a payload. It may raise CannotSendError, and ends the session if the group stops reading.
+        ``load``: returns the group's last load report.
+        ``is_primary``: whether this frontend is the first of those that the group has joined.
+        ``may_change``: whether the primary frontend may send control requests that change the group.
         """
         super().__init__(lifecycle, place)
         self._send = send

@@ -1,4 +1,4 @@
-"""Connects a group to one frontend, or a node to the first node of its group, and keeps the sessions going."""
+"""Connects a group to one frontend, or a node to the head node of its group, and reconnects when a session ends."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.protocol import BadFrameError, GroupState, decode, encode, to_group
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
-from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Misshapen
+from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Malformed
 from sglang_kevlar.config.keys import ClusterKey
 
 logger = logging.getLogger(__name__)
 
 
 class Dialler(SessionDriver):
-    """Each dialler has its own ZMQ context. A context looks up names in its only thread, and other connections must not
-    wait for that.
+    """The connecting side of a session.
+
+    Each dialler has its own ZMQ context. A context resolves names on its only I/O thread, and other connections must
+    not wait for that.
     """
 
     def __init__(
@@ -32,7 +34,9 @@ class Dialler(SessionDriver):
         whom: str = "frontend",
         tick: float = TICK,
     ) -> None:
-        """``whom``: what the log calls the other side."""
+        """``address``: the peer's HOST:PORT. ``key``: the cluster key; None works only on loopback and Unix sockets.
+        ``end``: the session's state machine. ``whom``: the peer's role, for log lines. See `SessionDriver` for the
+        rest."""
         super().__init__(on_event, logger, tick)
         self.address = address
         self.end = end
@@ -53,15 +57,15 @@ class Dialler(SessionDriver):
         self._act(self.end.outputs(epoch, payload, time.monotonic()))
 
     def reject(self, problem: str) -> None:
-        """The caller found something wrong in a message. The session ends, and the next one is tried."""
+        """End the session because the caller found a message invalid. A new session is attempted afterwards."""
         self._on_bad(problem, time.monotonic())
 
     def leave(self, reason: str) -> None:
-        """End the session, and begin no other one."""
+        """End the session, and do not reconnect."""
         self._act(self.end.leave(reason, time.monotonic()))
 
     def close(self, reason: str) -> None:
-        """Leave the frontend for good."""
+        """Leave the frontend permanently, and close the socket."""
         self.leave(reason)
         self._driver.stop()
         self._hang_up()
@@ -74,12 +78,12 @@ class Dialler(SessionDriver):
             arrivals, more = dealer.read()
             for arrival in arrivals:
                 if self._dealer is not dealer:
-                    return True  # the rest came over a connection that has been given up
+                    return True  # the remaining messages came over a connection that is now closed
                 if isinstance(arrival, Connected):
                     self._act(self.end.on_connected(now))
                 elif isinstance(arrival, Frame):
                     self._on_frame(arrival, now)
-                elif isinstance(arrival, Misshapen):
+                elif isinstance(arrival, Malformed):
                     self._on_bad(arrival.problem, now)
                 elif isinstance(arrival, Closed):
                     self._act(self.end.on_closed(arrival.reason, now))
@@ -96,7 +100,7 @@ class Dialler(SessionDriver):
         self._act(self.end.on_message(message, now))
 
     def _on_bad(self, problem: str, now: float) -> None:
-        self._log("bad", "a bad message from the %s at %s: %s", self._whom, self.address, problem)
+        self._log("bad", "Invalid message from the %s at %s: %s", self._whom, self.address, problem)
         self._act(self.end.on_bad_frame(problem, now))
 
     def _carry_out(self, effect: Effect, now: float) -> None:
@@ -109,7 +113,7 @@ class Dialler(SessionDriver):
             self._dial(now)
         else:
             if isinstance(effect, NotJoined):
-                self._log("not joined", "not joined to the %s at %s: %s", self._whom, self.address, effect.reason)
+                self._log("not joined", "Cannot join the %s at %s: %s", self._whom, self.address, effect.reason)
             self._tell(effect, f"the {self._whom} at {self.address}")
 
     def _dial(self, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Runs the sessions of a socket on an event loop, and keeps a flood of bad messages out of the log."""
+"""Drives the sessions of a socket from an event loop, with rate-limited logging of invalid messages."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from sglang_kevlar.observability.rare_log import RareLog
 
 
 class Driver:
-    """Calls ``turn`` on the event loop: when one of its files becomes readable, when asked to, and every ``interval``.
+    """Calls ``step`` on the event loop when a watched descriptor is readable, on request, and every ``interval``.
 
-    ``turn`` returns whether there may be more to do. Other tasks of the loop run before the next call.
+    ``step`` returns whether more work may be pending. The loop's other tasks run before the next call.
     """
 
-    def __init__(self, turn: Callable[[], bool], log: RareLog, interval: float = TICK) -> None:
-        self._turn = turn
+    def __init__(self, step: Callable[[], bool], log: RareLog, interval: float = TICK) -> None:
+        self._step = step
         self._interval = interval
         self._log = log
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -39,7 +39,7 @@ class Driver:
         self._tick()
 
     def watch(self, fds: list[int]) -> None:
-        """Watch these files in place of those before. Call this while the old files are still open."""
+        """Replace the watched file descriptors. Call this while the old ones are still open."""
         if self._loop is not None:
             for fd in self._fds:
                 self._loop.remove_reader(fd)
@@ -49,8 +49,10 @@ class Driver:
         self._fds = fds
 
     def soon(self) -> None:
-        """Call ``turn`` soon. This is needed after each send, too: a file of ZMQ's signals each change once, and a send
-        may have consumed the signal."""
+        """Schedule a call of ``step``.
+
+        This is also needed after each send: ZMQ's descriptors are edge-triggered, and a send may consume the edge.
+        """
         if self._loop is not None and self._soon is None:
             self._soon = self._loop.call_soon(self._run)
 
@@ -64,10 +66,10 @@ class Driver:
     def _run(self) -> None:
         self._soon = None
         try:
-            more = self._turn()
+            more = self._step()
         except Exception:
-            # Do not try again at once, or this may never end. The next tick looks at what is left.
-            self._log("turn", "handling messages of the cluster's socket failed", exc_info=True)
+            # An immediate retry could loop forever. The next tick handles the remaining work.
+            self._log("step", "Failed to handle messages on the cluster socket", exc_info=True)
             more = False
         if more:
             self.soon()
@@ -79,14 +81,13 @@ class Driver:
 
 
 class SessionDriver(ABC):
-    """Carries out what sessions want, one effect after the other, even those that it causes itself.
+    """Executes the effects of sessions strictly in order, including effects that other effects cause.
 
-    ``on_event`` is called with their events. The caller may first use `poll`. After `start` the event loop does
-    everything.
+    Before `start` the caller may drive it with `poll`. After `start` the event loop does.
     """
 
     def __init__(self, on_event: Callable[[Event], object], logger: logging.Logger, tick: float) -> None:
-        """``tick``: seconds between two looks at what is due."""
+        """``on_event``: receives the sessions' events. ``tick``: seconds between two checks of the sessions' timers."""
         self.on_event = on_event
         self._log = RareLog(logger)
         self._logger = logger
@@ -94,26 +95,28 @@ class SessionDriver(ABC):
         self._tick_at = 0.0
         self._driver = Driver(self.turn, self._log, tick)
         self._pending: deque[Effect] = deque()
-        self._acting = False
+        self._executing = False
 
     def start(self) -> None:
-        """Run on the event loop of the caller."""
+        """Start running on the caller's event loop."""
         self._driver.start()
 
     @property
     @abstractmethod
     def sockets(self) -> list[zmq.Socket[bytes]]:
-        """Sockets for a caller that polls with ZMQ.
-        It calls `turn` when one of them is readable, and every `TICK`. After each call the sockets may be others."""
+        """The sockets for a caller that polls with ZMQ.
+
+        The caller calls `turn` when one is readable, and at every tick. The list may change after each call.
+        """
 
     def poll(self, seconds: float) -> None:
-        """Wait for at most so many seconds until a message comes, and handle it."""
+        """Wait up to ``seconds`` for a message, and handle it."""
         wait(self.sockets, seconds)
         self.turn()
 
     @abstractmethod
     def turn(self) -> bool:
-        """Handle what has arrived, and what is due. Returns whether there may be more to handle."""
+        """Handle received messages and due timers. Returns whether more work may be pending."""
 
     @abstractmethod
     def _carry_out(self, effect: Effect, now: float) -> None: ...
@@ -122,23 +125,23 @@ class SessionDriver(ABC):
         """Whether it is time for the next tick."""
         if now < self._tick_at:
             return False
-        self._tick_at = now + self._tick / 2  # ticks do not come at exact intervals
+        self._tick_at = now + self._tick / 2  # allow for timer jitter
         return True
 
     def _act(self, effects: Iterable[Effect]) -> None:
         self._pending.extend(effects)
-        if self._acting or not self._pending:
+        if self._executing or not self._pending:
             return
-        self._acting = True
+        self._executing = True
         try:
             while self._pending:
                 self._carry_out(self._pending.popleft(), time.monotonic())
         finally:
-            self._acting = False
+            self._executing = False
         self._driver.soon()
 
     def _tell(self, event: Event, where: str) -> None:
         try:
             self.on_event(event)
         except Exception:
-            self._logger.exception("handling %s of %s failed", type(event).__name__, where)
+            self._logger.exception("Failed to handle %s of %s", type(event).__name__, where)

@@ -19,7 +19,7 @@ from sglang_kevlar.config.keys import (
     secure_server,
 )
 
-#: the former name
+#: Alias of `ClusterKeyError`, part of the public API.
 KeyProblem = ClusterKeyError
 
 __all__ = [
@@ -39,6 +39,6 @@ if __name__ == "__main__":
     if sys.argv[1:]:
         sys.exit("usage: python -m sglang_kevlar.cluster.keys > FILE")
     if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-        # The shell has made this file, with rights that `load` may refuse.
+        # The shell created this file, with permissions that `load` may reject.
         os.fchmod(sys.stdout.fileno(), 0o600)
     print(generate())

@@ -1,4 +1,4 @@
-"""Accepts groups and other frontends: the socket of a frontend, with all sessions on it."""
+"""A frontend's listening socket and all sessions on it, with groups and with peer frontends."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sglang_kevlar.config.keys import ClusterKey
 
 logger = logging.getLogger(__name__)
 
-#: name of the session in the answer to a peer whose session is not known
+#: The session name in a reply to a peer whose session is unknown.
 _NO_SESSION = "none"
 
 
@@ -31,7 +31,10 @@ class Listener(SessionDriver):
         on_event: Callable[[Event], object],
         tick: float = TICK,
     ) -> None:
-        """Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
+        """Listen on ``address`` with the cluster ``key`` (see `SocketRouter`), and drive ``sessions``.
+
+        Raises ClusterKeyError, ValueError, or zmq.ZMQError.
+        """
         super().__init__(on_event, logger, tick)
         self.sessions = sessions
         self._router = SocketRouter(address, key)
@@ -50,14 +53,14 @@ class Listener(SessionDriver):
         return self._router.connections
 
     def requests(self, session: str, epoch: int, payload: bytes, more: bool = False) -> None:
-        """Send a message to a group. If its session is over, nothing is sent. Raises ValueError if it is too large.
+        """Send a payload to a group, unless its session has ended. Raises ValueError if the payload is too large.
 
-        ``more``: the next call sends the next part of the same message.
+        ``more``: the next call sends the next chunk of the same payload.
         """
         self._act(self.sessions.requests(session, epoch, payload, time.monotonic(), more))
 
     def unread(self, session: str) -> int:
-        """How many bytes that were sent have not arrived yet, as far as we know."""
+        """The bytes sent in this session that the peer has not acknowledged."""
         end = self.sessions.session(session)
         return 0 if end is None else end.link.unseen_bytes
 
@@ -65,11 +68,11 @@ class Listener(SessionDriver):
         self._act(self.sessions.kill(session, epoch, cause, time.monotonic(), planned=planned))
 
     def end(self, session: str, reason: str) -> None:
-        """The caller found something wrong in a message. The session ends, and delivers nothing more."""
+        """End a session because the caller found a message invalid. The session delivers nothing more."""
         self._act(self.sessions.end(session, reason, time.monotonic()))
 
     def close(self, reason: str, retry_s: float | None) -> None:
-        """Tell all groups that this frontend ends, and close the socket."""
+        """Notify all groups that this frontend is shutting down, and close the socket."""
         self._act(self.sessions.close(reason, retry_s, time.monotonic()))
         self._driver.stop()
         self._router.close()
@@ -86,8 +89,8 @@ class Listener(SessionDriver):
                 self._on_frame(arrival, now)
             else:
                 self._on_bad(arrival.sender, arrival.problem, _NO_SESSION, None, now)
-        # This comes after the messages, which may show that a peer lives.
-        # It happens even if there are more, because beats are due.
+        # Tick after the messages, which may prove a peer alive. Tick even if more are pending, because heartbeats are
+        # due.
         if self._is_due(now):
             self._act(self.sessions.tick(now))
             self._router.tick(now)
@@ -103,13 +106,13 @@ class Listener(SessionDriver):
         self._act(self.sessions.on_message(frame.sender, message, now))
 
     def _on_bad(self, sender: bytes, problem: str, session: str, version: int | None, now: float) -> None:
-        self._log("bad", "a bad message from sender %r: %s", sender, problem)
+        self._log("bad", "Invalid message from sender %r: %s", sender, problem)
         self._act(self.sessions.on_bad_frame(sender, problem, session, version, now))
 
     def _carry_out(self, effect: Effect, now: float) -> None:
         if isinstance(effect, Send):
             if isinstance(effect.message, RefusedMessage):
-                self._log("refused", "refused a group that wants to join: %s", effect.message.reason)
+                self._log("refused", "Refused a group's join request: %s", effect.message.reason)
             if not self._router.send(effect.to, encode(effect.message)):
                 self._pending.extend(self.sessions.on_unread(effect.to, now))
         elif isinstance(effect, HangUp):

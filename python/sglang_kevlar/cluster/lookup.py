@@ -1,4 +1,4 @@
-"""Looks up which addresses the names of frontends stand for, again and again."""
+"""Periodically resolves the host names of frontends to addresses."""
 
 from __future__ import annotations
 
@@ -18,20 +18,22 @@ logger = logging.getLogger(__name__)
 
 
 def addresses_of(name: str) -> list[str]:
-    """What HOST:PORT stands for now, with numbers in place of a name. Raises OSError if nobody knows the name."""
+    """Resolve HOST:PORT to numeric addresses. Raises OSError if the name does not resolve."""
     host, port = split_address(name)
-    return _numbers(socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))
+    return _numeric_addresses(socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))
 
 
-def _numbers(found: Sequence[Any]) -> list[str]:
-    """IPv6 only counts without IPv4: otherwise one frontend would have two addresses."""
+def _numeric_addresses(found: Sequence[Any]) -> list[str]:
+    """Use IPv6 only if there is no IPv4 address. Otherwise one frontend would appear under two addresses."""
     families = {family for family, *_ in found}
     wanted = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
-    ends = [at for family, _, _, _, at in found if family == wanted]
-    return list(dict.fromkeys(f"[{at[0]}]:{at[1]}" if wanted == socket.AF_INET6 else f"{at[0]}:{at[1]}" for at in ends))
+    addresses = [at for family, _, _, _, at in found if family == wanted]
+    return list(
+        dict.fromkeys(f"[{at[0]}]:{at[1]}" if wanted == socket.AF_INET6 else f"{at[0]}:{at[1]}" for at in addresses)
+    )
 
 
-def _is_number(name: str) -> bool:
+def _is_numeric(name: str) -> bool:
     try:
         ip_address(split_address(name)[0].strip("[]"))
     except ValueError:
@@ -40,23 +42,24 @@ def _is_number(name: str) -> bool:
 
 
 class Lookup:
-    """Tells its owner which addresses to dial, first in `start`. Numbers are not looked up."""
+    """Tells its owner which addresses to dial, starting in `start`. Numeric addresses are not resolved."""
 
     def __init__(
         self, names: Sequence[str], connected: Callable[[], Collection[str]], dial: Callable[[list[str]], None]
     ) -> None:
-        """``connected``: the addresses that are. ``dial`` gets all that should be dialled, and drops the others."""
+        """``names``: HOST:PORT of the frontends. ``connected``: returns the addresses with a connection. ``dial``:
+        receives all addresses that should be connected, and disconnects the others."""
         self._found = FoundAddresses(names)
         self.order = self._found.order
-        self._numbers = [name for name in names if _is_number(name)]
-        self._names = [name for name in names if not _is_number(name)]
+        self._numeric = [name for name in names if _is_numeric(name)]
+        self._names = [name for name in names if not _is_numeric(name)]
         self._connected, self._dial = connected, dial
         self._log = RareLog(logger)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """To be called on the event loop."""
-        self._tell()
+        """Start resolving. Call this on the event loop."""
+        self._publish()
         if self._names:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -70,14 +73,14 @@ class Lookup:
                 try:
                     found = await asyncio.to_thread(addresses_of, name)
                 except OSError as error:
-                    self._log("name", "%s cannot be looked up: %s", name, error)
+                    self._log("name", "Cannot resolve %s: %s", name, error)
                     found = []
                 self._found.found(name, found, time.monotonic())
-            self._tell()
+            self._publish()
             await asyncio.sleep(LOOK_UP_INTERVAL)
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         now = time.monotonic()
-        for name in self._numbers:
+        for name in self._numeric:
             self._found.found(name, [name], now)
         self._dial(self._found.dialled(self._connected(), now))

@@ -1,4 +1,4 @@
-"""Asks a frontend one question, without joining it."""
+"""Sends a single query to a frontend without joining it."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, encode
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
 from sglang_kevlar.config.keys import ClusterKey
 
-#: seconds within which a connection and an answer have to come
-ANSWER_TIME = 5.0
+#: Timeout for connecting and receiving the reply.
+REPLY_TIMEOUT_S = 5.0
 
 
 class NoReplyError(Exception):
-    """The message says why."""
+    """The frontend did not reply. The message says why."""
 
 
 def session() -> str:
-    """A name for the question."""
+    """A unique session name for one query."""
     return f"ask-{secrets.token_hex(8)}"
 
 
@@ -30,12 +30,15 @@ def ask(
     key: ClusterKey | None,
     message: AskMessage | AskWeightsMessage,
 ) -> bytes:
-    """The frame with the answer. Raises NoReplyError, and ClusterKeyError without a key that the address needs."""
+    """Send a query, and return the reply frame.
+
+    Raises NoReplyError, or ClusterKeyError if the address needs a key and none is given.
+    """
     try:
         dealer = Dealer(context, address, key)
     except zmq.ZMQError as error:
         raise NoReplyError(str(error)) from error
-    deadline = time.monotonic() + ANSWER_TIME
+    deadline = time.monotonic() + REPLY_TIMEOUT_S
     try:
         while time.monotonic() < deadline:
             wait(dealer.sockets, min(0.2, deadline - time.monotonic()))
@@ -46,6 +49,6 @@ def ask(
                     raise NoReplyError(arrival.reason)
                 elif isinstance(arrival, Frame):
                     return arrival.data
-        raise NoReplyError("no answer")
+        raise NoReplyError("no reply")
     finally:
         dealer.close()

@@ -1,9 +1,8 @@
-"""The socket at which a frontend accepts connections. It knows which sender has which connection, and when one ends.
+"""A frontend's listening socket. It maps ZMQ senders to connections, and reports when a connection closes.
 
-ZMQ's monitor names connections by their file descriptor, and each frame tells the descriptor over which it came. So the
-first frame of a sender shows which connection it has. But the kernel reuses descriptors. Therefore everything that the
-monitor reported *before* a frame came is read before we trust the frame, and a sender stays forgotten when its
-connection has ended.
+ZMQ's monitor identifies connections by file descriptor, and each frame carries the descriptor on which it arrived. So a
+sender's first frame identifies its connection. But the kernel reuses descriptors. Therefore all monitor events from
+*before* a frame are read before the frame is trusted, and a sender whose connection has closed stays ignored.
 
 The number of connections is limited, and connections that do not join are closed.
 """
@@ -20,15 +19,15 @@ import zmq
 
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
 from sglang_kevlar.cluster.sockets import (
-    BYTES_AT_ONCE,
-    FRAMES_AT_ONCE,
+    MAX_READ_BYTES,
+    MAX_READ_FRAMES,
     RECEIVE_HWM,
     SEND_HWM,
     UNIX,
     Arrival,
     Closed,
     Frame,
-    Misshapen,
+    Malformed,
     Monitor,
     WatchedSocket,
     receive,
@@ -37,36 +36,39 @@ from sglang_kevlar.cluster.sockets import (
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, admit_only, limit_frames, secure_server
 
-#: Most connections in whatever state. When there are more, the oldest one without a session is closed.
+#: Limit of connections in any state. Above it, the oldest connection without a session is closed.
 MAX_CONNECTIONS = 512
-#: seconds after which a connection without a session is closed
-UNJOINED_TIME = 10.0
-#: Seconds between the last message to a peer and the end of its connection. The peer should close it before that.
-FAREWELL_TIME = 1.0
-#: for how many seconds after the end of a connection we still read its frames, before we report the end
-LATE_FRAMES_TIME = 0.2
-#: how many senders are remembered as gone, whose late frames are dropped
+#: A connection without a session is closed after this time.
+UNJOINED_TIMEOUT_S = 10.0
+#: Time from the last message to a peer until its connection is closed. The peer should close it first.
+CLOSE_GRACE_S = 1.0
+#: How long the frames of a closed connection are still read before the close is reported.
+LATE_FRAMES_WINDOW_S = 0.2
+#: How many disconnected senders are remembered, so that their late frames are dropped.
 MAX_FORGOTTEN = 4_096
 
 
 @dataclass
 class _Connection:
     fd: int
-    #: when the connection was accepted, in monotonic seconds
+    #: Monotonic time at which the connection was accepted.
     accepted: float
-    #: ZMQ's name for the peer, known from its first frame on
+    #: The peer's ZMQ routing id, known from its first frame on.
     sender: bytes | None = None
     joined: bool = False
-    #: when the connection is closed, if we want no more from it; None while we do
+    #: After `hang_up`, the deadline for closing the connection; None before.
     leaving: float | None = None
 
 
 class SocketRouter(WatchedSocket):
-    """A frontend's socket."""
+    """A frontend's ROUTER socket."""
 
     def __init__(self, address: str, key: ClusterKey | None) -> None:
-        """``address``: HOST:PORT, or the path of a Unix socket behind `UNIX`. With port 0 the system chooses one.
-        Raises ClusterKeyError, ValueError, or zmq.ZMQError."""
+        """``address``: HOST:PORT, or `UNIX` followed by a socket path. With port 0 the system chooses the port.
+        ``key``: the cluster key; None is allowed only on loopback and Unix sockets.
+
+        Raises ClusterKeyError, ValueError, or zmq.ZMQError.
+        """
         host, endpoint = "", address
         if not address.startswith(UNIX):
             name, port = split_address(address)
@@ -90,7 +92,7 @@ class SocketRouter(WatchedSocket):
         self._monitor = Monitor(self._context, self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         self._connections: dict[int, _Connection] = {}
         self._senders: dict[bytes, _Connection] = {}
-        #: when each connection ended, with its sender, until everything that it sent is read
+        #: Close time and sender of each closed connection whose frames may not all be read yet.
         self._ended: deque[tuple[float, bytes]] = deque()
         self._forgotten: dict[bytes, None] = {}
         try:
@@ -99,7 +101,7 @@ class SocketRouter(WatchedSocket):
             self.close()
             raise
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        #: as it was given, with the real port
+        #: The bound address, with the actual port.
         self.address = bound.removeprefix("tcp://").rstrip("\0")
 
     @property
@@ -107,31 +109,30 @@ class SocketRouter(WatchedSocket):
         return len(self._connections)
 
     def read(self, now: float) -> tuple[list[Arrival], bool]:
-        """Return what has arrived, and whether there may be more."""
+        """Return the received messages and events, and whether more may be pending."""
         arrivals: list[Arrival] = []
         size = 0
-        self._watch(now)
+        self._read_monitor(now)
         read = 0  # this counts dropped frames, too
-        while read < FRAMES_AT_ONCE and size < BYTES_AT_ONCE:
+        while read < MAX_READ_FRAMES and size < MAX_READ_BYTES:
             frames = receive(self._socket)
             if frames is None:
-                self._tell_ended(arrivals, now)
+                self._report_closed(arrivals, now)
                 return arrivals, False
             read += 1
             size += sum(map(len, frames))
             sender = frames[0].bytes
-            if not self._heard(sender, frames[0], arrivals, now):
+            if not self._accept_sender(sender, frames[0], arrivals, now):
                 continue
             if len(frames) != 2:
-                arrivals.append(Misshapen(sender, f"a message of {len(frames) - 1} frames"))
+                arrivals.append(Malformed(sender, f"a message of {len(frames) - 1} frames"))
                 continue
             arrivals.append(Frame(sender, frames[1].bytes))
-        self._tell_ended(arrivals, now - LATE_FRAMES_TIME)
+        self._report_closed(arrivals, now - LATE_FRAMES_WINDOW_S)
         return arrivals, True
 
     def send(self, sender: bytes, data: bytes) -> bool:
-        """Send without waiting. False: there is no room for the message.
-        If the peer is gone, the message is dropped."""
+        """Send without blocking. Returns False if the send queue is full. Drops the message if the peer is gone."""
         try:
             self._socket.send_multipart([sender, data], zmq.NOBLOCK)
         except zmq.Again:
@@ -142,29 +143,29 @@ class SocketRouter(WatchedSocket):
         return True
 
     def joined(self, sender: bytes) -> None:
-        """The peer has a session, so its connection may stay."""
+        """Record that the peer has a session, which exempts its connection from the join timeout."""
         if (connection := self._senders.get(sender)) is not None:
             connection.joined = True
 
     def is_left(self, sender: bytes) -> bool:
-        """Whether we want no more from this peer, so that the rest of its frames is to be ignored."""
+        """Whether we have hung up on this peer, so that its remaining frames must be ignored."""
         connection = self._senders.get(sender)
         return connection is not None and connection.leaving is not None
 
     def hang_up(self, sender: bytes, now: float) -> None:
-        """Read no more from this peer, and close its connection if it does not do so itself."""
+        """Stop reading from this peer, and close its connection unless the peer does so first."""
         connection = self._senders.get(sender)
         if connection is not None and connection.leaving is None:
             connection.joined = False
-            connection.leaving = now + FAREWELL_TIME
+            connection.leaving = now + CLOSE_GRACE_S
 
     def tick(self, now: float) -> None:
-        """Close connections that have had their time."""
-        self._watch(now)
+        """Close the connections whose deadline has passed."""
+        self._read_monitor(now)
         for connection in list(self._connections.values()):
-            limit = connection.accepted + UNJOINED_TIME if connection.leaving is None else connection.leaving
+            limit = connection.accepted + UNJOINED_TIMEOUT_S if connection.leaving is None else connection.leaving
             if not connection.joined and now > limit:
-                self._cut(connection, now)
+                self._force_close(connection, now)
 
     def close(self) -> None:
         self._monitor.close()
@@ -173,58 +174,58 @@ class SocketRouter(WatchedSocket):
             self._admission.stop()
         self._context.term()
 
-    def _watch(self, now: float) -> None:
-        """Read what the monitor reports about connections."""
+    def _read_monitor(self, now: float) -> None:
+        """Process the monitor's connection events."""
         while (event := self._monitor.next()) is not None:
             what, fd = event
             if what == zmq.EVENT_ACCEPTED:
                 self._connections[fd] = _Connection(fd, now)
                 if len(self._connections) > MAX_CONNECTIONS:
-                    self._make_room(now)
+                    self._evict_oldest_unjoined(now)
             elif (connection := self._connections.get(fd)) is not None:
-                self._lose(connection, now)
+                self._on_disconnect(connection, now)
 
-    def _lose(self, connection: _Connection, now: float) -> None:
+    def _on_disconnect(self, connection: _Connection, now: float) -> None:
         del self._connections[connection.fd]
         if connection.sender is not None:
             self._ended.append((now, connection.sender))
 
-    def _make_room(self, now: float) -> None:
+    def _evict_oldest_unjoined(self, now: float) -> None:
         """Close the oldest connection without a session. A peer that has the key joins within milliseconds."""
         oldest = next((each for each in self._connections.values() if not each.joined), None)
         if oldest is not None:
-            self._cut(oldest, now)
+            self._force_close(oldest, now)
 
-    def _heard(self, sender: bytes, frame: zmq.Frame, arrivals: list[Arrival], now: float) -> bool:
-        """Whether to read a frame of this sender. A new sender is noted with its connection."""
+    def _accept_sender(self, sender: bytes, frame: zmq.Frame, arrivals: list[Arrival], now: float) -> bool:
+        """Whether to accept a frame from this sender. Associates a new sender with its connection."""
         known = self._senders.get(sender)
         if known is not None:
             return known.leaving is None
-        if sender in self._forgotten or not _is_given(sender):
+        if sender in self._forgotten or not _is_generated(sender):
             return False
         fd = int(frame.get(zmq.SRCFD))
-        self._watch(now)
+        self._read_monitor(now)
         connection = self._connections.get(fd)
         if connection is None:
             return False
         if connection.sender is not None:
-            # A connection has only one sender. So the earlier one was gone when its descriptor was used again.
+            # A connection has only one sender, so the descriptor was reused and the earlier sender is gone.
             if _is_before(sender, connection.sender):
                 return False
-            arrivals.append(Closed(connection.sender, "its connection ended"))
+            arrivals.append(Closed(connection.sender, "the connection closed"))
             self._forget(connection.sender)
             connection.joined, connection.leaving = False, None
         connection.sender = sender
         self._senders[sender] = connection
         return True
 
-    def _tell_ended(self, arrivals: list[Arrival], until: float) -> None:
-        """Report connections that have ended.
-        Everything that came over them has been read, or would take too long to read."""
+    def _report_closed(self, arrivals: list[Arrival], until: float) -> None:
+        """Report the connections that closed by ``until``. Their frames have been read, or would take too long to
+        read."""
         while self._ended and self._ended[0][0] <= until:
             _, sender = self._ended.popleft()
             if sender in self._senders:
-                arrivals.append(Closed(sender, "its connection ended"))
+                arrivals.append(Closed(sender, "the connection closed"))
                 self._forget(sender)
 
     def _forget(self, sender: bytes) -> None:
@@ -233,13 +234,13 @@ class SocketRouter(WatchedSocket):
         if len(self._forgotten) > MAX_FORGOTTEN:
             del self._forgotten[next(iter(self._forgotten))]
 
-    def _cut(self, connection: _Connection, now: float) -> None:
-        """Close a connection below ZMQ, which has no call for that. ZMQ then sees its end as if the peer had closed it.
+    def _force_close(self, connection: _Connection, now: float) -> None:
+        """Shut a connection down underneath ZMQ, which has no API for that. To ZMQ it looks as if the peer closed it.
 
-        The descriptor may belong to another file by now. So check that it is a connection of this socket. If it is
-        another one than was meant, its peer connects again.
+        The descriptor may have been reused by now, so check that it is a connection of this socket. If it is a
+        different connection than intended, that peer reconnects.
         """
-        self._lose(connection, now)
+        self._on_disconnect(connection, now)
         with contextlib.suppress(OSError):
             fd = os.dup(connection.fd)
             try:
@@ -252,13 +253,13 @@ class SocketRouter(WatchedSocket):
                     os.close(fd)
 
 
-def _is_given(sender: bytes) -> bool:
-    """Whether ZMQ chose this name. A name that a peer chose itself does not show when it connected."""
+def _is_generated(sender: bytes) -> bool:
+    """Whether ZMQ generated this routing id. An id that a peer chose does not reveal the order of connections."""
     return len(sender) == 5 and sender[0] == 0
 
 
 def _is_before(sender: bytes, other: bytes) -> bool:
-    """Whether the name ``sender`` was given before ``other``. ZMQ's names count up, in 32 bits."""
+    """Whether the routing id ``sender`` was generated before ``other``. ZMQ uses a wrapping 32-bit counter."""
     return (int.from_bytes(sender[1:], "big") - int.from_bytes(other[1:], "big")) % 2**32 >= 2**31
 
 
@@ -268,7 +269,7 @@ def _is_at(connection: tcp.socket, address: str) -> bool:
 
 
 def _interface(host: str) -> str:
-    """The address of ``host``, because ZMQ does not look up names to listen on. Raises ValueError."""
+    """Resolve ``host``, because ZMQ does not resolve names when it binds. Raises ValueError."""
     if host == "*" or ":" in host:
         return host
     try:

@@ -1,9 +1,9 @@
-"""``python -m sglang_kevlar.cluster.serving --frontend URL[,URL...] --name NAME``: does this worker group serve?
+"""``python -m sglang_kevlar.cluster.serving --frontend URL[,URL...] --name NAME``: check that a worker group serves.
 
-This is for readiness probes of groups, which have no HTTP port of their own. It asks all frontends for their status.
-The exit status is 0 if one says that the group takes requests, and none that answers lacks the group. Else it is 1,
-with the reason. So a rollout keeps the old groups as long as a frontend needs them that does not take the new ones. The
-key of a server with --api-key comes from the environment (SGLANG_KEVLAR_API_KEY).
+This is the readiness probe for groups, which have no HTTP port of their own. It queries the status of all frontends. It
+exits with 0 if at least one frontend routes requests to the group and every responding frontend knows the group.
+Otherwise it prints the reason and exits with 1. So a rollout keeps the old groups for as long as any frontend rejects
+the new ones. If the server has --api-key, set SGLANG_KEVLAR_API_KEY to that key.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from urllib.parse import urlsplit
 
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
-#: environment variable with the server's --api-key
+#: The environment variable that holds the server's --api-key.
 API_KEY = "SGLANG_KEVLAR_API_KEY"
-#: States in which a group gets requests. A suspect group gets some only if there is no better one.
+#: States in which a group receives requests. A suspect group receives them only if there is no better group.
 _SERVING = ("ready", "suspect")
 _MAX_BYTES = 16 * 1024 * 1024
 
 
 class Lacking(Exception):
-    """A frontend answers, and does not know the group."""
+    """A frontend responds, but does not know the group."""
 
 
 def problem(frontend: str, name: str, timeout: float) -> str | None:
@@ -39,18 +39,18 @@ def problem(frontend: str, name: str, timeout: float) -> str | None:
     if key := os.environ.get(API_KEY):
         request.add_header("Authorization", f"Bearer {key}")
     try:
-        with open_url(request, timeout, by_proxy=False) as answer:
-            groups = json.loads(answer.read(_MAX_BYTES))["groups"]
+        with open_url(request, timeout, by_proxy=False) as response:
+            groups = json.loads(response.read(_MAX_BYTES))["groups"]
         state = next((group["state"] for group in groups if group.get("name") == name), None)
     except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError) as error:
         return f"{frontend}: {type(error).__name__}: {error}"
     if state is None:
-        raise Lacking(f"{frontend}: knows no group {name}")
+        raise Lacking(f"{frontend}: has no group named {name}")
     return None if state in _SERVING else f"{frontend}: {name} is {state}"
 
 
 def urls_of(url: str) -> list[str]:
-    """The URL of each frontend that a name stands for. With TLS the name has to stay, as certificates have it."""
+    """One URL for each address that the host name resolves to. HTTPS URLs keep the name, which certificates need."""
     parts = urlsplit(url)
     if parts.scheme != "http" or parts.hostname is None:
         return [url]
@@ -58,7 +58,7 @@ def urls_of(url: str) -> list[str]:
     try:
         found = socket.getaddrinfo(parts.hostname, parts.port or 80, socket.AF_INET, socket.SOCK_STREAM)
     except OSError:
-        return [url]  # the reason is told when it is asked
+        return [url]  # the request will report the error
     return [f"http://{at[0]}:{at[1]}{parts.path}" for at in (each[-1] for each in found)]
 
 
@@ -68,18 +68,18 @@ def main(argv: Sequence[str]) -> int:
         "--frontend",
         required=True,
         metavar="URL[,URL...]",
-        help="Frontends to ask. The name of a headless Service stands for all of its pods.",
+        help="Frontends to query. The name of a headless Service resolves to all of its pods.",
     )
     parser.add_argument("--name", required=True, help="The group's --name.")
     parser.add_argument(
-        "--timeout", type=float, default=2.0, metavar="SECONDS", help="Longest wait for each frontend. Default: 2."
+        "--timeout", type=float, default=2.0, metavar="SECONDS", help="Timeout for each frontend. Default: 2."
     )
     args = parser.parse_args(argv)
     frontends = [url for each in args.frontend.split(",") for url in urls_of(each)]
     with ThreadPoolExecutor(len(frontends)) as pool:
-        asked = [pool.submit(problem, frontend, args.name, args.timeout) for frontend in frontends]
-    lacking = [str(each.exception()) for each in asked if each.exception() is not None]
-    problems = [each.result() for each in asked if each.exception() is None]
+        queries = [pool.submit(problem, frontend, args.name, args.timeout) for frontend in frontends]
+    lacking = [str(each.exception()) for each in queries if each.exception() is not None]
+    problems = [each.result() for each in queries if each.exception() is None]
     if None in problems and not lacking:
         return 0
     print("\n".join([*lacking, *filter(None, problems)]), file=sys.stderr)

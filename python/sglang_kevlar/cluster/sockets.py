@@ -1,8 +1,8 @@
-"""The socket of a group that joins a frontend, and what it has in common with the frontend's (`router`).
+"""The socket with which a group joins a frontend, and the parts shared with the frontend's (`server_socket`).
 
-These sockets carry frames without knowing their meaning. ZMQ does not tell a reader that a connection has ended. So we
-ask its monitor, which knows within milliseconds when a process dies. Only `poll` waits. Memory is bounded, because a
-frame has a largest size, and ZMQ keeps only so many frames for a peer.
+These sockets carry frames without interpreting them. ZMQ does not tell a reader that a connection has closed, so we use
+its monitor, which notices a crashed process within milliseconds. Only `wait` blocks. Memory is bounded by the frame
+size limit and by ZMQ's high-water marks.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
-from sglang_kevlar.cluster.sessions.link import MAX_UNSEEN
+from sglang_kevlar.cluster.sessions.link import MAX_UNACKED_MESSAGES
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, limit_frames, secure_client
 from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
 
-#: How many messages ZMQ keeps for one peer, and how many of one peer. The first is more than a session leaves unread.
-SEND_HWM, RECEIVE_HWM = MAX_UNSEEN + 10_000, 200
-#: how many frames, and how many bytes, are read before others have their turn
-FRAMES_AT_ONCE, BYTES_AT_ONCE = 200, 16 << 20
-#: How many events about connections may wait for us.
-#: When there are more, ZMQ accepts no new connections until we have read.
+#: ZMQ's queue limits for each peer. The send limit exceeds the number of messages that a session may leave
+#: unacknowledged.
+SEND_HWM, RECEIVE_HWM = MAX_UNACKED_MESSAGES + 10_000, 200
+#: Frames and bytes to read in one call before yielding to other tasks.
+MAX_READ_FRAMES, MAX_READ_BYTES = 200, 16 << 20
+#: Limit of queued monitor events. Above it, ZMQ accepts no new connections until we read them.
 MONITOR_HWM = 20_000
-#: With this an address begins that is the path of a Unix socket. Only processes of this user reach it, without a key.
+#: Prefix of a Unix socket address. Such a socket needs no key, because only this user's processes can reach it.
 UNIX = "ipc://"
-#: Milliseconds until ZMQ reconnects, which is never.
-#: If that were switched off, ZMQ would drop what came just before the end of a connection.
-NEVER = 1 << 29
+#: A reconnect interval that in effect means never. With reconnection disabled, ZMQ would drop the messages that arrived
+#: just before a connection closed.
+NEVER_RECONNECT_MS = 1 << 29
 
 _READABLE = int(zmq.POLLIN)
 _CLOSED = (
     zmq.EVENT_DISCONNECTED
     | zmq.EVENT_CLOSED
-    | zmq.EVENT_CONNECT_RETRIED  # alone, when a name has no address
+    | zmq.EVENT_CONNECT_RETRIED  # the only event when a name does not resolve
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -45,14 +45,14 @@ _CLOSED = (
 
 @dataclass(frozen=True)
 class Frame:
-    #: name of the peer at a frontend; empty at a group
+    #: The peer's routing id at a frontend; empty at a group.
     sender: bytes
     data: bytes
 
 
 @dataclass(frozen=True)
-class Misshapen:
-    """A message with another number of frames than ours have."""
+class Malformed:
+    """A ZMQ message with an unexpected number of frames."""
 
     sender: bytes
     problem: str
@@ -60,7 +60,7 @@ class Misshapen:
 
 @dataclass(frozen=True)
 class Connected:
-    """For a group: the connection is there, and the other side has the key, too."""
+    """Group side: the connection is established, and the handshake has authenticated the peer."""
 
 
 @dataclass(frozen=True)
@@ -69,11 +69,11 @@ class Closed:
     reason: str
 
 
-Arrival = Frame | Misshapen | Connected | Closed
+Arrival = Frame | Malformed | Connected | Closed
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split ``HOST:PORT`` or ``[V6]:PORT``. A name stands for its IPv4 address. Raises ValueError."""
+    """Split ``HOST:PORT`` or ``[V6]:PORT``. A host name means its IPv4 address. Raises ValueError."""
     host, _, port = address.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
         raise ValueError(f"{address!r} is not HOST:PORT")
@@ -81,7 +81,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 class Monitor:
-    """What ZMQ reports about the connections of a socket, in order."""
+    """ZMQ's connection events for one socket, in order."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], of: zmq.Socket[bytes], events: int) -> None:
         self._of = of
@@ -113,12 +113,12 @@ def receive(socket: zmq.Socket[bytes]) -> list[zmq.Frame] | None:
 
 
 def _is_readable(socket: zmq.Socket[bytes]) -> bool:
-    # To ask costs a third of the exception that a socket without a message raises.
+    # This check costs a third of the exception that reading an empty socket raises.
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _READABLE)
 
 
 def wait(sockets: list[zmq.Socket[bytes]], seconds: float) -> None:
-    """Wait for at most so many seconds until one of them is readable."""
+    """Wait up to ``seconds`` until one of the sockets is readable."""
     poller = zmq.Poller()
     for socket in sockets:
         poller.register(socket, zmq.POLLIN)
@@ -133,21 +133,23 @@ class WatchedSocket:
 
     @property
     def fds(self) -> list[int]:
-        """Files that become readable when there may be something to read.
-        They signal each change once, so read everything."""
+        """File descriptors that become readable when input may be pending. They are edge-triggered, so read it all."""
         return [int(each.getsockopt(zmq.FD)) for each in self.sockets]
 
     @property
     def sockets(self) -> list[zmq.Socket[bytes]]:
-        """The same as sockets, for a caller that polls with ZMQ."""
+        """The socket and its monitor, for a caller that polls with ZMQ."""
         return [self._socket, self._monitor.socket]
 
 
 class Dealer(WatchedSocket):
-    """The connection of a group to a frontend. It is made once; after its end there has to be a new object."""
+    """A group's connection to a frontend. It connects once; reconnecting takes a new object."""
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: str, key: ClusterKey | None) -> None:
-        """Raises ClusterKeyError, ValueError, or zmq.ZMQError if the address is wrong."""
+        """Connect to ``address`` with the cluster ``key``, which may be None only on loopback and Unix sockets.
+
+        Raises ClusterKeyError, ValueError, or zmq.ZMQError if the address is invalid.
+        """
         host, endpoint = "", address
         if not address.startswith(UNIX):
             host, port = split_address(address)
@@ -163,7 +165,7 @@ class Dealer(WatchedSocket):
             (zmq.SNDHWM, SEND_HWM),
             (zmq.RCVHWM, RECEIVE_HWM),
             (zmq.LINGER, 500),
-            (zmq.RECONNECT_IVL, NEVER),
+            (zmq.RECONNECT_IVL, NEVER_RECONNECT_MS),
             (zmq.IPV6, int(":" in host)),
         ):
             self._socket.setsockopt(option, value)
@@ -175,7 +177,7 @@ class Dealer(WatchedSocket):
             raise
 
     def read(self) -> tuple[list[Arrival], bool]:
-        """Return what has arrived, and whether there may be more. Nothing comes after `Closed`."""
+        """Return the received messages and events, and whether more may be pending. Nothing follows `Closed`."""
         arrivals: list[Arrival] = []
         if self._closed:
             return arrivals, False
@@ -187,27 +189,27 @@ class Dealer(WatchedSocket):
                 self._connected = True
                 arrivals.append(Connected())
             else:
-                reason = self._why(event[0])
-        while len(arrivals) < FRAMES_AT_ONCE and size < BYTES_AT_ONCE:
+                reason = self._close_reason(event[0])
+        while len(arrivals) < MAX_READ_FRAMES and size < MAX_READ_BYTES:
             frames = receive(self._socket)
             if frames is None:
                 break
             size += sum(map(len, frames))
             if len(frames) != 1:
-                arrivals.append(Misshapen(b"", f"a message of {len(frames)} frames"))
+                arrivals.append(Malformed(b"", f"a message of {len(frames)} frames"))
                 continue
             arrivals.append(Frame(b"", frames[0].bytes))
         else:
             if reason is None:
                 return arrivals, True
-            # The connection has ended, so no one needs the rest of what came over it.
+            # The connection has closed, so its remaining frames are not needed.
         if reason is not None:
             self._closed = True
             arrivals.append(Closed(b"", reason))
         return arrivals, False
 
     def send(self, data: bytes) -> bool:
-        """Send without waiting. False: there is no room for the message."""
+        """Send without blocking. Returns False if the send queue is full."""
         try:
             self._socket.send(data, zmq.NOBLOCK)
         except zmq.Again:
@@ -215,15 +217,15 @@ class Dealer(WatchedSocket):
         return True
 
     def close(self) -> None:
-        """Close the socket. What was sent before still goes out, for half a second at most."""
+        """Close the socket. Queued messages are flushed for at most half a second."""
         self._closed = True
         self._monitor.close()
         self._socket.close()
 
-    def _why(self, event: int) -> str:
+    def _close_reason(self, event: int) -> str:
         if self._connected:
-            return "its connection ended"
+            return "the connection closed"
         if event in (zmq.EVENT_CLOSED, zmq.EVENT_CONNECT_RETRIED):
             return "cannot connect"
-        mine = "with the cluster key of this group" if self._keyed else "without a cluster key"
-        return f"the connection ended before it was set up, {mine}: it needs the frontend's"
+        key_used = "with the cluster key of this group" if self._keyed else "without a cluster key"
+        return f"the handshake failed {key_used}: use the frontend's cluster key"

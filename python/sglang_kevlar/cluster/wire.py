@@ -1,8 +1,8 @@
-"""Encodes SGLang's messages for other hosts: as typed msgpack, and never as pickle.
+"""Encodes SGLang's messages for other hosts, as typed msgpack and never as pickle.
 
-On one host upstream pickles messages, or parts of them. Between hosts that would let a peer run code here. So only the
-types listed below travel. Each is decoded as the type that is declared, and a message that could only be pickled is
-refused by name.
+Within a host SGLang pickles messages or parts of them. Between hosts that would allow remote code execution. So only
+the types listed below cross hosts. Each is decoded as its declared type, and a message that could only be pickled is
+rejected with an error that names it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from sglang_kevlar.weights.messages import (
 )
 from sglang_kevlar.worker.messages import RefusedReqOutput, ResumedGenerateReqInput, StartedReqOutput, tag_of
 
-#: Control requests that only read, so that any frontend may send them; each with the type of its answer.
+#: Read-only control requests, which any frontend may send, each with its reply type.
 READS: dict[type, type] = {
     io_struct.GetInternalStateReq: io_struct.GetInternalStateReqOutput,
     io_struct.GetWeightsByNameReqInput: io_struct.GetWeightsByNameReqOutput,
     io_struct.CheckWeightsReqInput: io_struct.CheckWeightsReqOutput,
 }
 
-#: Control requests that change the group, so that it answers otherwise than after a restart.
+#: Control requests that change the group, so that it would behave differently after a restart.
 CHANGES: tuple[type, ...] = (
     io_struct.UpdateWeightFromDiskReqInput,
     io_struct.UpdateWeightVersionReqInput,
@@ -47,8 +47,8 @@ CHANGES: tuple[type, ...] = (
     FetchWeightsReq,
 )
 
-#: What may be sent to a group. Updates and adapters from tensors are missing, and updates over IPC, because they
-#: contain pickles or handles of one host. So are messages that concern only the launcher or one scheduler.
+#: Messages that may be sent to a group. Weight updates and adapters from tensors, and updates over IPC, are excluded
+#: because they contain pickles or host-local handles. So are messages only for the launcher or a single scheduler.
 _TO_GROUP: tuple[type, ...] = (
     io_struct.TokenizedGenerateReqInput,
     io_struct.TokenizedEmbeddingReqInput,
@@ -101,23 +101,23 @@ _FROM_GROUP: tuple[type, ...] = (
     FetchWeightsReqOutput,
 )
 
-#: codes of upstream's extension types that hold values, and no handles of one host
+#: SGLang's msgpack extension codes that hold plain values, not host-local handles.
 _ARRAY, _TENSOR, _NUMPY = 1, 2, 3
 
 
 class NotEncodableError(ValueError):
-    """This message cannot travel between hosts. The text says why."""
+    """The message cannot cross hosts. The error text says why."""
 
 
 def reads(message: Any) -> bool:
     return type(message) in READS
 
 
-def read_answered_by(answer: Any) -> type | None:
-    """If ``answer`` belongs to a control request that reads: the type of answer that the sender waits for."""
-    if isinstance(answer, RefusedReqOutput):
-        return next((expected for asked, expected in READS.items() if tag_of(asked) == answer.request), None)
-    return type(answer) if type(answer) in READS.values() else None
+def read_answered_by(reply: Any) -> type | None:
+    """If ``reply`` belongs to a read-only control request, the reply type that its sender awaits; else None."""
+    if isinstance(reply, RefusedReqOutput):
+        return next((expected for request, expected in READS.items() if tag_of(request) == reply.request), None)
+    return type(reply) if type(reply) in READS.values() else None
 
 
 def encode(message: Any) -> bytes:
@@ -128,7 +128,7 @@ def encode(message: Any) -> bytes:
     # SGLang pickles `customized_info` and `time_stats`, and no pickle crosses a network.
     if messages_api.has_customized_info(message):
         raise NotEncodableError(f"{kind.__name__}.customized_info is not sent to other hosts")
-    if messages_api.has_time_stats(message):  # a scheduler makes its own, and a frontend then reports no times
+    if messages_api.has_time_stats(message):  # the scheduler creates its own; the frontend reports no timings
         message = copy.copy(message)
         message.time_stats = None
     if isinstance(message, io_struct.TokenizedGenerateReqInput | io_struct.TokenizedEmbeddingReqInput):
@@ -146,14 +146,14 @@ def decode_request(payload: bytes) -> Any:
 
 def decode_answer(payload: bytes) -> Any:
     """Decode what a group sent to a frontend. Raises NotEncodableError."""
-    return _decode(_answer_decoder, payload)
+    return _decode(_output_decoder, payload)
 
 
 def _decode(decoder: msgspec.msgpack.Decoder[Any], payload: bytes) -> Any:
     try:
         message = decoder.decode(payload)
-    except Exception as error:  # upstream's hooks raise various exceptions for wrong bytes
-        raise NotEncodableError(f"it cannot be read: {error}"[:300]) from error
+    except Exception as error:  # SGLang's hooks raise various exceptions on invalid bytes
+        raise NotEncodableError(f"cannot decode the message: {error}"[:300]) from error
     if messages_api.has_time_stats(message):
         raise NotEncodableError(f"{type(message).__name__}.time_stats came from another host")
     if messages_api.has_customized_info(message):
@@ -179,15 +179,15 @@ def _enc_hook(value: object) -> object:
 
 def _ext_hook(code: int, data: memoryview) -> object:
     if code not in (_ARRAY, _TENSOR, _NUMPY):
-        raise NotEncodableError(f"extension type {code} does not come from other hosts")
+        raise NotEncodableError(f"extension type {code} is not accepted from other hosts")
     return ext_hook(code, data)
 
 
 def _decoder_of(kinds: tuple[type, ...]) -> msgspec.msgpack.Decoder[Any]:
-    # This is not strict, because upstream's pickles are not either: `16.0` may come where an integer is declared.
+    # Not strict, because SGLang's pickles are not either: `16.0` may arrive where an integer is declared.
     return msgspec.msgpack.Decoder(Union[kinds], strict=False, dec_hook=dec_hook, ext_hook=_ext_hook)  # noqa: UP007
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=_enc_hook)
 _request_decoder = _decoder_of(_TO_GROUP)
-_answer_decoder = _decoder_of(_FROM_GROUP)
+_output_decoder = _decoder_of(_FROM_GROUP)

@@ -1,4 +1,4 @@
-"""Peers that are not ours, or not well: each is refused by name, costs little, and leaves a good one undisturbed."""
+"""Foreign or faulty peers are refused with a reason, cost little, and do not disturb a healthy peer."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from sglang_kevlar.config.keys import ClusterKey
 
 
 class World:
-    """A frontend with a good peer, and whoever else comes."""
+    """A frontend with one healthy peer, to which tests connect others."""
 
     def __init__(self, listener: Listener, heard: Heard, key: ClusterKey) -> None:
         self.listener, self.heard, self.key = listener, heard, key
@@ -60,7 +60,7 @@ class World:
         turn(self.listener, self.good, until=until)
 
     def is_served(self) -> None:
-        """The good peer gets a request and answers it, under the session that it has had from the beginning."""
+        """The healthy peer receives a request and replies, still in its original session."""
         self._echoes += 1
         payload = b"echo %d" % self._echoes
         self.listener.requests(self.session, 1, payload)
@@ -89,10 +89,10 @@ def context() -> Iterator[zmq.Context]:
 
 
 def raw(context: zmq.Context, world: World) -> zmq.Socket[bytes]:
-    """Who has the key, and says what it likes."""
+    """An authenticated peer that sends arbitrary frames."""
     peer = context.socket(zmq.DEALER)
     keys.secure_client(peer, world.key)
-    peer.setsockopt(zmq.RECONNECT_IVL, sockets.NEVER)
+    peer.setsockopt(zmq.RECONNECT_IVL, sockets.NEVER_RECONNECT_MS)
     peer.connect(f"tcp://{world.listener.address}")
     return peer
 
@@ -121,17 +121,17 @@ def resident() -> int:
 
 
 @pytest.mark.parametrize("which", ["another key", "no key"])
-def test_who_has_not_the_key_is_told_so_and_gets_nowhere(world: World, which: str) -> None:
+def test_peer_without_the_key_is_refused_with_a_reason(world: World, which: str) -> None:
     key = made_key() if which == "another key" else None
     with dialling(world.listener.address, key, "stranger") as (stranger, heard):
         turn(world.listener, world.good, stranger, until=lambda: heard.of(NotJoined))
-        assert "before it was set up, with" in heard.of(NotJoined)[0].reason
+        assert "the handshake failed with" in heard.of(NotJoined)[0].reason
         assert ("with the cluster key" in heard.of(NotJoined)[0].reason) is (key is not None)
     world.is_served()
     assert len(world.heard.of(Joined)) == 1
 
 
-def test_a_group_with_a_key_at_a_frontend_without_one_is_told_so() -> None:
+def test_group_with_a_key_is_refused_by_a_frontend_without_one() -> None:
     with listening(None) as (listener, _), dialling(listener.address, made_key()) as (dialler, heard):
         turn(listener, dialler, until=lambda: heard.of(NotJoined))
         assert "the cluster key" in heard.of(NotJoined)[0].reason
@@ -153,7 +153,7 @@ GARBAGE = {
 }
 
 
-def test_garbage_of_a_holder_of_the_key_is_answered_once_and_hung_up_on(world: World, context: zmq.Context) -> None:
+def test_garbage_from_an_authenticated_peer_gets_one_reply_and_a_hang_up(world: World, context: zmq.Context) -> None:
     before = world.listener.connections
     peers = {what: raw(context, world) for what in GARBAGE}
     for what, peer in peers.items():
@@ -167,14 +167,14 @@ def test_garbage_of_a_holder_of_the_key_is_answered_once_and_hung_up_on(world: W
     assert not [what for what, peer in peers.items() if peer.poll(0)], "told twice"
 
 
-def test_several_frames_are_no_message(world: World, context: zmq.Context) -> None:
+def test_multi_frame_message_is_rejected(world: World, context: zmq.Context) -> None:
     peer = raw(context, world)
     peer.send_multipart([b"a", b"b", b"c"])
     assert "a message of 3 frames" in answer(peer, world).reason
     world.is_served()
 
 
-def test_garbage_of_a_joined_group_ends_its_session_only(world: World, context: zmq.Context) -> None:
+def test_garbage_from_a_joined_group_ends_only_its_session(world: World, context: zmq.Context) -> None:
     peer = raw(context, world)
     peer.send(encode(join()))
     assert isinstance(answer(peer, world), WelcomeMessage)
@@ -184,14 +184,14 @@ def test_garbage_of_a_joined_group_ends_its_session_only(world: World, context: 
     world.is_served()
 
 
-def test_a_frame_that_is_too_large_ends_its_connection(
+def test_oversized_frame_closes_its_connection(
     world: World, context: zmq.Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_socket, "MAX_FRAME_BYTES", 1 << 16)
     with listening(world.key) as (small, heard):
         peer = context.socket(zmq.DEALER)
         keys.secure_client(peer, world.key)
-        peer.setsockopt(zmq.RECONNECT_IVL, sockets.NEVER)
+        peer.setsockopt(zmq.RECONNECT_IVL, sockets.NEVER_RECONNECT_MS)
         peer.connect(f"tcp://{small.address}")
         peer.send(encode(join()))
         turn(small, until=lambda: heard.of(Joined))
@@ -201,7 +201,9 @@ def test_a_frame_that_is_too_large_ends_its_connection(
 
 
 @pytest.mark.parametrize("version", [0, CLUSTER_VERSION + 1])
-def test_another_version_is_named_whatever_else_it_says(world: World, context: zmq.Context, version: int) -> None:
+def test_version_mismatch_is_reported_whatever_the_other_fields(
+    world: World, context: zmq.Context, version: int
+) -> None:
     peer = raw(context, world)
     peer.send(msgspec.msgpack.encode({"type": "join", "session": "s-1", "version": version, "what": ["else"]}))
     refused = answer(peer, world)
@@ -210,9 +212,7 @@ def test_another_version_is_named_whatever_else_it_says(world: World, context: z
     world.is_served()
 
 
-def test_frames_of_another_session_and_those_of_an_earlier_connection_are_nothing(
-    world: World, context: zmq.Context
-) -> None:
+def test_frames_of_other_sessions_and_earlier_connections_are_not_delivered(world: World, context: zmq.Context) -> None:
     stolen = world.session
     frames = [
         encode(OutputsMessage(session=stolen, number=0, epoch=1, payload=b"forged")),
@@ -233,7 +233,7 @@ def test_frames_of_another_session_and_those_of_an_earlier_connection_are_nothin
     peer.send(frames[0])
     world.turn(lambda: world.heard.of(Ended))
     assert world.heard.of(Ended)[0].session == "bad-1"
-    # All of it once more, from the beginning, while its session has ended: it is another, that begins anew.
+    # Replay everything after the session has ended: that starts a new session.
     again = raw(context, world)
     again.send(encode(join("good", stolen)))
     assert isinstance(answer(again, world), RefusedMessage)
@@ -253,10 +253,10 @@ def strangers() -> Iterator[contextlib.ExitStack]:
 
 
 @pytest.mark.parametrize("says", ["nothing", "a byte at a time"])
-def test_half_open_connections_are_bounded_and_do_not_stay(
+def test_half_open_connections_are_bounded_and_time_out(
     monkeypatch: pytest.MonkeyPatch, strangers: contextlib.ExitStack, says: str
 ) -> None:
-    monkeypatch.setattr(keys, "_HANDSHAKE", 1_500)
+    monkeypatch.setattr(keys, "_HANDSHAKE_TIMEOUT_MS", 1_500)
     monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 100)
     key = made_key()
     with listening(key) as (listener, heard):
@@ -276,7 +276,7 @@ def test_half_open_connections_are_bounded_and_do_not_stay(
                     world.good.poll(0.0)
                     assert listener.connections <= 100
             world.is_served()
-            # Those of the strangers themselves are in this process, too.
+            # The foreign peers' own sockets are in this process too.
             assert open_files() - before - len(held) < 150
             with dialling(listener.address, key, "another") as (another, at_another):
                 turn(listener, world.good, another, until=lambda: at_another.of(WelcomeMessage))
@@ -293,11 +293,11 @@ def test_half_open_connections_are_bounded_and_do_not_stay(
             world.is_served()
 
 
-def test_holders_of_the_key_that_do_not_join_are_bounded_and_do_not_stay(
+def test_authenticated_connections_that_do_not_join_are_bounded_and_time_out(
     monkeypatch: pytest.MonkeyPatch, world: World, context: zmq.Context
 ) -> None:
     monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 30)
-    monkeypatch.setattr(server_socket, "UNJOINED_TIME", 3.0)
+    monkeypatch.setattr(server_socket, "UNJOINED_TIMEOUT_S", 3.0)
     peers = [raw(context, world) for _ in range(100)]
     world.turn(lambda: world.listener.connections > 20)
     world.is_served()
@@ -308,7 +308,7 @@ def test_holders_of_the_key_that_do_not_join_are_bounded_and_do_not_stay(
     world.is_served()
 
 
-def test_a_flood_of_connections_leaves_the_good_one_undisturbed(world: World) -> None:
+def test_connection_flood_does_not_disturb_a_joined_peer(world: World) -> None:
     over = threading.Event()
     made = [0]
 
@@ -333,7 +333,7 @@ def test_a_flood_of_connections_leaves_the_good_one_undisturbed(world: World) ->
     world.is_served()
 
 
-def test_a_flood_of_garbage_of_a_holder_of_the_key_costs_no_memory(world: World) -> None:
+def test_garbage_flood_from_an_authenticated_peer_costs_no_memory(world: World) -> None:
     over = threading.Event()
     sent = [0]
 
@@ -366,7 +366,7 @@ def test_a_flood_of_garbage_of_a_holder_of_the_key_costs_no_memory(world: World)
     world.is_served()
 
 
-def test_a_name_that_a_peer_gives_itself_is_nobodys(world: World, context: zmq.Context) -> None:
+def test_self_chosen_routing_id_is_ignored(world: World, context: zmq.Context) -> None:
     peer = context.socket(zmq.DEALER)
     peer.setsockopt(zmq.ROUTING_ID, b"me")
     keys.secure_client(peer, world.key)
@@ -376,7 +376,7 @@ def test_a_name_that_a_peer_gives_itself_is_nobodys(world: World, context: zmq.C
     assert not peer.poll(100) and len(world.heard.of(Joined)) == 1
 
 
-def test_a_frontend_that_talks_garbage_is_left(context: zmq.Context) -> None:
+def test_group_leaves_a_frontend_that_sends_garbage(context: zmq.Context) -> None:
     bad = context.socket(zmq.ROUTER)
     port = bad.bind_to_random_port("tcp://127.0.0.1")
     with dialling(f"127.0.0.1:{port}", None) as (dialler, heard):
@@ -384,7 +384,7 @@ def test_a_frontend_that_talks_garbage_is_left(context: zmq.Context) -> None:
         bad.send_multipart([bad.recv_multipart()[0], b"garbage"])
         turn(dialler, until=lambda: heard.of(NotJoined))
         assert "not a message of this protocol" in heard.of(NotJoined)[0].reason
-        # The next try, answered, and then spoilt.
+        # The next attempt is accepted, and then receives garbage.
         turn(dialler, until=lambda: bad.poll(0))
         sender, data = bad.recv_multipart()
         session = from_group.decode(data).session
@@ -395,7 +395,7 @@ def test_a_frontend_that_talks_garbage_is_left(context: zmq.Context) -> None:
         assert heard.of(Ended)[0].kind == "protocol"
 
 
-# Of frames alone.
+# Decoding of single frames.
 
 GOOD = [
     encode(join()),
@@ -407,7 +407,7 @@ GOOD = [
 
 @given(st.binary(max_size=300))
 @settings(max_examples=150)
-def test_no_frame_does_anything_but_decode_or_be_named_bad(data: bytes) -> None:
+def test_any_frame_decodes_or_raises_bad_frame_error(data: bytes) -> None:
     for decoder in (from_group, to_group):
         with contextlib.suppress(BadFrameError):
             decode(decoder, data)
@@ -416,7 +416,7 @@ def test_no_frame_does_anything_but_decode_or_be_named_bad(data: bytes) -> None:
 
 @given(st.sampled_from(GOOD), st.data())
 @settings(max_examples=150)
-def test_a_damaged_frame_is_bad_or_still_within_all_limits(frame: bytes, data: st.DataObject) -> None:
+def test_damaged_frame_is_rejected_or_within_all_limits(frame: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(frame) - 1))
     damaged = frame[:at] + data.draw(st.binary(max_size=3)) + frame[at + data.draw(st.integers(0, 3)) :]
     try:

@@ -1,4 +1,4 @@
-"""Which connection a sender has, when descriptors are used again: the ROUTER's and its monitor's words, as scripted."""
+"""Mapping senders to connections when descriptors are reused, with a scripted ROUTER socket and monitor."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class FakeFrame:
 
 
 class Script:
-    """In the order in which ZMQ's thread did it: what the monitor says is there before what comes after it."""
+    """Keeps the order of ZMQ's I/O thread: a monitor event is readable before anything that follows it."""
 
     def __init__(self, router: SocketRouter, monkeypatch: pytest.MonkeyPatch) -> None:
         self.events: deque[tuple[int, int]] = deque()
@@ -68,10 +68,10 @@ def frame(sender: bytes) -> Frame:
 
 
 def closed(sender: bytes) -> Closed:
-    return Closed(sender, "its connection ended")
+    return Closed(sender, "the connection closed")
 
 
-def test_the_next_connection_of_a_descriptor_is_another(router: SocketRouter, script: Script) -> None:
+def test_reused_descriptor_is_a_new_connection(router: SocketRouter, script: Script) -> None:
     script.frames.append((OLD, [ACCEPTED]))
     script.frames.append((NEW, [GONE, ACCEPTED]))
     assert read(router) == [frame(OLD), frame(NEW), closed(OLD)]
@@ -80,7 +80,7 @@ def test_the_next_connection_of_a_descriptor_is_another(router: SocketRouter, sc
     assert read(router) == [closed(NEW)]
 
 
-def test_what_a_dead_one_had_sent_is_read_before_its_end(router: SocketRouter, script: Script) -> None:
+def test_frames_of_a_closed_connection_are_read_before_its_close(router: SocketRouter, script: Script) -> None:
     script.frames.append((OLD, [ACCEPTED]))
     script.frames.append((OLD, [GONE]))
     assert read(router) == [frame(OLD), frame(OLD)]
@@ -91,42 +91,42 @@ def test_what_a_dead_one_had_sent_is_read_before_its_end(router: SocketRouter, s
     assert read(router) == [], "it comes back from the dead"
 
 
-def test_a_late_first_frame_of_a_dead_one_is_not_the_living_ones(router: SocketRouter, script: Script) -> None:
+def test_late_first_frame_is_not_attributed_to_the_new_connection(router: SocketRouter, script: Script) -> None:
     script.frames.append((NEW, [ACCEPTED, GONE, ACCEPTED]))
     script.frames.append((OLD, []))
     script.frames.append((NEW, []))
     assert read(router) == [frame(NEW), frame(NEW)]
 
 
-def test_one_that_was_taken_for_a_living_one_makes_room_for_it(router: SocketRouter, script: Script) -> None:
+def test_misattributed_sender_is_replaced_by_the_newer_one(router: SocketRouter, script: Script) -> None:
     script.frames.append((OLD, [ACCEPTED, GONE, ACCEPTED]))
     assert read(router) == [frame(OLD)]
     router.hang_up(OLD, NOW)
     script.frames.append((NEW, []))
     assert read(router) == [closed(OLD), frame(NEW)]
-    router.tick(NOW + module.FAREWELL_TIME + 0.1)
+    router.tick(NOW + module.CLOSE_GRACE_S + 0.1)
     assert router.connections == 1, "closed for what another had said"
 
 
-def test_a_frame_of_a_connection_that_is_gone_already_is_dropped(router: SocketRouter, script: Script) -> None:
+def test_frame_of_an_already_closed_connection_is_dropped(router: SocketRouter, script: Script) -> None:
     script.frames.append((OLD, [ACCEPTED, GONE]))
     assert read(router) == []
 
 
-def test_names_are_compared_around_the_end_of_their_count() -> None:
+def test_routing_ids_compare_correctly_across_wraparound() -> None:
     last, first = b"\0\xff\xff\xff\xff", b"\0\0\0\0\0"
     assert module._is_before(last, first) and not module._is_before(first, last)
     assert module._is_before(OLD, NEW) and not module._is_before(NEW, OLD)
 
 
-def test_what_comes_without_an_end_is_read_in_goes_and_ends_are_told(router: SocketRouter, script: Script) -> None:
+def test_endless_input_is_read_in_batches_and_closes_are_reported(router: SocketRouter, script: Script) -> None:
     script.frames.append((OLD, [ACCEPTED]))
     read(router)
     script.events.append(GONE)
     script.frames.append((NEW, [(zmq.EVENT_ACCEPTED, 20)]))
-    other = [(NEW, list[tuple[int, int]]())] * 3 * module.FRAMES_AT_ONCE
+    other = [(NEW, list[tuple[int, int]]())] * 3 * module.MAX_READ_FRAMES
     script.frames.extend(other)
     arrivals, more = router.read(NOW)
     assert more and closed(OLD) not in arrivals
-    arrivals, more = router.read(NOW + module.LATE_FRAMES_TIME + 0.1)
+    arrivals, more = router.read(NOW + module.LATE_FRAMES_WINDOW_S + 0.1)
     assert more and closed(OLD) in arrivals

@@ -1,4 +1,4 @@
-"""The readiness probe of a group, as a process, against frontends that say this and that."""
+"""A group's readiness probe, run as a process against frontends with various responses."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def status(**states: str) -> bytes:
 
 def ask(*urls: str, name: str = "w1", key: str | None = None) -> tuple[int, str]:
     command = [sys.executable, "-m", "sglang_kevlar.cluster.serving", "--frontend", ",".join(urls), "--name", name]
-    # The proxy of a cluster is for addresses outside, and exceptions from it are often given by name.
+    # A cluster's proxy is for outside addresses, and its exceptions are often given by host name.
     env = {**os.environ, "http_proxy": "http://127.0.0.1:1", "no_proxy": "", **({API_KEY: key} if key else {})}
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
     return done.returncode, done.stderr
@@ -70,18 +70,20 @@ def ask(*urls: str, name: str = "w1", key: str | None = None) -> tuple[int, str]
         (status(w1="suspect"), 0, ""),
         (status(w0="ready", w1="starting"), 1, "w1 is starting"),
         (status(w1="draining"), 1, "w1 is draining"),
-        (status(w11="ready"), 1, "knows no group w1"),
+        (status(w11="ready"), 1, "has no group named w1"),
         (b"no json", 1, "JSONDecodeError"),
         (b"[]", 1, "TypeError"),
     ],
 )
-def test_what_a_frontend_says(frontends: list[Frontend], answer: bytes, code: int, said: str) -> None:
+def test_exit_status_follows_the_frontends_status(
+    frontends: list[Frontend], answer: bytes, code: int, said: str
+) -> None:
     frontends.append(Frontend(answer))
     found, error = ask(frontends[0].url)
     assert found == code and said in error
 
 
-def test_one_frontend_for_which_it_serves_is_enough(frontends: list[Frontend]) -> None:
+def test_one_frontend_that_routes_to_the_group_is_enough(frontends: list[Frontend]) -> None:
     frontends += [Frontend(status(w1="down")), Frontend(status(w1="ready"))]
     nobody = "http://127.0.0.1:1"
     assert ask(nobody, frontends[0].url, frontends[1].url) == (0, "")
@@ -91,13 +93,13 @@ def test_one_frontend_for_which_it_serves_is_enough(frontends: list[Frontend]) -
     assert ask(frontends[0].url, frontends[1].url) == (0, "")
 
 
-def test_a_frontend_that_lacks_the_group_keeps_the_old_ones_in_a_rollout(frontends: list[Frontend]) -> None:
+def test_probe_fails_while_a_frontend_lacks_the_group(frontends: list[Frontend]) -> None:
     frontends += [Frontend(status(w1="ready")), Frontend(status(w0="ready"))]
     code, error = ask(frontends[0].url, frontends[1].url)
-    assert code == 1 and error.strip() == f"{frontends[1].url}: knows no group w1"
+    assert code == 1 and error.strip() == f"{frontends[1].url}: has no group named w1"
 
 
-def test_with_an_api_key(frontends: list[Frontend]) -> None:
+def test_probe_sends_the_api_key(frontends: list[Frontend]) -> None:
     frontends.append(Frontend(status(w1="ready")))
     frontends[0].key = "secret"
     code, error = ask(frontends[0].url)

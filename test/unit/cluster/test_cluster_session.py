@@ -1,4 +1,4 @@
-"""The two ends of a session, without sockets: who is refused and why, what ends a session, what is bounded."""
+"""Both ends of a session, without sockets: refused joins, what ends a session, and the bounds."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ def refusal(effects: list[Effect]) -> RefusedMessage:
     return refused
 
 
-# Who is refused.
+# Refused joins.
 
 
-def test_a_group_that_differs_is_told_each_difference_with_both_values() -> None:
+def test_mismatched_group_is_told_each_difference_with_both_values() -> None:
     refused = refusal(table().on_message(b"A", join(dtype="bfloat16", tp=2, other={"seed": "1"}), 0.0))
     assert "dtype: 'float32' here, 'bfloat16' there" in refused.reason
     assert "tp: 1 here, 2 there" in refused.reason
@@ -89,7 +89,7 @@ def test_a_group_that_differs_is_told_each_difference_with_both_values() -> None
     assert refused.retry_s is None
 
 
-def test_a_group_may_be_of_another_version_if_all_else_is_the_same() -> None:
+def test_group_of_another_version_may_join_if_all_else_matches() -> None:
     upgrading = Sessions("f", SAME, LEASE, identity=Identity(name="f", host="h", instance="i"))
     refused = refusal(upgrading.on_message(b"A", join(version="9.9.0", dtype="bfloat16", upstream="0.6"), 0.0))
     assert "dtype" in refused.reason and "upstream" in refused.reason and "'9.9.0'" not in refused.reason
@@ -101,23 +101,23 @@ def test_a_group_may_be_of_another_version_if_all_else_is_the_same() -> None:
     assert "'9.9.0'" in refusal(upgrading.on_message(b"B", other, 0.0)).reason, "frontends must be of one version"
 
 
-def test_a_name_is_taken_as_long_as_its_session_lives() -> None:
+def test_name_is_taken_while_its_session_is_open() -> None:
     sessions = joined()
     refused = refusal(sessions.on_message(b"B", join("j-1", instance="j"), 0.0))
-    assert "a group named g is joined already, from host h1" in refused.reason and refused.retry_s
+    assert "a group named g has already joined from host h1" in refused.reason and refused.retry_s
     assert [end.session for end in sessions] == ["i-1"]
     assert [ended.kind for ended in of(Ended, sessions.on_closed(b"A", "gone", 0.1))] == ["closed"]
     assert of(Joined, sessions.on_message(b"B", join("j-1", instance="j"), 0.2))
 
 
-def test_no_more_groups_than_may_join() -> None:
+def test_joins_beyond_the_group_limit_are_refused() -> None:
     sessions = table()
     for number in range(MAX_GROUPS):
         assert of(Joined, sessions.on_message(b"%d" % number, join(f"i{number}", f"g{number}", f"i{number}"), 0.0))
-    assert "no more can" in refusal(sessions.on_message(b"x", join("j-1", "one-more", "j"), 0.0)).reason
+    assert "groups is reached" in refusal(sessions.on_message(b"x", join("j-1", "one-more", "j"), 0.0)).reason
 
 
-def test_a_frontend_that_ends_tells_everybody_and_lets_nobody_in() -> None:
+def test_closing_frontend_notifies_all_groups_and_refuses_joins() -> None:
     sessions = joined()
     effects = sessions.close("it shuts down", 5.0, 1.0)
     assert [leave.reason for leave in sent(LeaveMessage, effects)] == ["it shuts down"]
@@ -132,15 +132,15 @@ def test_a_frontend_that_ends_tells_everybody_and_lets_nobody_in() -> None:
 @pytest.mark.parametrize(
     ("message", "why"),
     [
-        (OutputsMessage(session="i-1", number=1, epoch=1, payload=b""), "message 1 came, but message 0 was expected"),
+        (OutputsMessage(session="i-1", number=1, epoch=1, payload=b""), "received message 1, but expected message 0"),
         (BeatMessage(session="i-1", number=1, seen=0), "1 messages were sent, but 0 arrived"),
-        (BeatMessage(session="i-1", number=0, seen=1), "it says that 1 messages arrived; 0 were sent"),
+        (BeatMessage(session="i-1", number=0, seen=1), "the peer acknowledges 1 messages; 0 were sent"),
         (OutputsMessage(session="i-2", number=0, epoch=1, payload=b""), "session i-2 on the connection of i-1"),
-        (join(), "joins twice"),
+        (join(), "a second join"),
         (StateMessage(session="i-1", number=0, state=msgspec.structs.replace(READY, epoch=0)), "epoch 0 came after 1"),
     ],
 )
-def test_what_does_not_fit_ends_a_session(message: FromGroup, why: str) -> None:
+def test_protocol_violation_ends_the_session(message: FromGroup, why: str) -> None:
     sessions = joined()
     effects = sessions.on_message(b"A", message, 1.0)
     (ended,) = of(Ended, effects)
@@ -150,7 +150,7 @@ def test_what_does_not_fit_ends_a_session(message: FromGroup, why: str) -> None:
     assert not sessions.requests("i-1", 1, b"x", 2.0) and not sessions.on_closed(b"A", "gone", 2.0)
 
 
-def test_silence_is_suspect_at_half_the_lease_and_the_end_after_it() -> None:
+def test_silent_peer_is_suspect_at_half_the_lease_and_lost_after_it() -> None:
     sessions, now, seen = joined(), 0.0, list[tuple[float, Effect]]()
     while not any(isinstance(event, Ended) for _, event in seen):
         now += 0.05
@@ -161,15 +161,15 @@ def test_silence_is_suspect_at_half_the_lease_and_the_end_after_it() -> None:
     assert isinstance(ended, Ended) and ended.kind == "silent" and ended.since == 0.0
 
 
-def test_a_word_of_a_suspect_is_enough() -> None:
+def test_one_message_clears_suspicion() -> None:
     sessions = joined()
     assert of(Suspect, [effect for i in range(24) for effect in sessions.tick(i * 0.05)])
     assert of(Trusted, sessions.on_message(b"A", BeatMessage(session="i-1", number=0, seen=0), 1.2))
     assert not of(Ended, [effect for i in range(24) for effect in sessions.tick(1.2 + i * 0.05)])
 
 
-def test_what_is_left_unread_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_module, "MAX_UNSEEN", 10)
+def test_unacknowledged_messages_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session_module, "MAX_UNACKED_MESSAGES", 10)
     sessions = joined()
     for _ in range(10):
         assert len(sent(RequestsMessage, sessions.requests("i-1", 1, b"x", 0.0))) == 1
@@ -180,7 +180,7 @@ def test_what_is_left_unread_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert not sent(RequestsMessage, effects) and [ended.kind for ended in of(Ended, effects)] == ["unread"]
 
 
-def test_a_leave_comes_after_all_that_was_sent_before() -> None:
+def test_leave_follows_all_earlier_messages() -> None:
     sessions = joined()
     assert [
         e.kind for e in of(Ended, sessions.on_message(b"A", LeaveMessage(session="i-1", number=1, reason="bye"), 0.0))
@@ -190,7 +190,7 @@ def test_a_leave_comes_after_all_that_was_sent_before() -> None:
     assert (ended.kind, ended.reason) == ("left", "bye")
 
 
-def test_outputs_of_an_epoch_that_is_over_are_dropped() -> None:
+def test_outputs_of_an_ended_epoch_are_dropped() -> None:
     sessions = joined()
     down = msgspec.structs.replace(READY, phase="down")
     assert of(StateMessage, sessions.on_message(b"A", StateMessage(session="i-1", number=0, state=down), 0.0))
@@ -214,16 +214,18 @@ def admitted() -> GroupSession:
     return end
 
 
-def test_after_a_refusal_for_good_another_frontend_may_have_the_address() -> None:
+def test_group_retries_after_a_permanent_refusal() -> None:
     end = group()
     end.tick(0.0)
     (request,) = sent(JoinMessage, end.on_connected(0.1))
     effects = end.on_message(RefusedMessage(session=request.session, reason="other model"), 0.2)
     assert of(NotJoined, effects) == [NotJoined("other model", None)] and of(HangUp, effects)
-    assert not end.tick(group_session.AFTER_REFUSAL) and end.tick(0.3 + group_session.AFTER_REFUSAL) == [Dial()]
+    assert not end.tick(group_session.RETRY_AFTER_REFUSAL_S) and end.tick(
+        0.3 + group_session.RETRY_AFTER_REFUSAL_S
+    ) == [Dial()]
 
 
-def test_tries_follow_each_other_with_back_off_up_to_a_bound() -> None:
+def test_attempts_back_off_up_to_a_cap() -> None:
     end, now, waits = group(), 0.0, list[float]()
     for _ in range(12):
         while end.phase == "apart":
@@ -235,7 +237,7 @@ def test_tries_follow_each_other_with_back_off_up_to_a_bound() -> None:
     assert waits == sorted(waits) and waits[0] < 0.2 and waits[-1] == BACKOFF_CAP
 
 
-def test_a_frontend_that_says_nothing_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_times_out_on_a_silent_frontend(monkeypatch: pytest.MonkeyPatch) -> None:
     end, now = group(), 0.0
     end.tick(now)
     failed = list[NotJoined]()
@@ -251,10 +253,10 @@ def test_a_frontend_that_says_nothing_is_given_up(monkeypatch: pytest.MonkeyPatc
     while not failed:
         now += 0.05
         failed = of(NotJoined, end.tick(now))
-    assert "no answer" in failed[0].reason and now - began == pytest.approx(JOIN_TIME, abs=0.2)
+    assert "no reply" in failed[0].reason and now - began == pytest.approx(JOIN_TIME, abs=0.2)
 
 
-def test_a_request_in_parts_arrives_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_request_is_reassembled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_session, "MAX_WHOLE_BYTES", 5)
     end = admitted()
 
@@ -271,7 +273,7 @@ def test_a_request_in_parts_arrives_whole(monkeypatch: pytest.MonkeyPatch) -> No
     assert "more than 5 bytes" in of(Ended, arrive(6, 2, b"456", True))[0].reason
 
 
-def test_nothing_is_sent_or_believed_between_sessions() -> None:
+def test_nothing_is_sent_or_accepted_between_sessions() -> None:
     end = admitted()
     session = end.session
     (ended,) = of(Ended, end.on_message(OverMessage(session=session, reason="fenced"), 1.0))
@@ -285,7 +287,7 @@ def test_nothing_is_sent_or_believed_between_sessions() -> None:
     assert again.session != session
 
 
-def test_what_is_too_large_is_an_error_and_no_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_payload_raises_and_keeps_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sglang_kevlar.cluster.protocol.MAX_PAYLOAD_BYTES", 10)
     with pytest.raises(ValueError, match="11 bytes cannot be sent"):
         admitted().outputs(1, b"x" * 11, 1.0)
@@ -295,20 +297,20 @@ def test_what_is_too_large_is_an_error_and_no_end(monkeypatch: pytest.MonkeyPatc
     assert len(sessions) == 1
 
 
-def test_long_causes_are_cut_and_not_refused() -> None:
+def test_long_causes_are_truncated_not_refused() -> None:
     end = admitted()
     (state,) = sent(StateMessage, end.change_state(msgspec.structs.replace(READY, cause="x" * 10_000), 1.0))
     assert len(state.state.cause) == 4096 and state.state.cause.endswith("...")
 
 
-# Of numbers.
+# Sequence numbers and acknowledgements.
 
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.integers(0, 5)), max_size=50))
-def test_unread_bytes_are_bounded_and_counted(sends: list[tuple[int, int]]) -> None:
+def test_unacknowledged_bytes_are_bounded_and_counted(sends: list[tuple[int, int]]) -> None:
     link, sizes, seen = Link("s", LEASE, 0.0), list[int](), 0
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(session_module, "MAX_UNSEEN_BYTES", 100)
+        patch.setattr(session_module, "MAX_UNACKED_BYTES", 100)
         for size, taken in sends:
             try:
                 link.number(size)

@@ -1,4 +1,4 @@
-"""Listener and dialler over loopback: what ends is seen at once, what is sent arrives, nothing waits."""
+"""Listener and dialler over loopback: closes are seen immediately, messages arrive, and nothing blocks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from sglang_kevlar.cluster.protocol import (
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
 from sglang_kevlar.cluster.sockets import UNIX, split_address
-from sglang_kevlar.config.keys import ClusterKey, KeyProblem
+from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 PEER = PROGRAMS / "cluster_dialler.py"
@@ -46,7 +46,7 @@ def peers() -> Iterator[list[subprocess.Popen[bytes]]]:
         peer.wait()
 
 
-def test_a_stopped_frontend_believes_in_a_session_until_it_reads_that_it_ended(
+def test_stopped_frontend_keeps_a_session_until_it_reads_its_end(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path])}
@@ -80,7 +80,7 @@ def start(peers: list[subprocess.Popen[bytes]], listener: Listener, name: str, k
     return peers[-1].pid
 
 
-def test_both_ways_in_order_on_an_event_loop() -> None:
+def test_messages_arrive_in_order_both_ways_on_an_event_loop() -> None:
     async def run() -> None:
         key = made_key()
         with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
@@ -116,7 +116,7 @@ def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
     asyncio.run(run())
 
 
-def test_a_killed_process_is_known_long_before_its_lease(peers: list[subprocess.Popen[bytes]]) -> None:
+def test_killed_process_is_detected_long_before_its_lease(peers: list[subprocess.Popen[bytes]]) -> None:
     key = made_key()
     with listening(key, lease=500.0) as (listener, heard):
         pid = start(peers, listener, "group", key)
@@ -126,19 +126,19 @@ def test_a_killed_process_is_known_long_before_its_lease(peers: list[subprocess.
         assert heard.of(Ended)[0].kind == "closed"
 
 
-def test_what_was_sent_before_an_end_comes_before_it() -> None:
+def test_messages_sent_before_a_close_arrive_first() -> None:
     with listening(None) as (listener, at_frontend):
         with dialling(listener.address, None) as (dialler, at_group):
             turn(listener, dialler, until=lambda: at_group.of(WelcomeMessage))
             for number in range(500):
                 dialler.outputs(1, b"%d" % number)
-        # It has left and closed its socket; here nothing of that was read yet.
+        # The group has left and closed its socket, and the frontend has read none of that yet.
         turn(listener, until=lambda: at_frontend.of(Ended))
         assert len(at_frontend.of(OutputsMessage)) == 500
         assert at_frontend.of(Ended)[0].kind == "left"
 
 
-def test_a_connection_whose_file_number_is_used_again_is_not_taken_for_the_old_one(
+def test_reused_descriptor_is_not_taken_for_the_old_connection(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
     with listening(None, lease=500.0) as (listener, heard):
@@ -146,7 +146,7 @@ def test_a_connection_whose_file_number_is_used_again_is_not_taken_for_the_old_o
         for name in ("first", "second", "third"):
             pid = start(peers, listener, name)
             if len(peers) > 1:
-                # Nothing is read here meanwhile: the end of the one and the beginning of the other come together.
+                # Nothing is read meanwhile, so the old connection's close and the new connection arrive together.
                 os.kill(peers[-2].pid, signal.SIGKILL)
                 peers[-2].wait()
                 time.sleep(1.5)
@@ -158,7 +158,7 @@ def test_a_connection_whose_file_number_is_used_again_is_not_taken_for_the_old_o
         assert len(set(numbers)) < 3, "no number was used again"
 
 
-def test_a_frontend_that_is_not_there_yet_is_joined_when_it_is() -> None:
+def test_group_joins_a_frontend_that_starts_later() -> None:
     router = SocketRouter("127.0.0.1:0", None)
     address = router.address
     router.close()
@@ -174,7 +174,7 @@ def test_a_frontend_that_is_not_there_yet_is_joined_when_it_is() -> None:
         assert at_group.of(Ended)[0].reason == "over"
 
 
-def test_a_group_that_does_not_read_is_given_up_and_nothing_waits(
+def test_group_that_stops_reading_is_dropped_without_blocking(
     monkeypatch: pytest.MonkeyPatch, peers: list[subprocess.Popen[bytes]]
 ) -> None:
     monkeypatch.setattr(router_module, "SEND_HWM", 50)
@@ -192,13 +192,13 @@ def test_a_group_that_does_not_read_is_given_up_and_nothing_waits(
 
 
 def test_another_host_needs_a_key() -> None:
-    with pytest.raises(KeyProblem, match=r"only a loopback address can be listened on, not 0\.0\.0\.0"):
+    with pytest.raises(ClusterKeyError, match=r"only a loopback address can be listened on, not 0\.0\.0\.0"):
         SocketRouter("0.0.0.0:0", None)
-    with dialling("10.1.2.3:5", None) as (dialler, _), pytest.raises(KeyProblem, match="only a loopback address"):
+    with dialling("10.1.2.3:5", None) as (dialler, _), pytest.raises(ClusterKeyError, match="only a loopback address"):
         turn(dialler, until=lambda: False)
 
 
-def test_a_name_is_listened_on_by_its_address() -> None:
+def test_host_name_is_resolved_for_listening() -> None:
     router = SocketRouter("localhost:0", None)
     assert router.address.startswith("127.0.0.1:")
     router.close()
@@ -210,7 +210,7 @@ def test_a_name_is_listened_on_by_its_address() -> None:
 
 
 def test_frontends_of_one_host_need_no_key_and_no_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(router_module, "UNJOINED_TIME", 0.2)
+    monkeypatch.setattr(router_module, "UNJOINED_TIMEOUT_S", 0.2)
     path = str(tmp_path / "peers")
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind(path)  # it leaves the file
@@ -228,7 +228,7 @@ def test_frontends_of_one_host_need_no_key_and_no_port(tmp_path: Path, monkeypat
     listener.close("the test is over", None)
 
 
-def test_tries_leave_nothing_open() -> None:
+def test_failed_attempts_leak_no_descriptors() -> None:
     with dialling("127.0.0.1:1", None) as (dialler, heard):
         turn(dialler, until=lambda: heard.of(NotJoined))
         before = len(os.listdir("/proc/self/fd"))
@@ -236,16 +236,16 @@ def test_tries_leave_nothing_open() -> None:
             dialler.end._retry_at = 0.0
             count = len(heard.of(NotJoined))
             turn(dialler, until=lambda n=count: len(heard.of(NotJoined)) > n)
-        # ZMQ closes in its own time.
+        # ZMQ closes descriptors asynchronously.
         turn(dialler, until=lambda: len(os.listdir("/proc/self/fd")) <= before + 10)
 
 
 @pytest.mark.parametrize("address", ["", "host", ":5", "host:", "host:x", "host:70000", "host:-1"])
-def test_addresses_that_are_none(address: str) -> None:
+def test_invalid_addresses_are_rejected(address: str) -> None:
     with pytest.raises(ValueError, match="is not HOST:PORT"):
         split_address(address)
 
 
-def test_addresses() -> None:
+def test_valid_addresses_are_split() -> None:
     assert split_address("host:5") == ("host", 5) and split_address("[::1]:5") == ("[::1]", 5)
     assert SAME.differences(SAME) == [] and LEASE > 0

@@ -1,11 +1,11 @@
-"""Groups on other hosts as a frontend counts them: ids by name, epochs that never come again, losses told once."""
+"""A frontend's table of remote groups: ids by name, epochs that never repeat, losses reported once."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from sglang_kevlar.cluster.protocol import GroupState, Identity
-from sglang_kevlar.cluster.sessions.table import FORGET_AFTER, JoinedGroups
+from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import HELD_UP
 from sglang_kevlar.core.group_messages import KillGroupMessage
@@ -31,7 +31,7 @@ def kinds(events: list[Any]) -> list[type]:
     return [type(event) for event in events]
 
 
-def test_ids_go_on_behind_the_local_ones_and_stay_with_their_names() -> None:
+def test_ids_follow_the_local_ones_and_stay_with_their_names() -> None:
     t = table()
     assert [event.group for event in t.joined("s1", identity("a"), state(), 0.0)] == [2]
     assert [event.group for event in t.joined("s2", identity("b"), state(), 0.0)] == [3]
@@ -41,7 +41,7 @@ def test_ids_go_on_behind_the_local_ones_and_stay_with_their_names() -> None:
     assert (ready.group, ready.epoch) == (2, 2), "the same group, and another incarnation"
 
 
-def test_every_session_and_every_epoch_of_the_group_is_an_epoch_of_ours() -> None:
+def test_every_session_and_remote_epoch_starts_a_new_local_epoch() -> None:
     t = table()
     (first,) = t.joined("s1", identity(), state(7), 0.0)
     lost, ready = t.on_state("s1", state(8), 1.0)
@@ -52,7 +52,7 @@ def test_every_session_and_every_epoch_of_the_group_is_an_epoch_of_ours() -> Non
     assert again.epoch == ready.epoch + 1, "the same incarnation over there, but of another session"
 
 
-def test_a_loss_is_told_once_with_what_the_group_says_of_it() -> None:
+def test_loss_is_reported_once_with_the_groups_cause() -> None:
     t = table()
     t.joined("s1", identity(), state(1), 0.0)
     (lost,) = t.on_state("s1", state(1, "down", cause="rank0 exited", kind="exit"), 1.0)
@@ -65,7 +65,7 @@ def test_a_loss_is_told_once_with_what_the_group_says_of_it() -> None:
     )
 
 
-def test_what_the_frontend_gives_up_stays_down_until_the_group_has_begun_anew() -> None:
+def test_fenced_group_stays_down_until_it_restarts() -> None:
     t = table()
     (ready,) = t.joined("s1", identity(), state(1), 0.0)
     events = t.declare_lost(2, ready.epoch, "does not read", 1.0, kind="unfit")
@@ -77,7 +77,7 @@ def test_what_the_frontend_gives_up_stays_down_until_the_group_has_begun_anew() 
     assert t.declare_lost(9, 1, "of nobody", 4.0, kind="unfit") == []
 
 
-def test_silence_and_suspicions_are_second_choice_not_loss() -> None:
+def test_silence_and_suspicions_deprioritize_a_group_without_losing_it() -> None:
     t = table()
     t.joined("s1", identity(), state(), 0.0)
     assert kinds(t.on_silence("s1", True)) == [GroupSuspect] and t.groups[2].shown == "suspect"
@@ -95,13 +95,13 @@ def test_a_missing_group_counts_until_it_is_forgotten() -> None:
     t.joined("s2", identity("b"), state(role="standby"), 0.0)
     assert t.groups[2].role == "active"
     t.ended("s1", "network", "closed", 10.0, 10.0)
-    t.forget_missing(10.0 + FORGET_AFTER - 1)
+    t.forget_missing(10.0 + FORGET_AFTER_S - 1)
     assert t.groups[2].role == "active" and t.groups[2].shown == "down" and t.groups[2].link == "down"
-    t.forget_missing(10.0 + FORGET_AFTER)
+    t.forget_missing(10.0 + FORGET_AFTER_S)
     assert set(t.groups) == {3}
 
 
-def test_the_error_budget_is_the_frontends() -> None:
+def test_frontend_enforces_the_error_budget() -> None:
     t = table(error_budget=2, error_window=10.0)
     (ready,) = t.joined("s1", identity(), state(), 0.0)
     assert t.on_internal_error(2, ready.epoch, 1.0) == []
@@ -109,8 +109,8 @@ def test_the_error_budget_is_the_frontends() -> None:
     assert t.on_internal_error(2, ready.epoch, 3.0) == []
 
 
-def test_ids_of_names_long_gone_are_given_away(monkeypatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.cluster.sessions.table.MAX_GONE", 0)
+def test_ids_of_long_departed_groups_are_reused(monkeypatch) -> None:
+    monkeypatch.setattr("sglang_kevlar.cluster.sessions.table.MAX_DEPARTED_GROUPS", 0)
     t = table()
     for session, name in enumerate("abc"):
         t.joined(str(session), identity(name), state(), 0.0)

@@ -23,7 +23,7 @@ def channel(sent: list[bytes] | None = None, **fields: Any) -> SessionChannel:
     return SessionChannel(lifecycle(2), Place("a", local=False), send, lambda: None, **fields)
 
 
-def test_what_arrived_is_taken_in_order_and_nothing_after_the_fence() -> None:
+def test_messages_are_delivered_in_order_and_none_after_the_fence() -> None:
     async def main() -> None:
         sent: list[bytes] = []
         c = channel(sent)
@@ -47,7 +47,7 @@ def test_what_arrived_is_taken_in_order_and_nothing_after_the_fence() -> None:
     asyncio.run(main())
 
 
-def test_outputs_that_nobody_takes_are_bounded(monkeypatch) -> None:
+def test_unconsumed_outputs_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(session_channel, "MAX_WAITING", 2)
 
     async def main() -> None:
@@ -57,7 +57,7 @@ def test_outputs_that_nobody_takes_are_bounded(monkeypatch) -> None:
     asyncio.run(main())
 
 
-def test_what_it_cannot_be_asked_for_is_said_by_name() -> None:
+def test_unsupported_request_is_refused_by_name() -> None:
     async def main() -> None:
         primary = channel(is_primary=lambda: True)
         assert primary.refusal(FlushCacheReqInput()) is None

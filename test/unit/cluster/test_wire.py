@@ -1,4 +1,4 @@
-"""What travels between hosts is what it was, of the types listed, and never a pickle."""
+"""Messages cross hosts unchanged, only if their type is listed, and never as pickle."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from sglang.srt.managers.io_struct import BatchEmbeddingOutput, BatchTokenIDOutp
 LENGTH = {"type": "length", "length": 3}
 
 
-def test_requests_and_outputs_are_what_they_were() -> None:
+def test_requests_and_outputs_survive_a_round_trip() -> None:
     request = tokenized("r", [1, 2, 3])
     request.sampling_params.logit_bias = {5: 1.5}  # as a client of the Python API may give it
     request.time_stats = object()
@@ -46,7 +46,7 @@ def test_requests_and_outputs_are_what_they_were() -> None:
         assert wire.decode_answer(wire.encode(output)) == output
 
 
-def test_what_is_pickled_is_refused_in_both_directions() -> None:
+def test_pickled_fields_are_refused_in_both_directions() -> None:
     batch = str_batch(("r", [7], "x", None))
     batch.customized_info = {"a": object()}
     with pytest.raises(wire.NotEncodableError, match="customized_info"):
@@ -64,7 +64,7 @@ def test_what_is_pickled_is_refused_in_both_directions() -> None:
 
 
 @pytest.mark.parametrize("code", [4, 5, 6])
-def test_handles_of_one_host_are_not_opened(code: int) -> None:
+def test_host_local_handles_are_not_opened(code: int) -> None:
     request = tokenized("r", [1])
     data = msgspec.msgpack.decode(wire.encode(request))
     at = next(i for i, value in enumerate(data) if isinstance(value, msgspec.msgpack.Ext))
@@ -74,7 +74,7 @@ def test_handles_of_one_host_are_not_opened(code: int) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_bytes_of_any_kind_are_read_or_refused(payload: bytes) -> None:
+def test_arbitrary_bytes_are_decoded_or_refused(payload: bytes) -> None:
     for decode in (wire.decode_request, wire.decode_answer):
         try:
             decode(payload)
@@ -82,7 +82,7 @@ def test_bytes_of_any_kind_are_read_or_refused(payload: bytes) -> None:
             pass
 
 
-def test_types_go_one_way_and_others_not_at_all() -> None:
+def test_only_listed_types_travel_and_only_in_their_direction() -> None:
     with pytest.raises(wire.NotEncodableError):
         wire.decode_answer(wire.encode(FlushCacheReqInput()))
     with pytest.raises(wire.NotEncodableError, match="UpdateWeightsFromIPCReqInput is not sent"):
@@ -91,7 +91,7 @@ def test_types_go_one_way_and_others_not_at_all() -> None:
         wire.encode(object())
 
 
-# ---- cutting by frontend
+# ---- splitting batches by frontend ---------------------------------------------------------------------------------
 
 
 def rows(batch: BatchStrOutput) -> list[Any]:
@@ -99,7 +99,7 @@ def rows(batch: BatchStrOutput) -> list[Any]:
 
 
 @given(st.lists(st.sampled_from([None, 0, 1, 2]), min_size=1, max_size=8))
-def test_each_owner_gets_its_rows_in_order_and_nobody_others(owners: list[int | None]) -> None:
+def test_each_owner_gets_only_its_rows_in_order(owners: list[int | None]) -> None:
     batch = str_batch(*((f"r{i}", [i], f"t{i}", LENGTH if i % 2 else None) for i in range(len(owners))))
     parts = batches.cut(batch, owners)
     assert set(parts) == set(owners) - {None}
@@ -110,7 +110,7 @@ def test_each_owner_gets_its_rows_in_order_and_nobody_others(owners: list[int | 
     assert len(batch.rids) == len(owners), "the batch itself is left as it was"
 
 
-def test_stacked_hidden_states_are_cut_by_their_rows() -> None:
+def test_stacked_hidden_states_are_split_by_row() -> None:
     batch = BatchEmbeddingOutput(
         rids=["a", "b", "c"], finished_reasons=[None] * 3, embeddings=[[1.0], [2.0], [3.0]],
         **outputs_api.usage_fields([(1, 0, 0)] * 3), placeholder_tokens_idx=None, placeholder_tokens_val=None,
@@ -120,7 +120,7 @@ def test_stacked_hidden_states_are_cut_by_their_rows() -> None:
     assert part.embeddings == [[1.0], [3.0]] and part.pooled_hidden_states[0].tolist() == [[1.0], [3.0]]
 
 
-def test_what_cannot_be_cut_is_refused_by_name() -> None:
+def test_unsplittable_field_is_refused_by_name() -> None:
     batch = str_batch(("a", [1], "x", None), ("b", [2], "y", None))
     batch.token_steps = [[1]]
     with pytest.raises(batches.UnknownShapeError, match="token_steps"):
@@ -128,7 +128,7 @@ def test_what_cannot_be_cut_is_refused_by_name() -> None:
 
 
 @pytest.mark.parametrize("kind", [BatchStrOutput, BatchTokenIDOutput, BatchEmbeddingOutput])
-def test_every_field_of_upstreams_batches_is_a_list_by_request(kind: type) -> None:
+def test_every_field_of_sglangs_batches_is_a_per_request_list(kind: type) -> None:
     hints = typing.get_type_hints(kind, include_extras=True)
     for field in msgspec.structs.fields(kind):
         if field.name in ("customized_info", "time_stats", *outputs_api.token_fields([])):

@@ -1,4 +1,4 @@
-"""What a plain server is asked for, so that an answer goes on that another one had begun."""
+"""The requests by which an external worker resumes a response that another worker started."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def part(message, tokens=(), server=SERVER, **how):
     return next_segment(message, asked(message, None, server), tokens, MODEL, server, **how)
 
 
-def test_a_new_request_has_what_its_client_gave_and_no_defaults() -> None:
+def test_new_request_has_the_clients_fields_and_no_defaults() -> None:
     given = {"top_p": 0.5, "stop": ["END"], "stop_token_ids": [4], "temperature": 0.7, "sampling_seed": 3, "n": 2}
     made = part(request(given, return_logprob=True, top_logprobs_num=2, priority=0, extra_key="a"))
     expected = {"max_new_tokens": 100, "top_p": 0.5, "stop": ["END"], "stop_token_ids": [4]}
@@ -72,19 +72,19 @@ def test_a_new_request_has_what_its_client_gave_and_no_defaults() -> None:
     assert made.behind == 0 and not made.approximate and made.last
 
 
-def test_every_field_of_the_api_is_known_by_its_name() -> None:
+def test_every_api_field_is_sent_under_its_own_name() -> None:
     names = set(GenerateReqInput.__dataclass_fields__)
     message = request(custom_logit_processor="p", require_reasoning=True, return_hidden_states=True, no_logs=True)
     assert asked(message, None, SERVER).keys() <= names
 
 
-def test_what_a_server_does_not_know_is_not_dropped() -> None:
+def test_field_unknown_to_the_worker_is_not_dropped() -> None:
     old = ServerFacts("0.5.10", 1000, {}, fields={"/generate": frozenset({"rid"})})
-    with pytest.raises(CannotSendError, match=r"extra_key: SGLang 0\.5\.10 does not know it"):
+    with pytest.raises(CannotSendError, match=r"extra_key: SGLang 0\.5\.10 does not support it"):
         asked(request(extra_key="a"), None, old)
 
 
-def test_a_greedy_answer_goes_on_behind_its_tokens() -> None:
+def test_greedy_response_resumes_after_its_tokens() -> None:
     made = part(request({"min_new_tokens": 5}), "ab")
     assert made.body["input_ids"] == [*PROMPT, 97, 98]
     assert made.body["sampling_params"]["max_new_tokens"] == 98
@@ -93,7 +93,7 @@ def test_a_greedy_answer_goes_on_behind_its_tokens() -> None:
 
 
 @pytest.mark.parametrize(("late", "counted"), [(True, {9: 1, 97: 2}), (False, {97: 2, 98: 1})])
-def test_frequency_penalties_travel_as_bias(late, counted) -> None:
+def test_frequency_penalty_is_sent_as_logit_bias(late, counted) -> None:
     server = ServerFacts("0.5.23", 1000, {}, counts_late=late)
     made = part(request({"frequency_penalty": 0.5, "logit_bias": {"97": 1.0}}), "aab", server)
     bias = {int(token): value for token, value in made.body["sampling_params"]["logit_bias"].items()}
@@ -102,7 +102,7 @@ def test_frequency_penalties_travel_as_bias(late, counted) -> None:
 
 
 @pytest.mark.parametrize("penalty", [{"presence_penalty": 1.5}, {"repetition_penalty": 1.2}])
-def test_what_counts_a_token_once_runs_again_if_that_repeats_it(penalty) -> None:
+def test_non_additive_penalty_replays_a_deterministic_request(penalty) -> None:
     for repeats in ({"temperature": 0}, {"temperature": 1.0, "sampling_seed": 5}):
         made = part(request(penalty | repeats), "ab")
         assert made.body["input_ids"] == PROMPT and made.behind == 0 and not made.approximate
@@ -113,17 +113,17 @@ def test_what_counts_a_token_once_runs_again_if_that_repeats_it(penalty) -> None
         assert made.behind == 2 and made.approximate.startswith(next(iter(penalty)))
 
 
-def test_a_grammar_goes_on_in_the_middle() -> None:
+def test_grammar_resumes_mid_response() -> None:
     made = part(request({"regex": "abc*"}), "ab")
     given = made.body["sampling_params"]
     assert "regex" not in given and given["ebnf"].startswith("root ::= ")
     unread = ServerFacts("0.5.23", 1000, {}, reads_ebnf=False)
     assert part(request({"regex": "abc*"}), "ab", unread).behind == 0
-    with pytest.raises(CannotResumeError, match="does not read"):
+    with pytest.raises(CannotResumeError, match="cannot read the remaining grammar"):
         part(request({"regex": "abc*", "temperature": 1.0}), "ab", unread)
 
 
-def test_a_grammar_behind_thinking_begins_when_that_has_ended() -> None:
+def test_grammar_applies_once_reasoning_has_ended() -> None:
     message = request({"regex": "abc*", "custom_params": {"thinking_budget": 10}}, require_reasoning=True)
     within = part(message, "xy")
     assert within.body["require_reasoning"] and within.body["sampling_params"]["regex"] == "abc*"
@@ -133,14 +133,14 @@ def test_a_grammar_behind_thinking_begins_when_that_has_ended() -> None:
     assert "ebnf" in behind.body["sampling_params"]
 
 
-def test_thinking_whose_end_was_half_said_ends_as_a_whole() -> None:
+def test_partial_reasoning_end_marker_is_generated_again() -> None:
     message = request({"regex": "abc*"}, require_reasoning=True)
     assert part(message, ["x", THINK_END[0]]).behind == 1
     assert part(message, ["x", THINK_END[0], "y"]).behind == 3
 
 
 def test_a_grammar_may_end_before_min_new_tokens() -> None:
-    """A plain server would forbid the end where the grammar allows nothing else, and end itself."""
+    """An unmodified server would mask the stop token where the grammar allows nothing else, and crash."""
     message = request({"regex": "abc*", "min_new_tokens": 10})
     first = part(message)
     given = first.body["sampling_params"]
@@ -153,26 +153,26 @@ def test_a_grammar_may_end_before_min_new_tokens() -> None:
     assert whole.last and whole.body["sampling_params"]["min_new_tokens"] == 10
 
 
-def test_what_only_the_lost_server_had_ends_clearly() -> None:
+def test_state_lost_with_the_worker_gives_a_clear_error() -> None:
     message = request(return_routed_experts=True)
     assert part(message).behind == 0
     with pytest.raises(CannotResumeError, match="return_routed_experts"):
         part(message, "a")
 
 
-def test_images_go_as_the_client_gave_them() -> None:
+def test_images_are_sent_as_the_client_gave_them() -> None:
     image = SimpleNamespace(url="data:image/png;base64,AAAA")
     original = SimpleNamespace(image_data=[image, "http://a/b.png"], modalities=["image"], lora_path=None)
     body = asked(request(mm_inputs=object()), original, SERVER)
     assert body["image_data"] == [image.url, "http://a/b.png"] and body["modalities"] == ["image"]
 
 
-def test_a_resumed_message_is_read_like_any_other() -> None:
+def test_resumed_message_is_read_like_a_new_one() -> None:
     message = as_resumed(request(), ResumeState(output_ids=array("q", [1])))
     assert asked(message, None, SERVER) == {"rid": "r"}
 
 
-def test_one_name_for_clients_says_that_the_model_of_another_folder_is_the_same():
+def test_same_served_name_identifies_a_model_in_another_directory():
     infos = [{"model_path": path, "tokenizer_path": path, "served_model_name": "m"} for path in ("/a/m", "/b/m")]
     one, other = map(facts_of, infos)
     assert one.difference(other) == ""

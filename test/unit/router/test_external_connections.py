@@ -1,4 +1,4 @@
-"""The connections to a plain server give each piece at once, and are used again."""
+"""Connections to an external worker deliver each chunk immediately, and are reused."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ async def first(connection: ServerConnection, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("together", [False, True])
-def test_one_connection_carries_many_answers(together: bool) -> None:
-    """The rest of an answer comes with what is wanted of it, or later."""
+def test_one_connection_carries_many_responses(together: bool) -> None:
+    """The end of a response arrives with the part that the consumer wants, or later."""
     pieces = [EVENTS, chunk(b"a"), chunk(b"b"), chunk(b"rest") + b"0\r\n\r\n"]
     server = Server(*[[b"".join(pieces)] if together else pieces] * 5)
 
@@ -77,7 +77,7 @@ def test_one_connection_carries_many_answers(together: bool) -> None:
     talk(server, script)
 
 
-def test_a_connection_that_the_server_has_closed_is_replaced() -> None:
+def test_connection_closed_by_the_worker_is_replaced() -> None:
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"])
 
     async def script(streams: WorkerHttp) -> None:
@@ -93,7 +93,7 @@ def test_a_connection_that_the_server_has_closed_is_replaced() -> None:
     "answer",
     [[EVENTS + chunk(b"a")], [b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nab"], [b"HTTP/1.1 200 OK\r\n"], [b"?"], []],
 )
-def test_a_cut_answer_is_an_error(answer: list[bytes]) -> None:
+def test_truncated_response_is_an_error(answer: list[bytes]) -> None:
     async def script(streams: WorkerHttp) -> None:
         with pytest.raises(ConnectionError):
             async with streams.stream("/", {}) as (_, connection):
@@ -102,7 +102,7 @@ def test_a_cut_answer_is_an_error(answer: list[bytes]) -> None:
     talk(Server(answer), script)
 
 
-def test_an_answer_without_a_length_ends_with_its_connection() -> None:
+def test_response_without_a_length_ends_with_its_connection() -> None:
     async def script(streams: WorkerHttp) -> None:
         async with streams.stream("/", {}) as (status, connection):
             assert (status, await connection.read()) == (503, b"full")
@@ -110,7 +110,7 @@ def test_an_answer_without_a_length_ends_with_its_connection() -> None:
     talk(Server([b"HTTP/1.1 503 Full\r\n\r\nfull"]), script)
 
 
-def test_who_leaves_in_the_middle_closes_the_connection() -> None:
+def test_abandoning_a_response_closes_the_connection() -> None:
     server = Server([EVENTS, *[chunk(b"a")] * 10_000])
 
     async def script(streams: WorkerHttp) -> None:
@@ -126,7 +126,7 @@ def test_who_leaves_in_the_middle_closes_the_connection() -> None:
 
 
 def test_a_request_is_sent_twice_at_most() -> None:
-    """However many connections wait, and each of them is closed when it is used again."""
+    """Even if there are many idle connections, and each is closed when it is reused."""
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"], [])
 
     async def script(streams: WorkerHttp) -> None:
@@ -142,12 +142,12 @@ def test_a_request_is_sent_twice_at_most() -> None:
     talk(server, script)
 
 
-def test_so_many_connections_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "MOST_IDLE", 2)
+def test_idle_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "MAX_IDLE_CONNECTIONS", 2)
     server = Server(*[[EVENTS + chunk(b"a") + b"0\r\n\r\n"]] * 2)
 
     async def script(streams: WorkerHttp) -> None:
-        for connections in (4, 6):  # of the second four, two use those that wait
+        for connections in (4, 6):  # two of the second four reuse idle connections
             async with AsyncExitStack() as together:
                 for _ in range(4):
                     _, connection = await together.enter_async_context(streams.stream("/", {}))
@@ -157,7 +157,7 @@ def test_so_many_connections_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -
     talk(server, script)
 
 
-def test_a_proxy_may_have_each_server_under_a_path() -> None:
+def test_path_prefix_of_a_proxy_is_used() -> None:
     async def answer(_: Asked, write: Write) -> None:
         await write(head(2) + b"{}")
 
@@ -172,7 +172,7 @@ def test_a_proxy_may_have_each_server_under_a_path() -> None:
     asyncio.run(main())
 
 
-def test_an_interim_response_is_not_taken_for_the_answer() -> None:
+def test_interim_response_is_not_taken_for_the_final_one() -> None:
     hints = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 
     async def script(streams: WorkerHttp) -> None:

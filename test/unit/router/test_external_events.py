@@ -1,4 +1,4 @@
-"""The reader of events gives each token and character once, whichever way a server sends them."""
+"""The event reader yields each token and character once, however a worker sends them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PIECES = ["He", "llo", ' "quoted"', "\n\n", "\\", '","output_ids":[', "é", "中
 
 
 def stream(count: int, repeats: bool, seed: int = 0, more: dict | None = None) -> tuple[bytes, str, list[int]]:
-    """What a server sends, and what that means."""
+    """The bytes that a worker sends, and their meaning."""
     chance = random.Random(seed)
     text, ids, data = "", [], []
     while len(ids) < count:
@@ -34,7 +34,7 @@ def read(data: bytes, size: int) -> list:
 
 @pytest.mark.parametrize("more", [None, {"prompt_token_ids": [1, 2]}])
 @pytest.mark.parametrize("repeats", [True, False])
-def test_each_token_comes_once_in_pieces_of_any_size(repeats, more) -> None:
+def test_each_token_is_read_once_for_any_chunk_size(repeats, more) -> None:
     for seed in range(20):
         data, text, ids = stream(60, repeats, seed, more)
         for size in (1, 7, 100, len(data)):
@@ -44,7 +44,7 @@ def test_each_token_comes_once_in_pieces_of_any_size(repeats, more) -> None:
             assert events[-1].meta_info.finish_reason["type"] == "length"
 
 
-def test_a_long_answer_is_not_decoded_again_with_each_token(monkeypatch) -> None:
+def test_cumulative_events_are_not_parsed_in_full(monkeypatch) -> None:
     data, text, _ = stream(3000, repeats=True)
     reader = EventReader()
     whole = []
@@ -56,7 +56,7 @@ def test_a_long_answer_is_not_decoded_again_with_each_token(monkeypatch) -> None
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_tokens_that_an_event_has_before_it_counts_them_come_once_with_their_logprobs(seed) -> None:
+def test_tokens_sent_before_they_are_counted_are_read_once_with_logprobs(seed) -> None:
     chance, data = random.Random(seed), b""
     for count in range(1, 13):
         ids = list(range(min(12, count + chance.choice([0, 1, 1, 2]))))
@@ -67,17 +67,17 @@ def test_tokens_that_an_event_has_before_it_counts_them_come_once_with_their_log
     assert got == [("a", [token], token) for token in range(12)]
 
 
-def test_tokens_that_a_server_leaves_out_are_noticed() -> None:
+def test_skipped_tokens_are_detected() -> None:
     """Old versions did that when two steps became one event."""
     events = stream(9, repeats=False)[0].split(b"\n\n")
-    with pytest.raises(BadEventError, match="says that it made"):
+    with pytest.raises(BadEventError, match="but completion_tokens is"):
         read(b"\n\n".join([events[0], *events[2:]]), 10_000)
 
 
 @pytest.mark.parametrize("had", [1, 4])
 @pytest.mark.parametrize("repeats", [True, False])
 def test_an_abort_repeats_no_token(repeats, had) -> None:
-    """A request that waits to go on is aborted with its whole text and its last token."""
+    """A request that waits to resume is aborted with its whole text and its last token."""
     data, text, ids = stream(9, repeats)
     events = data.split(b"\n\n")[:had]
     so_far = read(b"\n\n".join([*events, b""]), 10_000)
@@ -88,7 +88,7 @@ def test_an_abort_repeats_no_token(repeats, had) -> None:
     assert read_all[:-1] == so_far and (read_all[-1].text, read_all[-1].output_ids) == ("", [])
 
 
-def test_errors_and_nonsense() -> None:
+def test_error_and_malformed_events_are_reported() -> None:
     error = b'data: {"error":{"message":"no such adapter","code":400}}\n\ndata: [DONE]\n\n'
     assert read(error, 5) == [Failed("no such adapter", 400)]
     for data in (b"<html>\n\n", b"data: {\n\n", b'data: {"text":"a"}\n\n', b'data: {"text":1,"output_ids":[]}\n\n'):
@@ -98,7 +98,7 @@ def test_errors_and_nonsense() -> None:
 
 @pytest.mark.parametrize("repeats", [True, False])
 @pytest.mark.parametrize("between", [b"\r\n\r\n", b"\n\n\n\n", b"\n\n\n", b"\n\n: ping\n\n", b"\n\n:\n"])
-def test_keep_alives_and_a_proxys_line_ends_change_no_event(repeats, between) -> None:
+def test_keep_alives_and_crlf_line_ends_change_no_event(repeats, between) -> None:
     data, _, _ = stream(20, repeats)
     for size in (1, 7, len(data)):
         assert read(data.replace(b"\n\n", between), size) == read(data, size)

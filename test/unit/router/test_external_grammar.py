@@ -1,4 +1,4 @@
-"""What is left of a grammar allows the same tokens as the grammar itself does behind the same text."""
+"""The remaining grammar allows the same tokens as the original grammar does after the same text."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def mask_of(matcher) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", GRAMMARS)
-def test_the_rest_allows_the_same_tokens(name) -> None:
+def test_remaining_grammar_allows_the_same_tokens(name) -> None:
     grammar = params(**GRAMMARS[name])
     whole = COMPILER.compile_grammar(rest_of(grammar, "", {}))
     chance = random.Random(name)
@@ -63,7 +63,7 @@ def test_the_rest_allows_the_same_tokens(name) -> None:
             allowed = [i for i in range(1, len(VOCABULARY)) if mask[0][i // 32].item() >> (i % 32) & 1]
             if not allowed:
                 break
-            # Tags are rare in free text, so they are helped.
+            # Tags are rare in free text, so the test favors them.
             wanted = [i for i in allowed if VOCABULARY[i] in ("<f=", "a>", "<", "f")]
             token = chance.choice(wanted if wanted and chance.random() < 0.3 else allowed)
             matcher.accept_token(token)
@@ -71,7 +71,7 @@ def test_the_rest_allows_the_same_tokens(name) -> None:
     assert compared > 3
 
 
-def test_the_whole_grammar_is_what_xgrammar_makes_of_it() -> None:
+def test_whole_grammar_matches_xgrammar() -> None:
     for compiled, given in (
         (COMPILER.compile_json_schema(json.dumps(SCHEMA)), GRAMMARS["schema"]),
         (COMPILER.compile_structural_tag(json.dumps(TAGS)), GRAMMARS["tags in free text"]),
@@ -80,18 +80,18 @@ def test_the_whole_grammar_is_what_xgrammar_makes_of_it() -> None:
         assert torch.equal(mask_of(xgrammar.GrammarMatcher(rest)), mask_of(xgrammar.GrammarMatcher(compiled)))
 
 
-def test_what_cannot_be_written_says_why() -> None:
-    with pytest.raises(NotExpressibleError, match="within a character"):
+def test_inexpressible_grammar_gives_a_reason() -> None:
+    with pytest.raises(NotExpressibleError, match="inside a character"):
         rest_of(params(regex="a*"), "a\N{REPLACEMENT CHARACTER}", {})
     with pytest.raises(NotExpressibleError, match="character 2"):
         rest_of(params(regex="a*"), "ab", {})
-    with pytest.raises(NotExpressibleError, match="begins with itself"):
+    with pytest.raises(NotExpressibleError, match="left-recursive"):
         Rules('root ::= (("a") | (root "b"))\n').behind("ab")
-    with pytest.raises(NotExpressibleError, match="cannot be read here"):
+    with pytest.raises(NotExpressibleError, match="cannot be compiled in the router"):
         rest_of(params(regex="(a"), "a", {})
 
 
-def test_a_long_text_is_followed_quickly() -> None:
+def test_long_text_is_matched_quickly() -> None:
     text = json.dumps({"words": ["word"] * 4, "any": [{"name": "x" * 50, "n": i} for i in range(300)]})
     rules = Rules(str(xgrammar.Grammar.builtin_json_grammar()))
     assert rules.behind(text[:-3]).startswith("root ::= ")

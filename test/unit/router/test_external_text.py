@@ -1,4 +1,4 @@
-"""The text of an answer is the same wherever it moved: SGLang's own detokenizer plays the servers."""
+"""A response's text does not depend on where it failed over. SGLang's own detokenizer stands in for the workers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def tokenizer(models: Path):
 
 @pytest.fixture(scope="module")
 def byte_tokenizer():
-    """It has a token for each byte of a rare character, as those of Llama 2 and Gemma."""
+    """A tokenizer with byte fallback for rare characters, like those of Llama 2 and Gemma."""
     model = models.BPE(byte_fallback=True, unk_token="<unk>")
     trained = Tokenizer(model)
     trained.normalizer = normalizers.Replace(" ", "\u2581")
@@ -55,7 +55,7 @@ def steps(tokens: list[int], size: int) -> list[list[int]]:
 
 
 def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> list[str]:
-    """The new text with each event of so many tokens, as a plain server sends it."""
+    """The new text of each event of this many tokens, as an external worker sends it."""
     plain = detokenizer(DetokenizerManager, tokenizer)
     context = prompt[-5:]
     texts = []
@@ -80,7 +80,7 @@ def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> li
 
 
 def rows(tokenizer, prompt: list[int], before: list[int], rest: list[int], size: int = 1, **sampling) -> list[Row]:
-    """What the frontend gets of an answer that moved behind ``before``."""
+    """What the frontend receives of a response that failed over after ``before``."""
     params = SamplingParams(max_new_tokens=1000, **sampling)
     params.normalize(tokenizer)
     message = tokenized("r", prompt, sampling_params=params)
@@ -116,7 +116,7 @@ def test_events_of_several_tokens_have_the_same_text(tokenizer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["characters of several tokens", "bytes that are no characters"])
-def test_an_answer_cut_anywhere_has_the_same_text(tokenizer, kind) -> None:
+def test_failover_at_any_token_gives_the_same_text(tokenizer, kind) -> None:
     prompt = tokenizer.encode("Say: ", add_special_tokens=False)
     chance = random.Random(1)
     tokens = tokenizer.encode(TEXT, add_special_tokens=False)
@@ -130,7 +130,7 @@ def test_an_answer_cut_anywhere_has_the_same_text(tokenizer, kind) -> None:
     assert not wrong, f"{len(wrong)} of {len(tokens)}: {wrong}"
 
 
-def test_an_answer_cut_within_bytes_has_the_same_text(byte_tokenizer) -> None:
+def test_failover_inside_byte_tokens_gives_the_same_text(byte_tokenizer) -> None:
     prompt = byte_tokenizer.encode("main", add_special_tokens=False)
     tokens = byte_tokenizer.encode(TEXT, add_special_tokens=False)
     assert len(tokens) > len(TEXT)
@@ -141,7 +141,7 @@ def test_an_answer_cut_within_bytes_has_the_same_text(byte_tokenizer) -> None:
             assert answered(byte_tokenizer, prompt, tokens[:at], tokens[at:], size) == TEXT, f"{at}, {size}"
 
 
-def test_a_stop_regex_matches_across_a_move(tokenizer) -> None:
+def test_stop_regex_matches_across_a_failover(tokenizer) -> None:
     prompt = tokenizer.encode("Say: ", add_special_tokens=False)
     tokens = tokenizer.encode("one two 1234 three four five six", add_special_tokens=False)
     stop = r"o \d+ t"
@@ -149,7 +149,7 @@ def test_a_stop_regex_matches_across_a_move(tokenizer) -> None:
     for at in range(1, first):
         made = rows(tokenizer, prompt, tokens[:at], tokens[at:], stop_regex=[stop])
         if made[-1].reason["type"] == "length":
-            # All of the match is behind the move, where the server itself finds it.
+            # The whole match follows the failover, so the worker finds it itself.
             assert re.search(stop, tokenizer.decode(tokens[at:]))
             continue
         assert made[-1].reason == {"type": "stop", "matched": stop}
@@ -157,8 +157,8 @@ def test_a_stop_regex_matches_across_a_move(tokenizer) -> None:
         assert "".join(row.text for row in made) == tokenizer.decode(tokens[:first])
 
 
-def test_an_answer_of_no_tokens_has_chances(tokenizer) -> None:
-    """SGLang makes scores of them."""
+def test_response_without_tokens_has_logprobs(tokenizer) -> None:
+    """SGLang uses them for scoring."""
     params = SamplingParams(max_new_tokens=0)
     params.normalize(tokenizer)
     answer = WorkerResponse(tokenized("r", [5, 6], sampling_params=params, return_logprob=True), Model(tokenizer))

@@ -1,4 +1,4 @@
-"""Requests go on in another plain server when theirs is lost. The servers are stand-ins."""
+"""Requests resume on another external worker when theirs is lost. The workers are stand-ins."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MOVED
 from sglang_kevlar.router.external import channel, source, table, tls
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.prefill_throttle import AT_ONCE, PrefillThrottle
+from sglang_kevlar.router.external.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
 from sglang_kevlar.router.external.wire_ids import WireIds
 
-#: a prompt that begins with this token ends a server
+#: A prompt that starts with this token crashes a worker.
 POISON = 199
 
 
@@ -33,7 +33,7 @@ def right(client, count: int = 50) -> bool:
 
 
 @pytest.mark.parametrize("repeats", [True, False])
-def test_streams_go_on_exactly_when_their_server_dies(tmp_path, repeats) -> None:
+def test_streams_resume_exactly_when_their_worker_crashes(tmp_path, repeats) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         clients = [world.ask(f"r{i}", [i, i + 1, 7]) for i in range(12)]
@@ -44,13 +44,13 @@ def test_streams_go_on_exactly_when_their_server_dies(tmp_path, repeats) -> None
             assert right(client) and client.reason == {"type": "length", "length": 50}
             assert [(each.version, each.end) for each in client.versions] == [("7", 50)]
         moved = [body for body in servers[1].asked if len(body["input_ids"]) > 3]
-        assert moved, "no request went on in the middle"
+        assert moved, "no request was resumed mid-stream"
 
     play(script, tmp_path, how={"repeats": repeats, "info": {"weight_version": "7"}})
 
 
-def test_two_routers_have_the_same_servers(tmp_path) -> None:
-    """Each sees a part of the traffic, and balances by what the servers say of all. It ends no requests but its own."""
+def test_two_routers_share_the_same_workers(tmp_path) -> None:
+    """Each router sees part of the traffic, balances by the workers' total load, and aborts only its own requests."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
@@ -78,14 +78,14 @@ def test_two_routers_have_the_same_servers(tmp_path) -> None:
     play(script, tmp_path, how={"step": 0.01})
 
 
-def test_a_server_that_comes_back_serves_again(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(table, "SETTLED", 0.2)
+def test_restarted_worker_serves_again(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(table, "FAILOVER_RESERVE_S", 0.2)
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         await servers[0].die()
         await world.serving(1)
-        assert "has ended" in world.groups.snapshot()[0]["cause"]
+        assert "has exited" in world.groups.snapshot()[0]["cause"]
         await world.until(lambda: world.groups.active == 1)
         await servers[0].start()
         await world.serving(2)
@@ -97,8 +97,8 @@ def test_a_server_that_comes_back_serves_again(tmp_path, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(("silent", "flags"), [(True, {"lease": 1.0}), (False, {"hang_timeout": 2.0})])
-def test_a_server_that_hangs_is_lost_and_serves_again(tmp_path, silent, flags) -> None:
-    """Its HTTP process may go on answering."""
+def test_hung_worker_is_fenced_and_serves_again(tmp_path, silent, flags) -> None:
+    """The worker's HTTP process may keep responding."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
@@ -116,7 +116,7 @@ def test_a_server_that_hangs_is_lost_and_serves_again(tmp_path, silent, flags) -
     play(script, tmp_path, how={"step": 0.005}, **flags)
 
 
-def test_many_prompts_that_wait_hide_no_hang(tmp_path, monkeypatch) -> None:
+def test_queued_prompts_do_not_hide_a_hang(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         servers[0].hangs = True
@@ -126,12 +126,12 @@ def test_many_prompts_that_wait_hide_no_hang(tmp_path, monkeypatch) -> None:
             await world.until(client.ended.is_set)
             assert right(client, 5)
 
-    monkeypatch.setattr(source, "TOGETHER", 0)
+    monkeypatch.setattr(source, "PREFILL_BATCH_TOKENS", 0)
     play(script, tmp_path, hang_timeout=1.0, hang_per_ktoken=10.0)
 
 
-def test_a_server_that_is_told_to_end_gets_nothing_new(tmp_path) -> None:
-    """SGLang ends when it has no request any more."""
+def test_worker_that_shuts_down_gets_no_new_requests(tmp_path) -> None:
+    """SGLang exits once it has no more requests."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
@@ -144,12 +144,12 @@ def test_a_server_that_is_told_to_end_gets_nothing_new(tmp_path) -> None:
             await world.until(each.ended.is_set)
         assert right(client, 700) and len(servers[0].asked) == 1 and not world.events.history()
         servers[1].ends = True
-        await world.serving(2)  # for requests that come all the same
+        await world.serving(2)  # for requests that arrive anyway
 
     play(script, tmp_path)
 
 
-def test_a_long_prompt_is_no_hang(tmp_path) -> None:
+def test_long_prefill_is_not_a_hang(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         client = world.ask("r", [i % 200 for i in range(3000)], 10)
@@ -167,8 +167,8 @@ async def _serves(world: PlainWorld, servers) -> None:
 
 
 @pytest.mark.parametrize("by_flags", [False, True])
-def test_servers_with_certificates(tmp_path, monkeypatch, by_flags) -> None:
-    """With flags, the servers want a certificate, too."""
+def test_workers_with_tls_certificates_serve(tmp_path, monkeypatch, by_flags) -> None:
+    """With the flags, the workers also require a client certificate."""
     made = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=127.0.0.1"]
     made += ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", tmp_path / "key", "-out", tmp_path / "certificate"]
     subprocess.run(made, check=True, capture_output=True)
@@ -194,11 +194,11 @@ def test_servers_with_certificates(tmp_path, monkeypatch, by_flags) -> None:
     [
         ({"dtype": "bfloat16"}, "dtype is bfloat16 and not float32"),
         ({"model_path": "/elsewhere"}, "nor --served-model-name is the same"),
-        ({"model_path": None}, "not as a server of SGLang"),
-        ({"disaggregation_mode": "encode"}, "not known here"),
+        ({"model_path": None}, "not an SGLang server"),
+        ({"disaggregation_mode": "encode"}, "the router does not support"),
     ],
 )
-def test_servers_that_differ_are_left_out(tmp_path, info, cause) -> None:
+def test_incompatible_workers_are_excluded(tmp_path, info, cause) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         other = await StandIn(port=servers[1].port, info=info).start()
@@ -218,12 +218,12 @@ def test_servers_that_differ_are_left_out(tmp_path, info, cause) -> None:
     play(with_one, tmp_path)
 
 
-def test_a_request_goes_to_the_rank_that_has_computed_its_beginning(tmp_path) -> None:
-    """A moved one gets a rank of its new server."""
+def test_request_goes_to_the_dp_rank_with_its_prefix(tmp_path) -> None:
+    """A migrated request gets a rank of its new worker."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
-        prompts, kinds = [[kind] * 2 * BLOCK for kind in range(2)], [0, 1, 1, 0, 0, 0, 1, 1]  # not in turns
+        prompts, kinds = [[kind] * 2 * BLOCK for kind in range(2)], [0, 1, 1, 0, 0, 0, 1, 1]  # not round robin
         clients = [world.ask(f"{i}-", [*prompts[kind], i], 5, group=0) for i, kind in enumerate(kinds)]
         await world.until(lambda: all(client.ended.is_set() for client in clients))
         ranks = {asked["rid"][1]: asked["routed_dp_rank"] for asked in servers[0].asked}
@@ -240,7 +240,7 @@ def test_a_request_goes_to_the_rank_that_has_computed_its_beginning(tmp_path) ->
     play(script, tmp_path, how={"info": {"dp_size": 2}}, dp_aware=True)
 
 
-def test_an_aborted_request_ends_at_the_server(tmp_path) -> None:
+def test_aborted_request_is_aborted_at_the_worker(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         client, other = world.ask("r", [1, 2], 5000), world.ask("other", [1, 3])
@@ -257,7 +257,7 @@ def test_an_aborted_request_ends_at_the_server(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-def test_one_request_ends_two_servers_at_most(tmp_path) -> None:
+def test_poison_request_crashes_at_most_two_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(8)
         others = [world.ask(f"r{i}", [i, 7, 3], 300) for i in range(30)]
@@ -274,9 +274,8 @@ def test_one_request_ends_two_servers_at_most(tmp_path) -> None:
 
 
 @pytest.mark.slow
-def test_a_death_does_not_flood_the_living(tmp_path) -> None:
-    """40 servers that stand still while they compute a prompt. What the dead one had is spread, and the streams of the
-    others go on."""
+def test_crash_does_not_flood_the_surviving_workers(tmp_path) -> None:
+    """40 workers that stall during prefill. The crashed worker's requests are spread, and other streams continue."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(40)
@@ -303,7 +302,7 @@ def test_a_death_does_not_flood_the_living(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("moved_answers", ["any", "exact"])
-def test_a_run_from_the_start_that_differs_goes_on_or_ends_as_the_operator_wants(tmp_path, moved_answers) -> None:
+def test_diverged_replay_resumes_or_fails_as_configured(tmp_path, moved_answers) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         servers[1].differs = True
@@ -316,7 +315,7 @@ def test_a_run_from_the_start_that_differs_goes_on_or_ends_as_the_operator_wants
         had = len(client.tokens) if moved_answers == "exact" else len(bodies[1]["input_ids"]) - 3
         assert client.tokens[:had] == answer([1, 2, 3], had) and client.text == Letters().decode(client.tokens)
         if moved_answers == "exact":
-            assert client.reason["err_type"] == "not_continuable" and "other tokens" in client.reason["message"]
+            assert client.reason["err_type"] == "not_continuable" and "different tokens" in client.reason["message"]
             assert world.approximate == 0
         else:
             assert len(client.tokens) == 60 and client.reason == {"type": "length", "length": 60}
@@ -325,7 +324,7 @@ def test_a_run_from_the_start_that_differs_goes_on_or_ends_as_the_operator_wants
     play(script, tmp_path, moved_answers=moved_answers)
 
 
-def test_a_drawn_answer_with_a_presence_penalty_gets_it_anew_in_parts(tmp_path) -> None:
+def test_sampled_response_refreshes_its_presence_penalty_in_segments(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         client = world.ask("r", [1, 2, 3], 200, group=0, presence_penalty=0.5, temperature=1.0)
@@ -336,14 +335,14 @@ def test_a_drawn_answer_with_a_presence_penalty_gets_it_anew_in_parts(tmp_path) 
         parts = servers[1].asked
         assert len(parts) == 3 and world.approximate == 1
         for part in parts:
-            # The last token of the prompt counts, and the last one that is there does not yet, as in SGLang.
+            # As in SGLang, the prompt's last token counts, and the latest output token does not yet.
             counted = {3, *part["input_ids"][3:-1]}
             assert part["sampling_params"]["logit_bias"] == {str(token): -0.5 for token in counted}
 
     play(script, tmp_path)
 
 
-def test_moved_prompts_are_computed_one_after_the_other_and_the_shortest_first() -> None:
+def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> None:
     async def main() -> None:
         turns, order = PrefillThrottle(), []
 
@@ -353,13 +352,13 @@ def test_moved_prompts_are_computed_one_after_the_other_and_the_shortest_first()
             await asyncio.sleep(0.01)
             turns.end(tokens, pause=0.01)
 
-        await turns.begin(AT_ONCE)
+        await turns.begin(MAX_PREFILL_TOKENS)
         tasks = [asyncio.create_task(compute(tokens)) for tokens in (20_000, 6000, 5000, 3000, 30_000)]
         gone = asyncio.create_task(compute(100))
         await asyncio.sleep(0.01)
         assert not order
         gone.cancel()
-        turns.end(AT_ONCE)
+        turns.end(MAX_PREFILL_TOKENS)
         await asyncio.gather(*tasks)
         assert order == [3000, 5000, 6000, 20_000, 30_000]
 
@@ -367,7 +366,7 @@ def test_moved_prompts_are_computed_one_after_the_other_and_the_shortest_first()
 
 
 @pytest.mark.parametrize("sampling", [{}, {"beam_width": 2}])
-def test_what_no_other_server_could_continue_runs_again(tmp_path, sampling) -> None:
+def test_non_resumable_request_is_replayed(tmp_path, sampling) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         client = world.ask("r", [1, 2, 3], 100, group=0, stream=False, return_hidden_states=True, **sampling)
@@ -382,8 +381,8 @@ def test_what_no_other_server_could_continue_runs_again(tmp_path, sampling) -> N
 
 
 @pytest.mark.parametrize("whole", [{}, {"stream": False, "return_hidden_states": True}], ids=["stream", "whole"])
-def test_a_full_server_is_asked_again(tmp_path, whole) -> None:
-    """Also with answers that have begun elsewhere."""
+def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
+    """This also holds for responses that started on another worker."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
@@ -400,13 +399,13 @@ def test_a_full_server_is_asked_again(tmp_path, whole) -> None:
     play(script, tmp_path)
 
 
-def test_a_full_server_gets_moved_requests_first(monkeypatch) -> None:
-    monkeypatch.setattr(channel, "BUSY_PAUSE", 0.01)
+def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> None:
+    monkeypatch.setattr(channel, "BUSY_RETRY_INTERVAL_S", 0.01)
     one, order = object.__new__(channel.ExternalWorkerChannel), []
-    one._without_room = set()
+    one._waiting_for_capacity = set()
 
     async def wait(rid: str) -> None:
-        await one._wait_for_room(rid, math.inf)
+        await one._wait_for_capacity(rid, math.inf)
         order.append(rid)
 
     async def main() -> None:
@@ -416,22 +415,22 @@ def test_a_full_server_gets_moved_requests_first(monkeypatch) -> None:
     assert order[-1] == "new"
 
 
-def test_a_full_server_is_asked_again_for_an_embedding(monkeypatch) -> None:
+def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
     said: list[Any] = [(503, {"detail": "full"}), (200, [{"embedding": [0.5], "meta_info": {}}])]
     got: list[Any] = []
 
     async def ask(*_, **__) -> Any:
         return said.pop(0)
 
-    monkeypatch.setattr(channel, "BUSY_PAUSE", 0)
+    monkeypatch.setattr(channel, "BUSY_RETRY_INTERVAL_S", 0)
     one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
-    one._known_as, one._wire_ids = {}, WireIds()
+    one._worker_rids, one._wire_ids = {}, WireIds()
     asyncio.run(one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest()))
     assert got[-1].embeddings == [[0.5]]
 
 
-def test_few_events_repeat_an_answer_that_is_wanted_as_a_whole(tmp_path) -> None:
+def test_non_streaming_request_gets_few_cumulative_events(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         for stream in (True, False):
@@ -445,8 +444,8 @@ def test_few_events_repeat_an_answer_that_is_wanted_as_a_whole(tmp_path) -> None
     play(script, tmp_path, how=[{}, {"info": {"incremental_streaming_output": True}}])
 
 
-def test_an_answer_that_cannot_be_used_ends_its_request(tmp_path, monkeypatch) -> None:
-    """And not only the task that reads it."""
+def test_unusable_response_fails_its_request(tmp_path, monkeypatch) -> None:
+    """The failure must not just end the task that reads the response."""
 
     def fail(*_, **__) -> None:
         raise LookupError("a surprise")
@@ -456,12 +455,13 @@ def test_an_answer_that_cannot_be_used_ends_its_request(tmp_path, monkeypatch) -
         monkeypatch.setattr(channel, "next_segment", fail)
         client = world.ask("r", [1, 2])
         await world.until(client.ended.is_set)
-        assert "cannot be used: LookupError: a surprise" in client.reason["message"]
+        assert "cannot process the response of" in client.reason["message"]
+        assert ": LookupError: a surprise" in client.reason["message"]
 
     play(script, tmp_path, count=1)
 
 
-def test_an_answer_goes_on_at_the_same_server_when_only_its_connection_breaks(tmp_path) -> None:
+def test_response_resumes_on_the_same_worker_after_a_broken_connection(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         clients = [world.ask("r", [1, 2], 100), world.ask("p", [1, 3], 100, presence_penalty=0.5)]

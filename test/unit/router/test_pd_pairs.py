@@ -1,4 +1,4 @@
-"""SGLang's pairs of prefill and decode behind a router, with stand-ins for the servers."""
+"""PD disaggregation behind a router, with stand-ins for the prefill and decode workers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PROMPT = list(range(1, 70))
 
 
 def requests(server: StandIn) -> list[dict[str, Any]]:
-    """Those of clients."""
+    """The requests that came from clients."""
     return [body for body in server.asked if len(body["input_ids"]) > 1]
 
 
@@ -34,7 +34,7 @@ async def ends(*clients: Any) -> None:
         await asyncio.wait_for(client.ended.wait(), 60)
 
 
-def test_both_servers_get_the_request_and_one_answers(tmp_path) -> None:
+def test_both_workers_get_the_request_and_the_decode_worker_responds(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         prefill, decode = servers
         await world.serving(1)
@@ -50,7 +50,7 @@ def test_both_servers_get_the_request_and_one_answers(tmp_path) -> None:
     play(script, tmp_path, how=PAIR)
 
 
-def test_a_caller_adds_both(tmp_path) -> None:
+def test_prefill_and_decode_workers_can_be_added_at_run_time(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         calls = Calls(world)
         for server in servers:
@@ -63,14 +63,14 @@ def test_a_caller_adds_both(tmp_path) -> None:
     play(script, tmp_path, how=PAIR, named=0)
 
 
-def test_an_answer_goes_on_when_either_half_dies(tmp_path) -> None:
+def test_response_resumes_when_either_worker_crashes(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
         client = world.ask("a", PROMPT, 300)
         await world.until(lambda: len(client.tokens) > 20)
         await next(each for each in servers[2:] if requests(each)).die()
         await world.until(lambda: len(client.tokens) > 100)
-        await servers[0].die()  # the answer has its KV
+        await servers[0].die()  # the decode worker already has the KV
         await ends(client)
         assert client.tokens == answer(PROMPT, 300)
         slow = world.ask("b", PROMPT[::-1], 20)
@@ -81,7 +81,7 @@ def test_an_answer_goes_on_when_either_half_dies(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("dies", [True, False], ids=["dies", "leaves"])
-def test_a_prompt_is_computed_anew_when_its_server(dies: bool, tmp_path) -> None:
+def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
@@ -101,7 +101,7 @@ def test_a_prompt_is_computed_anew_when_its_server(dies: bool, tmp_path) -> None
     play(script, tmp_path, how=[slow, slow, DECODE])
 
 
-def test_a_prompt_waits_for_the_only_server_that_computes_any(tmp_path) -> None:
+def test_request_waits_for_the_only_prefill_worker(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
         client = world.ask("a", PROMPT)
@@ -115,7 +115,7 @@ def test_a_prompt_waits_for_the_only_server_that_computes_any(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}, DECODE, DECODE])
 
 
-def test_a_request_leaves_a_server_that_gets_no_kv(tmp_path) -> None:
+def test_request_leaves_a_decode_worker_that_gets_no_kv(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         first, alone, other, second = servers
         await world.serving(2)
@@ -132,7 +132,7 @@ def test_a_request_leaves_a_server_that_gets_no_kv(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}, DECODE, DECODE, PREFILL], named=3)
 
 
-def test_only_the_half_that_hangs_is_lost(tmp_path) -> None:
+def test_only_the_hung_worker_of_a_pair_is_lost(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
@@ -148,7 +148,7 @@ def test_only_the_half_that_hangs_is_lost(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}] * 2 + [DECODE], hang_timeout=1.0)
 
 
-def test_a_named_rank_of_attention_makes_the_answer(tmp_path) -> None:
+def test_clients_dp_rank_applies_to_the_decode_worker(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         await ends(world.ask("a", PROMPT, routed_dp_rank=3, disagg_prefill_dp_rank=1))
@@ -158,7 +158,7 @@ def test_a_named_rank_of_attention_makes_the_answer(tmp_path) -> None:
     play(script, tmp_path, how=PAIR)
 
 
-def test_a_prompt_is_given_up_when_its_client_leaves(tmp_path) -> None:
+def test_prefill_is_aborted_when_the_client_disconnects(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         world.ask("a", PROMPT)
@@ -171,7 +171,7 @@ def test_a_prompt_is_given_up_when_its_client_leaves(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.02}, DECODE])
 
 
-def test_nothing_serves_without_both_halves(tmp_path) -> None:
+def test_nothing_serves_without_both_prefill_and_decode(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         prefill, decode = servers
         await world.serving(1)
@@ -180,7 +180,7 @@ def test_nothing_serves_without_both_halves(tmp_path) -> None:
         client = world.ask("a", PROMPT)
         await asyncio.sleep(0.1)
         assert not client.ended.is_set()
-        decode.unreached = True  # SGLang may take minutes to notice that the other one is a new process
+        decode.unreached = True  # SGLang may take minutes to notice that the counterpart was restarted
         await prefill.start()
         await world.until(lambda: len(prefill.asked) > 1)
         assert not world.actor.groups.router.any_serves()
@@ -191,7 +191,7 @@ def test_nothing_serves_without_both_halves(tmp_path) -> None:
     play(script, tmp_path, how=PAIR)
 
 
-def test_what_one_half_refuses_ends(tmp_path) -> None:
+def test_request_rejected_by_either_worker_fails(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
@@ -201,19 +201,19 @@ def test_what_one_half_refuses_ends(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "refuses": lambda body: len(body["input_ids"]) > 1}, DECODE])
 
 
-def test_a_prompt_of_which_servers_die_is_refused(tmp_path) -> None:
+def test_prompt_that_crashes_prefill_workers_is_refused(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
         await ends(client)
-        assert "3 servers died while they computed its prompt" in client.reason["message"]
+        assert "3 prefill workers crashed on this prompt" in client.reason["message"]
         assert [server.lives for server in servers] == [False, False, False, True, True]
 
     deadly = {**PREFILL, "poison": lambda body: len(body["input_ids"]) > 1}
     play(script, tmp_path, how=[deadly] * 4 + [DECODE])
 
 
-def test_what_the_frontend_cannot_read_goes_to_both(tmp_path) -> None:
+def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         plain = world.groups.plain
@@ -243,8 +243,8 @@ def test_what_the_frontend_cannot_read_goes_to_both(tmp_path) -> None:
     play(script, tmp_path, how=[PREFILL, PREFILL, DECODE])
 
 
-def test_halves_die_again_and_again(tmp_path) -> None:
-    """Simulated: each half of a pair dies 15 times under load."""
+def test_responses_survive_repeated_prefill_and_decode_crashes(tmp_path) -> None:
+    """Simulated: the prefill and the decode worker each crash 15 times under load."""
 
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
@@ -275,7 +275,7 @@ def test_halves_die_again_and_again(tmp_path) -> None:
         over = True
         await asyncio.gather(*running)
         assert right > len(errors)
-        assert all("servers died while they computed its prompt" in error for error in errors)
+        assert all("prefill workers crashed on this prompt" in error for error in errors)
 
     quick: dict[str, Any] = {"restart_backoff": 0.01, "poison_deaths": 1000, "max_redirects": 1000}
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.0005}] * 2 + [DECODE] * 2, **quick)

@@ -1,4 +1,4 @@
-"""A router finds its servers in a Kubernetes cluster. The API server and the servers are stand-ins."""
+"""Kubernetes service discovery. The API server and the workers are stand-ins."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def play_in_cluster(script: Script, folder: Path) -> None:
     play(in_world, folder, count=1, named=0)
 
 
-def test_a_pod_that_terminates_gives_its_streams_away_before_it_ends(tmp_path) -> None:
+def test_terminating_pod_is_drained_before_it_exits(tmp_path) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         await cluster.pod("b", "127.0.0.2")
         await world.serving(2)
         clients = [world.ask(f"r{i}", [i, 7], 300) for i in range(6)]
         await world.until(lambda: all(len(client.tokens) > 5 for client in clients))
-        servers[0].hangs = True  # so nothing ends there
+        servers[0].hangs = True  # so no request finishes there
         await cluster.pod("a", HERE, deletionTimestamp="2026-01-01T00:00:00Z")
         for client in clients:
             await world.until(client.ended.is_set)
@@ -66,7 +66,7 @@ def test_a_pod_that_terminates_gives_its_streams_away_before_it_ends(tmp_path) -
     play_in_cluster(script, tmp_path)
 
 
-def test_a_pod_that_is_not_ready_gets_nothing_new(tmp_path) -> None:
+def test_unready_pod_gets_no_new_requests(tmp_path) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         await cluster.pod("b", "127.0.0.2", ready=False)
         await cluster.pod("c", "127.0.0.3")
@@ -91,16 +91,16 @@ def test_a_pod_that_is_not_ready_gets_nothing_new(tmp_path) -> None:
     play_in_cluster(script, tmp_path)
 
 
-def test_changes_are_found_whatever_happens_to_the_watch(tmp_path) -> None:
+def test_changes_are_found_after_any_watch_interruption(tmp_path) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
-        # The API server ends each watch now and then. The next one goes on behind what is known.
+        # The API server ends each watch periodically. The next one resumes from the last resource version.
         version = await cluster.bookmark()
         await world.until(lambda: cluster.asked[-1].get("resourceVersion") == version)
         cluster.change_token("second")
         cluster.cut()
         await cluster.pod("b", "127.0.0.2")
         await world.serving(2)
-        # It was away for so long that nobody knows what has changed.
+        # The outage was so long that the resource version has expired.
         await cluster.delete("a")
         await world.until(lambda: len(world.groups.ids()) == 1)
         await cluster.pod("c", "127.0.0.3")
@@ -113,7 +113,7 @@ def test_changes_are_found_whatever_happens_to_the_watch(tmp_path) -> None:
     play_in_cluster(script, tmp_path)
 
 
-def test_watches_that_end_at_once_are_not_repeated_at_once(tmp_path) -> None:
+def test_watches_that_end_immediately_are_rate_limited(tmp_path) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         cluster.ends_watches = True
         await cluster.pod("b", "127.0.0.2")
@@ -125,12 +125,12 @@ def test_watches_that_end_at_once_are_not_repeated_at_once(tmp_path) -> None:
     play_in_cluster(script, tmp_path)
 
 
-def test_the_cluster_is_not_reached(tmp_path, caplog) -> None:
+def test_unreachable_api_server_keeps_the_current_workers(tmp_path, caplog) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         (cluster.account / "token").write_text("of nobody")
         cluster.cut()
         await world.until(lambda: "status 401: Unauthorized" in caplog.text)
-        assert caplog.text.count("the servers stay as they are") == 1
+        assert caplog.text.count("keeping the current workers") == 1
         await world.serving(1)
         cluster.change_token("again")
         await cluster.pod("b", "127.0.0.2")
@@ -139,7 +139,7 @@ def test_the_cluster_is_not_reached(tmp_path, caplog) -> None:
     play_in_cluster(script, tmp_path)
 
 
-def test_pods_with_other_labels_are_left_alone(tmp_path, monkeypatch) -> None:
+def test_pods_with_other_labels_are_ignored(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         world.servers.come(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
         await world.serving(2)

@@ -1,4 +1,4 @@
-"""What servers publish of their KV caches decides where prompts go. SGLang's own publisher writes the events."""
+"""Workers' KV cache events steer routing. SGLang's own publisher writes the events."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def stored(tokens, size, first=1, parent=None, **fields):
 
 
 def tell(published, *events) -> None:
-    """As they travel."""
+    """The events after a round trip through the wire format."""
     written = msgspec.msgpack.encode(KVEventBatch(ts=0.0, events=[*events]))
     published.read(msgspec.msgpack.decode(written, type=EventBatch).events)
 
@@ -45,7 +45,7 @@ def described(port, **changes):
 
 
 @pytest.mark.parametrize("size", [16, 48, 64, 256])
-def test_blocks_of_any_size_become_ours_and_go_again(size) -> None:
+def test_blocks_of_any_size_are_indexed_and_evicted(size) -> None:
     memory = PrefixIndex()
     published = PublishedPrefixes([memory])
     tokens = PROMPT[: len(PROMPT) // size * size]
@@ -59,7 +59,7 @@ def test_blocks_of_any_size_become_ours_and_go_again(size) -> None:
     assert not memory.blocks
 
 
-def test_what_is_only_copied_elsewhere_stays() -> None:
+def test_block_stays_while_any_storage_tier_has_it() -> None:
     memory = PrefixIndex()
     published = PublishedPrefixes([memory])
     tell(published, stored(PROMPT, 64), stored(PROMPT, 64, medium="CPU_PINNED"), BlockRemoved([4], "GPU"))
@@ -68,21 +68,21 @@ def test_what_is_only_copied_elsewhere_stays() -> None:
     assert memory.matched(block_hashes(PROMPT)) == 3
 
 
-def test_what_cannot_be_told_is_left_out(monkeypatch) -> None:
+def test_unattributable_blocks_are_ignored(monkeypatch) -> None:
     memory = PrefixIndex()
     published = PublishedPrefixes([memory])
     tell(
         published, stored(PROMPT, 64, parent=99), stored(PROMPT, 64, cache_salt="a"), stored(PROMPT, 64, lora_name="b")
     )
     assert not memory.blocks
-    monkeypatch.setattr(published_prefixes, "MOST_HELD", 10 * BLOCK)
+    monkeypatch.setattr(published_prefixes, "MAX_TRACKED_TOKENS", 10 * BLOCK)
     tell(published, stored(PROMPT[:BLOCK], BLOCK, first=100))
     for kind in range(20):
         tell(published, stored([kind] * BLOCK, BLOCK, first=kind, parent=100))
-    assert len(published._held) == 10 and memory.matched(block_hashes([*PROMPT[:BLOCK], *[19] * BLOCK])) == 2
+    assert len(published._blocks) == 10 and memory.matched(block_hashes([*PROMPT[:BLOCK], *[19] * BLOCK])) == 2
 
 
-def test_only_the_servers_own_host_is_followed() -> None:
+def test_only_publishers_on_the_workers_host_are_followed() -> None:
     url = "http://10.0.0.1:30000"
     assert publishers_of(url, described(5557, dp_size=2)) == ["tcp://10.0.0.1:5557", "tcp://10.0.0.1:5558"]
     assert publishers_of("http://[fd00::1]:1", described(5557, endpoint_host="[::]")) == ["tcp://[fd00::1]:5557"]
@@ -103,11 +103,11 @@ def publishing():
         publisher.shutdown()
 
 
-def test_a_prompt_goes_where_another_router_had_it_computed(tmp_path) -> None:
+def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -> None:
     with publishing() as (publisher, port):
 
         async def publish(*events, until) -> None:
-            """Again and again, for a subscriber that has just come misses the first ones."""
+            """Publish repeatedly, because a new subscriber misses the first events."""
             async with asyncio.timeout(60):
                 while not until():
                     publisher.publish(KVEventBatch(ts=0.0, events=[*events]))

@@ -1,4 +1,4 @@
-"""Which settings a router takes from its workers, and what it does when theirs change."""
+"""Which settings a router adopts from its workers, and what it does when they change."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.router.external import release, settings
 from sglang_kevlar.router.startup.worker_flags import choose
 
-#: What SGLang's endpoints read although it is the router's own business, or is decided by the worker.
+#: Settings that SGLang's endpoints read, but that belong to the router itself or that the worker applies.
 NOT_FOR_PARSING = """
     tool_server trust_remote_code disaggregation_mode page_size tp_size dp_size speculative_algorithm dllm_algorithm
     asr_max_buffer_seconds
 """.split()  # noqa: SIM905
 
 
-def test_a_setting_that_a_later_release_adds_is_taken() -> None:
+def test_setting_added_by_a_later_release_is_adopted() -> None:
     namespaces = {"new_for_chats": "serving", "new_for_images": "mm", "new_kernel": "exec.kernel", "api_key": "serving"}
     assert settings.taken(namespaces) == ["new_for_chats", "new_for_images"]
 
 
-def test_every_setting_that_sglangs_endpoints_read_is_taken() -> None:
+def test_every_setting_that_sglangs_endpoints_read_is_adopted() -> None:
     namespaces = namespace_of(ServerArgs)
     endpoints = Path(sglang.__file__).parent / "srt/entrypoints"
     read = {
@@ -40,7 +40,7 @@ def test_every_setting_that_sglangs_endpoints_read_is_taken() -> None:
     assert read & namespaces.keys() - {*settings.taken(namespaces), *NOT_FOR_PARSING} == set()
 
 
-def test_a_flag_with_several_values_and_choices_is_taken() -> None:
+def test_flag_with_several_values_and_choices_is_adopted() -> None:
     info = {"model_path": "org/m", "enable_lora": True, "max_lora_rank": 8, "lora_target_modules": ["q_proj", "v_proj"]}
     chosen = choose(info, [], ServerArgs)
     assert chosen.unread == Unparsed() and "--lora-target-modules q_proj v_proj" in " ".join(chosen.argv)
@@ -58,7 +58,7 @@ def test_only_the_operators_own_limit_makes_refusals_final() -> None:
     assert not choose(info, ["--chat-template", "chatml"], ServerArgs).has_own_limits
 
 
-def test_a_changed_setting_concerns_only_the_requests_that_depend_on_it() -> None:
+def test_changed_setting_affects_only_the_requests_that_depend_on_it() -> None:
     used = {"chat_template": "a", "tool_call_parser": "qwen", "allow_auto_truncate": False}
     same, chat, tools, everything = (
         settings.outdated(used, change)
@@ -70,7 +70,7 @@ def test_a_changed_setting_concerns_only_the_requests_that_depend_on_it() -> Non
     assert settings.changed({"served_model_name": "/a"}, {"served_model_name": "/b", "model_path": "/b"}) == []
 
 
-def test_another_release_is_named_with_the_command_that_installs_it() -> None:
+def test_release_mismatch_names_the_install_command() -> None:
     assert release.mismatch("1.0.1", {"version": "1.0.1+cu130"}) == ""
     assert "install-engine --sglang 0.5.23" in release.mismatch("1.0.1", {"version": "0.5.23"})
     assert "Rust server" in release.mismatch("1.0.1", {"version": "1.0.1", "frontend": "rust"})

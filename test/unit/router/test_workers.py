@@ -1,4 +1,4 @@
-"""Plain servers come and go while the router runs, by the calls that sglang-router takes."""
+"""External workers are added and removed at run time, through sglang-router's API."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Calls:
         return {worker["url"]: worker for worker in said["workers"]}
 
 
-def test_a_server_that_leaves_gives_its_streams_away_at_once(tmp_path) -> None:
+def test_removed_worker_is_drained_immediately(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
         await world.serving(1)
@@ -58,7 +58,7 @@ def test_a_server_that_leaves_gives_its_streams_away_at_once(tmp_path) -> None:
         clients = [world.ask(f"r{i}", [i, 7], 300) for i in range(6)]
         await world.until(lambda: all(len(client.tokens) > 5 for client in clients))
         assert (await calls.listed())[servers[1].url]["load"] == 3
-        servers[1].hangs = True  # so nothing ends there
+        servers[1].hangs = True  # so no request finishes there
         assert (await calls.ask("DELETE", at)).status == 202
         await world.until(lambda: world.groups.ids() == [0])
         for client in clients:
@@ -70,7 +70,7 @@ def test_a_server_that_leaves_gives_its_streams_away_at_once(tmp_path) -> None:
     play(script, tmp_path, named=1)
 
 
-def test_what_runs_on_the_last_server_ends_there(tmp_path) -> None:
+def test_requests_on_the_last_worker_finish_there(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         client = world.ask("r", [7], 200)
@@ -100,7 +100,7 @@ def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
                 assert client.tokens == answer([i, 7], 5)
         await world.serving(3)
         plain = world.groups.plain
-        assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._reached) == 3
+        assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._states) == 3
         assert len(actor.groups.channels) == len(actor.groups.router._loads) == 3
         assert not actor.outages.last and not actor.drainer._tried
         await world.until(lambda: len(actor._tasks) == 3)  # each receives from one server
@@ -108,7 +108,7 @@ def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
     play(script, tmp_path, count=3)
 
 
-def test_another_model_takes_over_and_no_answer_goes_on_there(tmp_path) -> None:
+def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         compared = []
 
@@ -136,7 +136,7 @@ def test_another_model_takes_over_and_no_answer_goes_on_there(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-def test_a_server_that_comes_back_keeps_another_model_out(tmp_path) -> None:
+def test_returning_worker_keeps_a_different_model_out(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         async def come_back(*_: Any) -> None:
             await servers[0].start()
@@ -155,37 +155,37 @@ def test_a_server_that_comes_back_keeps_another_model_out(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-def test_a_server_beside_groups_has_their_model(tmp_path) -> None:
+def test_worker_must_serve_the_model_of_the_local_groups(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         world.groups.plain.own_model = {"model_path": "/models/mine", "served_model_name": "mine"}
         for server in servers:
             await Calls(world).add(server.url)
         await world.serving(1)
-        assert world.groups.known(0).unfit == "it serves m, and the groups here serve /models/mine"
+        assert world.groups.known(0).unfit == "the worker serves m, but this frontend's groups serve /models/mine"
 
     play(script, tmp_path, how=[{}, {"info": {"model_path": "/data/mine"}}], named=0)
 
 
-def test_a_server_gets_another_key(tmp_path) -> None:
+def test_api_key_of_a_worker_can_be_changed(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
         await calls.add(servers[0].url, api_key="wrong")
-        await world.until(lambda: "wants another API key" in world.groups.known(0).unfit)
+        await world.until(lambda: "requires a different API key" in world.groups.known(0).unfit)
         await calls.add(servers[0].url, api_key="right")
         await world.serving(1)
 
     play(script, tmp_path, how=[{"key": "right"}], named=0)
 
 
-def test_who_is_not_reached_has_a_reason(tmp_path) -> None:
+def test_unreachable_worker_reports_a_cause(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await Calls(world).add(dead_url())
-        await world.until(lambda: "is not reached: Connection refused" in world.groups.snapshot()[0]["cause"])
+        await world.until(lambda: "is unreachable: Connection refused" in world.groups.snapshot()[0]["cause"])
 
     play(script, tmp_path, count=0)
 
 
-def test_the_next_frontend_finds_the_same_servers(tmp_path) -> None:
+def test_next_frontend_finds_the_same_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
         await calls.ask("DELETE", f"/workers/{routes.id_of(servers[0].url)}")
@@ -201,7 +201,7 @@ def test_the_next_frontend_finds_the_same_servers(tmp_path) -> None:
     play(script, tmp_path, count=3, named=2)
 
 
-def test_a_router_without_servers_waits_for_the_first(tmp_path) -> None:
+def test_router_without_workers_waits_for_the_first(tmp_path) -> None:
     async def main() -> None:
         listener = socket.create_server(("127.0.0.1", 0))
         port = listener.getsockname()[1]
@@ -230,8 +230,8 @@ def test_a_router_without_servers_waits_for_the_first(tmp_path) -> None:
     asyncio.run(main())
 
 
-def test_keys(tmp_path) -> None:
-    """A server that came by a call gets its own key or that of the clients, and never the one of --worker-api-key."""
+def test_added_worker_never_gets_the_worker_api_key(tmp_path) -> None:
+    """A worker added through the API gets its own key or the clients' key, never --worker-api-key."""
 
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world, key="clients")
@@ -257,7 +257,7 @@ def test_keys(tmp_path) -> None:
         ({"api_key": 5}, "application/json", 400, "api_key"),
     ],
 )
-def test_what_names_no_server_is_refused(tmp_path, body, kind, status, said) -> None:
+def test_invalid_worker_address_is_refused(tmp_path, body, kind, status, said) -> None:
     async def script(world: PlainWorld, servers) -> None:
         fields = {"url": servers[0].url, **body}
         answered = await Calls(world).ask("POST", "/workers", fields, **{"content-type": kind})
@@ -270,17 +270,17 @@ def test_what_names_no_server_is_refused(tmp_path, body, kind, status, said) -> 
     play(script, tmp_path, count=1)
 
 
-def test_the_longest_away_makes_room(tmp_path, monkeypatch) -> None:
+def test_full_table_evicts_the_longest_unreachable_worker(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
         await world.serving(2)
         refused = await calls.ask("POST", "/workers", {"url": servers[2].url})
-        assert refused.status == 409 and "2 servers already" in refused.json()["error"]
+        assert refused.status == 409 and "limit of 2 workers" in refused.json()["error"]
         await servers[0].die()
         await world.until(lambda: world.groups.known(0).away_since)
         await calls.add(servers[2].url)
         await world.serving(2)
         assert list(await calls.listed()) == [servers[1].url, servers[2].url]
 
-    monkeypatch.setattr(table, "MOST_SERVERS", 2)
+    monkeypatch.setattr(table, "MAX_WORKERS", 2)
     play(script, tmp_path, count=3, named=2)

@@ -1,4 +1,4 @@
-"""Where a kept request is, as one frontend knows it; and two that begin the same one at once."""
+"""How one frontend locates a resumable stream, and what happens when two frontends start the same one at once."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ def find(one: Directory, behind: tuple[str, int] | None = None, now: float = 100
     return one.find(behind=event, now=now, **by)
 
 
-# ---- what there is
+# ---- lookup --------------------------------------------------------------------------------------------------------
 
 
-def test_its_own_are_here_for_who_may_see_them() -> None:
+def test_local_streams_are_found_only_by_their_principal() -> None:
     one = directory()
     one.started("r", K)
     assert find(one) == find(one, identity=None, rid="r") == Local("r")
@@ -63,7 +63,7 @@ def test_two_clients_may_choose_one_id() -> None:
     first, second = one.started("r", K), one.started("r", ("q", "k"))
     check_books(one)
     assert not one.in_the_way("r", ("p", "k")) and one.in_the_way("r", (P, "other")) == [first]
-    # What another client's request of this id does elsewhere is no business of these.
+    # Another client's request with the same id does not affect these.
     joined(one, "a")
     assert one.apply("a", opened("r", principal="x")) is None
     one.dropped(first)
@@ -71,7 +71,7 @@ def test_two_clients_may_choose_one_id() -> None:
     assert second.name == ("q", "r")
 
 
-def test_a_peer_answers_for_its_own() -> None:
+def test_peers_streams_are_found_at_that_peer() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     assert find(one) == find(one, ("a1", 99)) == Remote("a")
@@ -79,7 +79,7 @@ def test_a_peer_answers_for_its_own() -> None:
     assert find(one, refused={"a"}) == NotFound(), "it was asked, and does not have it any more"
 
 
-def test_until_all_are_heard_nothing_is_new() -> None:
+def test_stream_is_unknown_until_all_peers_have_synced() -> None:
     one = directory(expected="ac")
     assert find(one, now=9.0) == Unknown(("a", "c"))
     one.joined("a", "a1", 1.0)
@@ -92,7 +92,7 @@ def test_until_all_are_heard_nothing_is_new() -> None:
 # ---- frontends that are lost
 
 
-def test_the_heir_goes_on_with_what_had_not_ended() -> None:
+def test_successor_adopts_unfinished_streams() -> None:
     one = directory("b")
     joined(one, "c")
     joined(one, "a", opened("r"), yielded("r", 0, 5), opened("s"), ended("s"), opened("t"), alone("t"))
@@ -104,7 +104,7 @@ def test_the_heir_goes_on_with_what_had_not_ended() -> None:
     assert isinstance(refused, NotContinuable) and "it is a batch" in refused.why
 
 
-def test_another_heir_is_asked_and_is_none_any_more_when_it_is_lost_too() -> None:
+def test_successor_is_asked_until_it_is_lost_too() -> None:
     one = directory("c")
     joined(one, "b")
     joined(one, "a", opened("r"), yielded("r", 0, 5))
@@ -114,7 +114,7 @@ def test_another_heir_is_asked_and_is_none_any_more_when_it_is_lost_too() -> Non
     assert isinstance(find(one), Adopt)
 
 
-def test_when_the_heir_cannot_all_choose_the_same_next_one() -> None:
+def test_all_choose_the_same_fallback_when_the_successor_refuses() -> None:
     """Clients may ask several frontends at the same moment."""
     c, d = directory("c"), directory("d")
     for one, other in ((c, "d"), (d, "c")):
@@ -126,7 +126,7 @@ def test_when_the_heir_cannot_all_choose_the_same_next_one() -> None:
     assert isinstance(find(c, passed_on=True), Adopt), "c need not ask b again"
 
 
-def test_a_peer_that_cannot_go_on_is_asked_once() -> None:
+def test_peer_that_cannot_resume_is_asked_once() -> None:
     one = directory()
     one.started("r", K)
     joined(one, "a")
@@ -134,7 +134,7 @@ def test_a_peer_that_cannot_go_on_is_asked_once() -> None:
     assert isinstance(find(one, ("a1", 5), refused={"a"}), NotContinuable)
 
 
-def test_an_heir_that_started_later_never_had_it() -> None:
+def test_peer_that_started_later_is_not_a_successor() -> None:
     one = directory("c")
     joined(one, "b")
     joined(one, "a", opened("r"), yielded("r", 0, 5))
@@ -143,17 +143,17 @@ def test_an_heir_that_started_later_never_had_it() -> None:
     assert isinstance(find(one), Adopt)
 
 
-def test_what_the_client_has_and_nobody_knows_is_refused() -> None:
+def test_client_ahead_of_every_record_is_refused() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     one.lost("a", 0.0)
     assert isinstance(find(one, ("a1", 5)), Adopt)
     refused = find(one, ("a1", 6))
-    assert isinstance(refused, NotContinuable) and "6 tokens" in refused.why and "known here (5)" in refused.why
+    assert isinstance(refused, NotContinuable) and "6 tokens" in refused.why and "has recorded (5)" in refused.why
     assert find(one, ("a1", 6), now=5.0) == Unknown(("a",)), "a itself may come back and know"
 
 
-def test_it_is_taken_up_once_and_is_not_there_for_ever() -> None:
+def test_stream_is_adopted_once_and_records_expire() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5), opened("s"))
     found, _ = one.lost("a", 50.0)
@@ -168,7 +168,7 @@ def test_it_is_taken_up_once_and_is_not_there_for_ever() -> None:
     assert find(one, identity=(P, "key-s")) == NotFound()
 
 
-def test_a_frontend_that_comes_back_in_between_has_its_time_anew() -> None:
+def test_reconnect_resets_a_peers_timeout() -> None:
     one = directory()
     joined(one, "a", opened("r"))
     one.lost("a", 0.0)
@@ -180,7 +180,7 @@ def test_a_frontend_that_comes_back_in_between_has_its_time_anew() -> None:
     assert find(one, now=120.0) == NotFound()
 
 
-def test_what_was_to_be_taken_up_is_not_when_its_frontend_is_back() -> None:
+def test_adoption_is_cancelled_when_the_lost_frontend_returns() -> None:
     one = directory()
     joined(one, "a", opened("r"))
     (found,) = one.lost("a", 0.0)
@@ -188,7 +188,7 @@ def test_what_was_to_be_taken_up_is_not_when_its_frontend_is_back() -> None:
     assert not one.may_be_taken_up(found) and find(one) == Remote("a")
 
 
-def test_nor_when_another_peer_has_it_by_now() -> None:
+def test_adoption_is_cancelled_when_another_peer_has_the_stream() -> None:
     one = directory("b")
     joined(one, "c")
     joined(one, "a", opened("r"))
@@ -197,7 +197,7 @@ def test_nor_when_another_peer_has_it_by_now() -> None:
     assert not one.may_be_taken_up(found)
 
 
-def test_a_new_incarnation_ends_the_one_before() -> None:
+def test_new_incarnation_ends_the_previous_one() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     (taken,) = joined(one, "a", tag="a2")
@@ -205,8 +205,8 @@ def test_a_new_incarnation_ends_the_one_before() -> None:
     assert isinstance(find(one, ("a1", 5)), Adopt)
 
 
-def test_who_went_on_behind_less_sends_the_client_to_the_one_it_had() -> None:
-    """a was only out of reach, and is back: the client has more of it than we took over."""
+def test_client_ahead_of_the_adopter_is_sent_to_its_original_frontend() -> None:
+    """a was only unreachable, and is back. The client has more of the stream than we adopted."""
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5))
     (found,) = one.lost("a", 0.0)
@@ -218,7 +218,7 @@ def test_who_went_on_behind_less_sends_the_client_to_the_one_it_had() -> None:
     assert find(one, ("a1", 8)) == Remote("a")
 
 
-# ---- two that begin the same
+# ---- duplicate starts ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -226,11 +226,11 @@ def test_who_went_on_behind_less_sends_the_client_to_the_one_it_had() -> None:
     [
         ("a", "b", 0, False),
         ("b", "a", 0, True),
-        ("a", "b", 1, False),  # b went on with what a has itself
+        ("a", "b", 1, False),  # b adopted a stream that a still runs
         ("b", "a", 1, False),
     ],
 )
-def test_who_gives_way(mine: str, theirs: str, before: int, gives_way: bool) -> None:
+def test_duplicate_run_is_dropped_by_precedence(mine: str, theirs: str, before: int, gives_way: bool) -> None:
     one = directory(mine)
     run = one.started("r", K)
     joined(one, theirs)
@@ -238,7 +238,7 @@ def test_who_gives_way(mine: str, theirs: str, before: int, gives_way: bool) -> 
     assert one.apply(theirs, other) is (run if gives_way else None)
 
 
-def test_what_a_client_was_given_is_abandoned_for_nobody() -> None:
+def test_run_that_a_client_has_read_is_never_dropped() -> None:
     one = directory("b")
     one.started("r", K).read = True
     joined(one, "a")
@@ -246,7 +246,7 @@ def test_what_a_client_was_given_is_abandoned_for_nobody() -> None:
 
 
 class Frontend:
-    """Begins a request with the key k when it is told to; a client reads its output as soon as that is safe."""
+    """Starts a request with the key k on demand. A client reads its output as soon as that is committed."""
 
     def __init__(self, name: str) -> None:
         self.directory = Directory(name, f"{name}1", (), 0.0, PATIENCE)
@@ -318,21 +318,21 @@ actions = st.tuples(st.sampled_from("ab"), st.sampled_from(["begin", "take", "ta
 
 @settings(max_examples=120, deadline=None)
 @given(st.lists(actions, max_size=30))
-def test_of_two_that_begin_at_once_one_is_abandoned_before_anything_is_read(order: list[tuple[str, str]]) -> None:
+def test_one_of_two_concurrent_starts_is_dropped_before_any_read(order: list[tuple[str, str]]) -> None:
     a, b = race([("a", "begin"), ("b", "begin"), *order])
     runs = [one.run for one in (a, b) if one.run is not None]
     assert len(runs) == 1 and runs[0].read
     assert isinstance((a if a.run is None else b).directory.find((P, "k"), None, P, None, 100.0), Remote)
 
 
-def test_each_order_of_the_first_steps() -> None:
+def test_concurrent_starts_resolve_in_every_order() -> None:
     steps = [("a", "begin"), ("b", "begin"), ("a", "take"), ("b", "take"), ("a", "take"), ("b", "take")]
     for order in set(itertools.permutations(steps)):
         a, b = race(list(order))
         assert sum(one.run is not None for one in (a, b)) == 1
 
 
-def test_memory_is_shared_by_all_that_is_kept_of_others() -> None:
+def test_records_of_all_peers_share_one_memory_limit() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 1, b"x" * 5_000))
     one.lost("a", 0.0)

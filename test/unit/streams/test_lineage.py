@@ -1,4 +1,4 @@
-"""Who may go on behind what: frontends that take a request over from each other, in any order."""
+"""Which frontend may resume after which event, when frontends adopt a request from each other in any order."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 
-def test_what_was_taken_over_keeps_its_names() -> None:
+def test_adopted_events_keep_their_ids() -> None:
     lineage = Lineage("a").taken_up("b", 10).taken_up("c", 15)
     assert lineage == Lineage("c", (("a", 10), ("b", 15)))
     assert [lineage.tag_at(offset) for offset in (0, 10, 11, 15, 16)] == ["a", "a", "b", "b", "c"]
@@ -17,8 +17,8 @@ def test_what_was_taken_over_keeps_its_names() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=6))
-def test_shares_is_what_the_tokens_say(hands: list[tuple[int, int]]) -> None:
-    """Each frontend makes tokens of its own behind what it took over: (how many it takes over, how many it adds)."""
+def test_shares_agrees_with_the_tokens(hands: list[tuple[int, int]]) -> None:
+    """Each frontend adds its own tokens after those that it adopted: (tokens adopted, tokens added)."""
     lineage, tokens = Lineage("t0"), ["t0"] * 5
     had = {"t0": list(tokens)}
     for number, (base, more) in enumerate(hands, 1):
@@ -31,7 +31,7 @@ def test_shares_is_what_the_tokens_say(hands: list[tuple[int, int]]) -> None:
     for tag, theirs in had.items():
         for offset in range(len(theirs) + 1):
             shares = lineage.shares(EventId(tag, offset))
-            # Never behind anything else; what it need not know is that tokens which it did not take over are its own.
+            # It never resumes after different tokens. It need not recognize tokens that it did not adopt.
             assert not shares or theirs[:offset] == tokens[:offset]
             if theirs[:offset] and theirs[offset - 1] == tag and theirs[:offset] == tokens[:offset]:
                 assert shares

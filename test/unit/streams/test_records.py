@@ -1,4 +1,4 @@
-"""What is kept of another frontend's requests, and who goes on with those of a lost one."""
+"""The records of a peer's streams, and which frontend adopts the streams of a lost peer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def source(*records) -> Source:
     return one
 
 
-def test_a_request_as_it_goes() -> None:
+def test_record_follows_a_request_through_its_life_cycle() -> None:
     one = source(opened("r"), yielded("r", 0, 3), yielded("r", 1, 3), yielded("r", 2, 5), ended("r"), CompleteMessage())
     record = one.records[P, "r"]
     assert record.offset == 5 and [each.number for each in record.yields] == [0, 1, 2]
@@ -56,26 +56,26 @@ def test_two_clients_may_choose_one_id() -> None:
         ([dropped("r")], "not opened"),
         ([alone("r")], "not opened"),
         ([opened("r"), dropped("r"), yielded("r", 0, 1)], "not opened"),
-        ([opened("r"), yielded("r", 1, 1)], "output 1 .* came where 0"),
-        ([opened("r"), yielded("r", 0, 1), yielded("r", 0, 2)], "output 0 .* came where 1"),
+        ([opened("r"), yielded("r", 1, 1)], "output 1 .* arrived, but expected 0"),
+        ([opened("r"), yielded("r", 0, 1), yielded("r", 0, 2)], "output 0 .* arrived, but expected 1"),
         ([opened("r"), yielded("r", 0, 5), yielded("r", 1, 4)], "back from 5 tokens to 4"),
         ([opened("r"), ended("r"), yielded("r", 0, 1)], "has ended"),
         ([opened("r"), ended("r"), ended("r")], "has ended"),
     ],
 )
-def test_what_cannot_follow_is_a_contradiction(records, why: str) -> None:
+def test_impossible_sequence_is_a_contradiction(records, why: str) -> None:
     with pytest.raises(ContradictionError, match=why):
         source(*records)
 
 
-def test_one_that_goes_on_alone_is_known_and_no_more() -> None:
+def test_unrecorded_stream_keeps_only_its_name() -> None:
     one = source(opened("r", body=b"x" * 10_000), yielded("r", 0, 3), alone("r"), ended("r"))
     record = one.records[P, "r"]
     assert record.lost == "it is a batch" and not record.yields and not record.opened.request.body
     assert one.bytes < 1000 and record.ended is not None
 
 
-def test_a_new_session_says_everything_anew() -> None:
+def test_new_session_resets_the_records() -> None:
     one = source(opened("r"), yielded("r", 0, 1), CompleteMessage())
     one.begin()
     check_books(one)
@@ -83,7 +83,7 @@ def test_a_new_session_says_everything_anew() -> None:
     one.apply(opened("r"))
 
 
-def test_without_memory_the_largest_are_given_up_whoever_has_them() -> None:
+def test_largest_records_are_evicted_across_all_peers() -> None:
     first, second = Source("a", "a1"), Source("b", "b1")
     for one, rid, size in ((first, "small", 100), (first, "large", 5_000), (second, "larger", 6_000)):
         one.apply(opened(rid))
@@ -91,17 +91,17 @@ def test_without_memory_the_largest_are_given_up_whoever_has_them() -> None:
     make_room([first, second], 8_000)
     lost = {name[1] for one in (first, second) for name, record in one.records.items() if record.lost}
     assert lost == {"larger"} and first.bytes + second.bytes <= 8_000
-    # What still comes of it is not kept, and is no contradiction.
+    # Later outputs of an evicted stream are discarded, and are not a contradiction.
     second.apply(yielded("larger", 1, 2, b"x" * 6_000))
     make_room([first, second], 8_000)
     assert first.records[P, "large"].lost is None
     check_books(first)
     check_books(second)
-    make_room([first, second], 1)  # nothing is left to be given up
+    make_room([first, second], 1)  # nothing is left to evict
     assert all(record.lost for one in (first, second) for record in one.records.values())
 
 
-def test_what_was_given_up_is_not_searched_for_each_token() -> None:
+def test_evicted_records_are_not_scanned_for_each_token() -> None:
     def token(requests: int):
         one = source()
         for number in range(requests):
@@ -112,7 +112,7 @@ def test_what_was_given_up_is_not_searched_for_each_token() -> None:
     assert exponent(token, 20, 200) < 0.1
 
 
-def test_it_is_told_as_it_is() -> None:
+def test_records_survive_a_round_trip() -> None:
     records = [opened("r", before=[("t", 3)]), yielded("r", 0, 1), alone("r"), ended("r", (503, "no", "no_group", 1))]
     assert decoder.decode(encode([*records, dropped("r"), CompleteMessage()])) == [
         *records,
@@ -132,14 +132,14 @@ def test_it_is_told_as_it_is() -> None:
     ],
     ids=["path", "root path", "query", "headers", "body"],
 )
-def test_what_peers_would_not_take_is_known_before(request_) -> None:
+def test_record_that_peers_would_reject_is_detected_before_sending(request_) -> None:
     whole = opened("r")
     whole = type(whole)(rid="r", principal=P, key="k", request=request_)
     assert why_not_recorded(request_, size_of(whole)) is not None
     decoder.decode(encode([without_content(whole)]))
 
 
-def test_what_peers_take_is_not_held_back() -> None:
+def test_record_that_peers_accept_is_not_withheld() -> None:
     largest = http(
         path="/" * MAX_PATH, query=b"q" * MAX_QUERY, headers=[(b"x", b"y")] * MAX_HEADERS, root_path="/" * MAX_PATH
     )
@@ -148,7 +148,7 @@ def test_what_peers_take_is_not_held_back() -> None:
     decoder.decode(encode([whole]))
 
 
-def test_the_next_by_name_is_the_heir() -> None:
+def test_successor_is_the_next_frontend_by_name() -> None:
     assert (
         preferred_group("b", "abc") == "c" and preferred_group("c", "abc") == "a" and preferred_group("b", "a") == "a"
     )

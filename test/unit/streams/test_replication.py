@@ -1,4 +1,4 @@
-"""What may be told to clients: what all peers have that are waited for."""
+"""Clients may receive an output only once every synced peer has it."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from steps import exponent
 
 
 def joined(replication: Replication, name: str = "b") -> None:
-    """A peer that has taken in what there was."""
+    """A peer that has acknowledged its snapshot."""
     replication.acknowledged(name, len(replication.joined(name)))
 
 
-def test_alone_everything_is_safe_at_once() -> None:
+def test_without_peers_everything_is_safe_immediately() -> None:
     replication = Replication()
     assert replication.publish(opened("r")) == 0 and replication.safe == 1 and replication.current == []
 
 
-def test_a_peer_is_waited_for_from_when_it_has_what_there_was() -> None:
+def test_outputs_wait_for_a_peer_once_it_has_its_snapshot() -> None:
     replication = Replication()
     replication.publish(opened("r"))
     first = replication.joined("b")
@@ -32,7 +32,7 @@ def test_a_peer_is_waited_for_from_when_it_has_what_there_was() -> None:
     replication.publish(yielded("r", 0, 1))
     assert replication.safe == 2, "one that has only just come holds nothing up"
     replication.acknowledged("b", 2)
-    assert replication.current == [], "it has not all that clients were told"
+    assert replication.current == [], "the peer lacks some of what clients received"
     position = replication.publish(yielded("r", 1, 2))
     assert replication.safe == position, "but from now on it is waited for"
     replication.acknowledged("b", 4)
@@ -40,7 +40,7 @@ def test_a_peer_is_waited_for_from_when_it_has_what_there_was() -> None:
     check_books(replication)
 
 
-def test_the_slowest_peer_counts_and_no_longer_when_it_has_left() -> None:
+def test_outputs_wait_for_the_slowest_peer_until_it_leaves() -> None:
     replication = Replication()
     joined(replication, "b")
     joined(replication, "c")
@@ -54,14 +54,14 @@ def test_the_slowest_peer_counts_and_no_longer_when_it_has_left() -> None:
     assert replication.publish(yielded("r", 0, 1)) + 1 == replication.safe
 
 
-def test_more_than_was_sent_is_not_acknowledged() -> None:
+def test_acknowledging_more_than_was_sent_is_an_error() -> None:
     replication = Replication()
     joined(replication)
     with pytest.raises(ValueError, match="acknowledges 2 records of 1"):
         replication.acknowledged("b", 2)
 
 
-def test_who_does_not_keep_up_is_named_and_who_has_much_to_take_in_is_not() -> None:
+def test_lagging_peer_is_too_slow_but_a_large_snapshot_is_not_lag() -> None:
     replication = Replication(max_behind=10_000)
     replication.publish(opened("large"))
     replication.publish(yielded("large", 0, 1, b"x" * 50_000))
@@ -76,7 +76,7 @@ def test_who_does_not_keep_up_is_named_and_who_has_much_to_take_in_is_not() -> N
     check_books(replication)
 
 
-def test_what_is_gone_is_told_to_no_new_peer() -> None:
+def test_dropped_stream_is_not_in_the_snapshot() -> None:
     replication = Replication()
     for record in (opened("r"), yielded("r", 0, 1), ended("r"), dropped("r")):
         replication.publish(record)
@@ -84,7 +84,7 @@ def test_what_is_gone_is_told_to_no_new_peer() -> None:
     assert replication.joined("b") == [CompleteMessage()] and replication.bytes == 0
 
 
-def test_of_one_that_goes_on_alone_only_its_name_is_told() -> None:
+def test_snapshot_has_only_the_name_of_an_unrecorded_stream() -> None:
     replication = Replication()
     replication.publish(opened("r", body=b"x" * 10_000))
     replication.publish(yielded("r", 0, 1, b"x" * 10_000))
@@ -99,7 +99,7 @@ def test_of_one_that_goes_on_alone_only_its_name_is_told() -> None:
     assert replication.bytes == 0
 
 
-def test_the_largest_is_to_go_on_alone() -> None:
+def test_largest_stream_stops_replicating_first() -> None:
     replication = Replication()
     for rid, size in (("small", 100), ("large", 5_000), ("middle", 3_000)):
         replication.publish(opened(rid))
@@ -114,7 +114,7 @@ def test_the_largest_is_to_go_on_alone() -> None:
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_a_token_costs_the_same_however_much_is_recorded(full) -> None:
+def test_cost_per_token_is_independent_of_the_record_size(full) -> None:
     def token(requests: int):
         replication = Replication()
         for number in range(requests):
@@ -130,7 +130,7 @@ def test_a_token_costs_the_same_however_much_is_recorded(full) -> None:
     assert exponent(token, 100, 10_000) < 0.1
 
 
-def test_the_search_for_the_largest_does_not_count_its_tokens() -> None:
+def test_finding_the_largest_stream_does_not_scan_its_tokens() -> None:
     def search(tokens: int):
         replication = Replication()
         replication.publish(opened("r"))
@@ -156,7 +156,7 @@ steps = st.lists(
 
 @settings(max_examples=60, deadline=None)
 @given(steps)
-def test_what_is_safe_is_at_every_peer_that_is_current(steps) -> None:
+def test_safe_records_are_at_every_current_peer(steps) -> None:
     replication = Replication()
     sources: dict[str, Source] = {}
     arriving: dict[str, list] = {}

@@ -1,4 +1,4 @@
-"""The log of one kept request, and which requests are kept: pure decisions, time passed in."""
+"""The event log of a resumable stream, and the retention policy: pure decisions, with time passed in."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.streams.resumable.event_log import EVENT_OVERHEAD, DiscardedError, EventLog, Position, decode, encode
+from sglang_kevlar.streams.resumable.event_log import (
+    EVENT_OVERHEAD_BYTES,
+    DiscardedError,
+    EventLog,
+    Position,
+    decode,
+    encode,
+)
 from sglang_kevlar.streams.resumable.retention import (
     REQUEST_OVERHEAD,
     Gone,
@@ -31,30 +38,30 @@ def log_of(*events: bytes) -> EventLog:
     return log
 
 
-def test_a_log_is_read_in_pieces() -> None:
+def test_log_is_read_in_chunks() -> None:
     log = log_of(b"a" * 10, b"b" * 10, b"c" * 100)
     assert log.read(0, 5) == (b"a" * 10, 1)
     assert log.read(0, 20) == (b"a" * 10 + b"b" * 10, 2)
     assert log.read(1, 1000) == (b"b" * 10 + b"c" * 100, 3)
     assert log.read(3, 1000) == (b"", 3)
-    assert log.size == 120 + 3 * EVENT_OVERHEAD
+    assert log.size == 120 + 3 * EVENT_OVERHEAD_BYTES
 
 
-def test_positions() -> None:
+def test_events_are_found_by_position() -> None:
     log = log_of(b"a", b"b", b"c")
     assert [log.behind(Position(*p)) for p in ((0, 0), (0, 1), (1, 0), (1, 1), (0, 2))] == [1, 2, 3, None, None]
     assert [log.from_position(Position(*p)) for p in ((0, 0), (0, 1), (0, 9), (1, 0), (2, 0))] == [0, 1, 2, 2, 3]
     assert log.last == (1, 0) and EventLog().last is None
 
 
-def test_what_is_discarded_cannot_be_read() -> None:
+def test_discarded_events_cannot_be_read() -> None:
     log = log_of(b"a", b"b", b"c")
-    assert log.discard(2) == 2 * (1 + EVENT_OVERHEAD)
+    assert log.discard(2) == 2 * (1 + EVENT_OVERHEAD_BYTES)
     assert log.discard(1) == 0
     assert log.read(2, 9) == (b"c", 3)
     with pytest.raises(DiscardedError):
         log.read(1, 9)
-    assert log.behind(Position(1, 0)) == 3 and log.end == 3 and log.size == 1 + EVENT_OVERHEAD
+    assert log.behind(Position(1, 0)) == 3 and log.end == 3 and log.size == 1 + EVENT_OVERHEAD_BYTES
 
 
 EVENTS = st.binary(max_size=9).filter(lambda event: b"\n\n" not in event and not event.endswith(b"\n"))
@@ -62,7 +69,7 @@ EVENTS = st.binary(max_size=9).filter(lambda event: b"\n\n" not in event and not
 
 @settings(deadline=None)
 @given(st.lists(EVENTS, max_size=6), st.data())
-def test_events_are_whole_however_they_are_sent(events: list[bytes], data: Any) -> None:
+def test_events_are_whole_for_any_chunking(events: list[bytes], data: Any) -> None:
     stream = b"".join(event + b"\n\n" for event in events)
     splitter, got, start = Splitter(), [], 0
     while start < len(stream):
@@ -73,7 +80,7 @@ def test_events_are_whole_however_they_are_sent(events: list[bytes], data: Any) 
     assert all(event.endswith(b"\n\n") for event in got)
 
 
-def test_ids() -> None:
+def test_event_ids_are_written_and_parsed() -> None:
     assert with_id(b"data: x\n\n", event_id("a:b", Position(7, 2))) == b"id: a:b:7.2\ndata: x\n\n"
     assert parse_id("a:b:7.2", "a:b") == (7, 2)
     assert parse_position("7") == (7, 0)
@@ -86,7 +93,7 @@ def test_ids() -> None:
 
 
 def cumulative(tokens: int, chance: random.Random) -> bytes:
-    """As SGLang's native streams are: everything so far, in every event."""
+    """Cumulative events, as in SGLang's native streams."""
     text = "".join(f"w{i * 7919 % 1000} " for i in range(tokens))
     meta = {"id": "r", "prompt_tokens": 3, "completion_tokens": tokens, "e2e_latency": chance.random()}
     meta["output_token_logprobs"] = [(-0.001 * i, i, None) for i in range(tokens)]
@@ -96,7 +103,7 @@ def cumulative(tokens: int, chance: random.Random) -> bytes:
 
 @settings(deadline=None)
 @given(st.binary(max_size=300), st.lists(st.tuples(st.integers(0, 300), st.integers(0, 40), st.binary(max_size=40))))
-def test_a_delta_is_what_it_was_made_of(old: bytes, edits: list[tuple[int, int, bytes]]) -> None:
+def test_delta_survives_a_round_trip(old: bytes, edits: list[tuple[int, int, bytes]]) -> None:
     old, new = old * 5, old * 5
     for at, cut, put in edits:
         new = new[:at] + put + new[at + cut :]
@@ -104,7 +111,7 @@ def test_a_delta_is_what_it_was_made_of(old: bytes, edits: list[tuple[int, int, 
     assert delta is None or (decode(old, delta) == new and 2 * len(delta) <= len(new))
 
 
-def test_streams_that_repeat_themselves_take_memory_by_their_length() -> None:
+def test_cumulative_stream_takes_memory_proportional_to_its_length() -> None:
     chance = random.Random(1)
     events = [cumulative(tokens, chance) for tokens in range(1, 1000)]
     log = EventLog()
@@ -125,7 +132,7 @@ def test_streams_that_repeat_themselves_take_memory_by_their_length() -> None:
     assert log.read(999, 1) == (events[3], 1000)
 
 
-def test_their_memory_does_not_grow_with_the_square_of_their_length() -> None:
+def test_cumulative_stream_does_not_take_quadratic_memory() -> None:
     text = b"".join(b"w%d " % (i * 7919 % 1000) for i in range(8000))
     log, sizes = EventLog(), [0]
     for tokens in range(8000):
@@ -142,7 +149,7 @@ def kept(requests: Retention, name: str, now: float = 0.0, body: int = 0) -> Kep
     return requests.add("", name, name, b"", body, now)
 
 
-def test_expiry() -> None:
+def test_streams_expire_after_the_retention_time() -> None:
     requests = Retention(retention=10, memory=1 << 20)
     one = kept(requests, "one")
     requests.attach(one)
@@ -170,7 +177,7 @@ def test_principals_do_not_see_each_other() -> None:
         requests.add("a", "another", "rid", b"", 0, 0)
 
 
-def test_what_is_forgotten_may_come_again_and_what_is_dropped_is_known() -> None:
+def test_forgotten_key_is_reusable_and_dropped_stream_leaves_a_tombstone() -> None:
     requests = Retention(retention=10, memory=1 << 20)
     requests.forget(kept(requests, "one"), "refused")
     assert requests.find("", "one") is None and requests.find_rid("", "one") is None
@@ -178,7 +185,7 @@ def test_what_is_forgotten_may_come_again_and_what_is_dropped_is_known() -> None
     assert requests.find("", "one") == Gone("one", "why")
 
 
-def test_memory_goes_to_the_newest_and_not_from_those_being_read() -> None:
+def test_eviction_takes_the_oldest_stream_without_a_reader() -> None:
     requests = Retention(retention=10, memory=4 * REQUEST_OVERHEAD)
     first, second, third = (kept(requests, name) for name in ("first", "second", "third"))
     requests.attach(first)
@@ -193,15 +200,15 @@ def test_memory_goes_to_the_newest_and_not_from_those_being_read() -> None:
         kept(requests, "seventh")
     assert requests.find("", "first") is first
     assert not requests.reserve(1)
-    # A running one that grows is closed; it keeps what it has.
+    # A running stream that outgrows the budget is closed to new clients, and keeps its events.
     requests.append(fifth, b"event", Position(1, 0))
     assert fifth.closed is not None and fifth.log.read(0, 9) == (b"event", 1)
     requests.detach(first, 2)
-    assert requests.reserve(REQUEST_OVERHEAD - 10 - 2 * EVENT_OVERHEAD)
+    assert requests.reserve(REQUEST_OVERHEAD - 10 - 2 * EVENT_OVERHEAD_BYTES)
     assert isinstance(requests.find("", "first"), Gone)
 
 
-def test_number_is_bounded_also_of_those_that_are_gone() -> None:
+def test_streams_and_tombstones_are_bounded() -> None:
     requests = Retention(retention=10, memory=1 << 30, most=3)
     for number in range(3):
         kept(requests, str(number))
@@ -222,7 +229,7 @@ OPERATIONS = ("add", "event", "attach", "detach", "end", "forget", "drop", "expi
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 9), st.integers(0, 3000)), max_size=80))
-def test_what_is_counted_is_what_is_there(steps: list[tuple[str, int, int]]) -> None:
+def test_memory_accounting_matches_the_stored_events(steps: list[tuple[str, int, int]]) -> None:
     requests = Retention(retention=5, memory=60_000, most=6)
     known: dict[int, Kept] = {}
     for now, (operation, number, size) in enumerate(steps):

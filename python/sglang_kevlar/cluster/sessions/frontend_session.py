@@ -1,9 +1,9 @@
-"""The frontend's side of all sessions (`cluster.sessions.link`): one `FrontendSession` for each, and the table of them.
+"""The frontend's side of all sessions (`cluster.sessions.link`): one `FrontendSession` each, and their table.
 
-A name belongs to one group. While a session of that name lives, the frontend refuses a join by another process. Either
-the operator gave one name to two groups. Or the second process replaces one that died: then the end of the old
-connection, or its lease, soon ends the old session, and the second process gets in. Only the same process may replace
-its own session at once, because it may have noticed the end before the frontend did.
+A name belongs to one group. While a session with that name is open, the frontend refuses joins from other processes.
+Either the operator gave two groups the same name, or the second process replaces one that crashed. In the latter case
+the closed connection or the lease soon ends the old session, and the second process is accepted. Only the same process
+may replace its own session immediately, because it may have noticed the end before the frontend did.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.cluster.sessions.link import BacklogFullError, Effect, Ended, EndKind, HangUp, Joined, Link, Send
 
-#: how many sessions may be open at once
+#: Limit of open sessions.
 MAX_GROUPS = 256
-#: seconds after which a group may try again that was refused for a reason that may pass
+#: How long a group waits after a refusal that may be temporary.
 RETRY = 2.0
 
 
 class FrontendSession:
-    """One session from its `WelcomeMessage` on. The table forgets it at its end. Then every call is an error."""
+    """One session, from its `WelcomeMessage` on. Once it has ended, the table drops it and any call is an error."""
 
     def __init__(self, sender: bytes, join: JoinMessage, lease: float, now: float) -> None:
         self.sender = sender
@@ -61,11 +61,13 @@ class FrontendSession:
     def on_message(self, message: FromGroup, now: float) -> list[Effect]:
         assert not self.over
         if message.session != self.session:
-            return self.end("protocol", f"it names session {message.session} on the connection of {self.session}", now)
+            return self.end(
+                "protocol", f"received a message for session {message.session} on the connection of {self.session}", now
+            )
         link = self.link
         problem: str | None
         if isinstance(message, JoinMessage | AskMessage | AskWeightsMessage):
-            problem = "it joins twice"
+            problem = "received a second join"
         elif isinstance(message, OverMessage):
             return self.end("over", message.reason, now, tell=False)
         elif isinstance(message, BeatMessage):
@@ -92,9 +94,9 @@ class FrontendSession:
         return self.end("silent", self.link.silent_for(), self.link.heard_at) if effects is None else effects
 
     def requests(self, epoch: int, payload: bytes, now: float, more: bool = False) -> list[Effect]:
-        """Send a message of SGLang's to the group. Raises ValueError if it is too large.
+        """Send an encoded SGLang message to the group. Raises ValueError if it is too large.
 
-        ``more``: the next call sends the next part of the same message.
+        ``more``: the next call sends the next chunk of the same payload.
         """
         if (problem := payload_problem(payload)) is not None:
             raise ValueError(problem)
@@ -119,19 +121,21 @@ class FrontendSession:
 
     def leave(self, reason: str, now: float) -> list[Effect]:
         number = self.link.next
-        farewell = LeaveMessage(session=self.session, number=number, reason=clip(reason))
-        return [Send(self.sender, farewell), *self.end("left", reason, now, tell=False)]
+        leave_message = LeaveMessage(session=self.session, number=number, reason=clip(reason))
+        return [Send(self.sender, leave_message), *self.end("left", reason, now, tell=False)]
 
     def end(self, kind: EndKind, reason: str, since: float, *, tell: bool = True) -> list[Effect]:
-        """End this session. ``tell``: the group may not know that, so it is told."""
+        """End this session. ``tell``: notify the group, which may not know yet."""
         assert not self.over, f"session {self.session} ended twice"
         self.over = True
-        told: list[Effect] = [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if tell else []
-        return [*told, HangUp(self.sender), Ended(self.session, kind, reason, since)]
+        notice: list[Effect] = (
+            [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if tell else []
+        )
+        return [*notice, HangUp(self.sender), Ended(self.session, kind, reason, since)]
 
 
 class Sessions:
-    """All groups that are joined to this frontend. Calls for a session that has ended, or never existed, do nothing."""
+    """The sessions of all groups that joined this frontend. Calls for an ended or unknown session do nothing."""
 
     def __init__(
         self,
@@ -142,20 +146,25 @@ class Sessions:
         identity: Identity | None = None,
         takes: Literal["group", "node"] = "group",
     ) -> None:
-        """``identity``: of this frontend, if other frontends can join it. ``takes``: the first node of a group on
-        several hosts takes other nodes, a frontend takes groups."""
+        """``frontend``: this frontend's instance name.
+        ``configuration``: the settings that a joining group must match.
+        ``lease``: seconds of silence after which a session ends.
+        ``setup``: the flags to give to groups that ask for them.
+        ``identity``: this frontend's identity, if peer frontends may join it.
+        ``takes``: who may join. A frontend accepts groups; the head node of a multi-node group accepts nodes.
+        """
         self.frontend = frontend
         self.identity = identity
         self._takes = takes
         self.configuration = configuration
-        #: the answer to groups that ask with which flags they should start
+        #: The reply to groups that ask which flags to start with.
         self.setup = setup
-        #: for each group that offers its weights to ranks that start, where its ranks do that
+        #: The per-rank endpoints of each group that serves its weights to starting ranks.
         self.weights: dict[int, list[str]] = {}
         self.lease = lease
-        #: whether this frontend was told to end, so that groups should rather join others
+        #: Whether this frontend is shutting down, so that groups should prefer others.
         self.ending = False
-        #: why nobody can join any more, and after how many seconds another try may succeed
+        #: Once joins are refused: the reason, and the seconds after which a retry may succeed.
         self.closed: tuple[str, float | None] | None = None
         self._by_sender: dict[bytes, FrontendSession] = {}
         self._by_session: dict[str, FrontendSession] = {}
@@ -171,79 +180,84 @@ class Sessions:
         return self._by_session.get(session)
 
     def on_message(self, sender: bytes, message: FromGroup, now: float) -> list[Effect]:
-        end = self._by_sender.get(sender)
-        if end is not None:
-            return self._settle(end, end.on_message(message, now))
+        peer = self._by_sender.get(sender)
+        if peer is not None:
+            return self._drop_if_ended(peer, peer.on_message(message, now))
         if isinstance(message, JoinMessage):
             return self._join(sender, message, now)
         if isinstance(message, AskMessage):
-            return self._tell(sender, message)
+            return self._reply_with_setup(sender, message)
         if isinstance(message, AskWeightsMessage):
-            at = {group: each[message.rank] for group, each in self.weights.items() if message.rank < len(each)}
-            return [Send(sender, WeightsAtMessage(session=message.session, endpoints=at)), HangUp(sender)]
+            endpoints = {group: each[message.rank] for group, each in self.weights.items() if message.rank < len(each)}
+            return [Send(sender, WeightsAtMessage(session=message.session, endpoints=endpoints)), HangUp(sender)]
         if isinstance(message, OverMessage):
             return [HangUp(sender)]
         return [Send(sender, OverMessage(session=message.session, reason="there is no such session")), HangUp(sender)]
 
     def on_bad_frame(self, sender: bytes, problem: str, session: str, version: int | None, now: float) -> list[Effect]:
-        """``session`` and ``version`` are those of a join in another version of the protocol.
-        ``version`` is None for other frames; then ``session`` is only a name for the answer."""
-        end = self._by_sender.get(sender)
-        if end is not None:
-            return self._settle(end, end.end("protocol", f"not a message of this protocol: {problem}", now))
+        """Handle an undecodable frame.
+
+        For a join in another protocol version, ``session`` and ``version`` come from that join. For other frames
+        ``version`` is None, and ``session`` only labels the reply.
+        """
+        peer = self._by_sender.get(sender)
+        if peer is not None:
+            return self._drop_if_ended(peer, peer.end("protocol", f"not a message of this protocol: {problem}", now))
         if version is not None and version != CLUSTER_VERSION:
-            return _refused(sender, session, _other_version(version), None)
+            return _refused(sender, session, _version_mismatch(version), None)
         return [Send(sender, OverMessage(session=session, reason=clip(f"not a message of this protocol: {problem}"))),
                 HangUp(sender)]  # fmt: skip
 
     def on_closed(self, sender: bytes, reason: str, now: float) -> list[Effect]:
-        """The connection has ended."""
-        end = self._by_sender.get(sender)
-        return [] if end is None else self._settle(end, end.end("closed", reason, now, tell=False))
+        """The connection has closed."""
+        peer = self._by_sender.get(sender)
+        return [] if peer is None else self._drop_if_ended(peer, peer.end("closed", reason, now, tell=False))
 
     def on_unread(self, sender: bytes, now: float) -> list[Effect]:
-        """The socket has no room for another message to this group."""
-        end = self._by_sender.get(sender)
-        return [] if end is None else self._settle(end, end.end("unread", "it does not read", now))
+        """The socket's send queue for this group is full."""
+        peer = self._by_sender.get(sender)
+        return (
+            [] if peer is None else self._drop_if_ended(peer, peer.end("unread", "the peer has stopped reading", now))
+        )
 
     def tick(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for end in self:
-            effects += self._settle(end, end.tick(now))
+        for peer in self:
+            effects += self._drop_if_ended(peer, peer.tick(now))
         return effects
 
     def requests(self, session: str, epoch: int, payload: bytes, now: float, more: bool = False) -> list[Effect]:
-        """Send a message of SGLang's to a group. Raises ValueError if it is too large. ``more``: see above."""
-        end = self._by_session.get(session)
-        return [] if end is None else self._settle(end, end.requests(epoch, payload, now, more))
+        """See `FrontendSession.requests`."""
+        peer = self._by_session.get(session)
+        return [] if peer is None else self._drop_if_ended(peer, peer.requests(epoch, payload, now, more))
 
     def kill(self, session: str, epoch: int, cause: str, now: float, *, planned: bool = False) -> list[Effect]:
-        end = self._by_session.get(session)
-        return [] if end is None else self._settle(end, end.kill(epoch, cause, planned, now))
+        peer = self._by_session.get(session)
+        return [] if peer is None else self._drop_if_ended(peer, peer.kill(epoch, cause, planned, now))
 
     def end(self, session: str, reason: str, now: float, kind: Literal["protocol", "over"] = "over") -> list[Effect]:
-        """The caller ends a session, for instance because it found something wrong in a payload."""
-        end = self._by_session.get(session)
-        return [] if end is None else self._settle(end, end.end(kind, reason, now))
+        """End a session at the caller's request, for example because a payload was invalid."""
+        peer = self._by_session.get(session)
+        return [] if peer is None else self._drop_if_ended(peer, peer.end(kind, reason, now))
 
     def close(self, reason: str, retry_s: float | None, now: float) -> list[Effect]:
-        """This frontend shuts down. It accepts no more joins, and tells every group."""
+        """Shut down: refuse further joins, and notify every group."""
         self.closed = (reason, retry_s)
         effects: list[Effect] = []
-        for end in self:
-            effects += self._settle(end, end.leave(reason, now))
+        for peer in self:
+            effects += self._drop_if_ended(peer, peer.leave(reason, now))
         return effects
 
-    def _tell(self, sender: bytes, ask: AskMessage) -> list[Effect]:
+    def _reply_with_setup(self, sender: bytes, ask: AskMessage) -> list[Effect]:
         if ask.version != CLUSTER_VERSION:
-            return _refused(sender, ask.session, _other_version(ask.version), None)
+            return _refused(sender, ask.session, _version_mismatch(ask.version), None)
         if self.closed is not None:
             return _refused(sender, ask.session, *self.closed)
         if self.setup is None:
-            return _refused(sender, ask.session, "groups cannot ask here with which flags to start", None)
-        groups = MAX_GROUPS if self.ending else sum(end.identity.kind == "group" for end in self)
-        told = {**self.setup.kevlar, GROUPS: groups, UPSTREAM: self.configuration.upstream}
-        setup = msgspec.structs.replace(self.setup, kevlar=told)
+            return _refused(sender, ask.session, "this endpoint does not provide startup flags to groups", None)
+        groups = MAX_GROUPS if self.ending else sum(peer.identity.kind == "group" for peer in self)
+        flags = {**self.setup.kevlar, GROUPS: groups, UPSTREAM: self.configuration.upstream}
+        setup = msgspec.structs.replace(self.setup, kevlar=flags)
         return [Send(sender, ToldMessage(session=ask.session, setup=setup)), HangUp(sender)]
 
     def _join(self, sender: bytes, join: JoinMessage, now: float) -> list[Effect]:
@@ -253,7 +267,7 @@ class Sessions:
         if identity.kind not in ("frontend", self._takes):
             return _refused(sender, join.session, f"only a {self._takes} can join here, not a {identity.kind}", None)
         if join.version != CLUSTER_VERSION:
-            return _refused(sender, join.session, _other_version(join.version), None)
+            return _refused(sender, join.session, _version_mismatch(join.version), None)
         if self.closed is not None:
             return _refused(sender, join.session, *self.closed)
         if differences := self._differences(join):
@@ -261,14 +275,14 @@ class Sessions:
             both = f"{here} (here) and the {identity.kind} (there)"
             return _refused(sender, join.session, f"{both} differ: {'; '.join(differences)}", None)
         name = (identity.kind, identity.name)
-        namesake = self._by_name.get(name)
-        if namesake is not None:
-            if namesake.identity.instance != identity.instance:
-                host = namesake.identity.host
-                taken = f"a {identity.kind} named {identity.name} is joined already, from host {host}"
+        existing = self._by_name.get(name)
+        if existing is not None:
+            if existing.identity.instance != identity.instance:
+                host = existing.identity.host
+                taken = f"a {identity.kind} named {identity.name} has already joined from host {host}"
                 reason = taken if identity.kind == "node" else f"{taken}; give this one another name"
                 return _refused(sender, join.session, reason, RETRY)
-            effects += self._settle(namesake, namesake.end("replaced", "its group has joined again", now))
+            effects += self._drop_if_ended(existing, existing.end("replaced", "the group has joined again", now))
         if join.session in self._by_session:
             return [
                 *effects,
@@ -277,29 +291,29 @@ class Sessions:
         if len(self) >= MAX_GROUPS:
             return [
                 *effects,
-                *_refused(sender, join.session, f"{MAX_GROUPS} groups have joined, and no more can", RETRY),
+                *_refused(sender, join.session, f"the limit of {MAX_GROUPS} groups is reached", RETRY),
             ]
-        end = FrontendSession(sender, join, self.lease, now)
-        self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = end
+        peer = FrontendSession(sender, join, self.lease, now)
+        self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = peer
         welcome = WelcomeMessage(session=join.session, frontend=self.frontend, lease=self.lease, identity=self.identity)
         return [*effects, Send(sender, welcome), Joined(join.session, identity, join.state, join.configuration.version)]
 
     def _differences(self, join: JoinMessage) -> list[str]:
         there = join.configuration
-        # `CLUSTER_VERSION` says whether frontend and group understand each other. Frontends also make each other's
-        # events, and nodes of a group compute together.
+        # `CLUSTER_VERSION` alone decides whether a frontend and a group are compatible. Peer frontends and the nodes of
+        # a group need equal versions, because frontends reproduce each other's events and nodes compute together.
         if join.identity.kind == "group":
             there = msgspec.structs.replace(there, version=self.configuration.version)
         return self.configuration.differences(there)
 
-    def _settle(self, end: FrontendSession, effects: list[Effect]) -> list[Effect]:
-        if end.over:
-            del self._by_sender[end.sender], self._by_session[end.session]
-            del self._by_name[end.identity.kind, end.identity.name]
+    def _drop_if_ended(self, peer: FrontendSession, effects: list[Effect]) -> list[Effect]:
+        if peer.over:
+            del self._by_sender[peer.sender], self._by_session[peer.session]
+            del self._by_name[peer.identity.kind, peer.identity.name]
         return effects
 
 
-def _other_version(version: int) -> str:
+def _version_mismatch(version: int) -> str:
     return f"this frontend speaks version {CLUSTER_VERSION} of the cluster's protocol, the group {version}"
 
 

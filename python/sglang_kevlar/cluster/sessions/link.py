@@ -1,16 +1,16 @@
-"""A session between a frontend and a group on another host: what both sides have in common.
+"""A session between a frontend and a remote group: the state and rules that both sides share.
 
-Messages, ticks and the ends of connections go in, each with a monotonic time. Effects come out: messages to send,
-connections to close, and events for the caller. The caller carries them out in their order.
+The inputs are messages, ticks and closed connections, each with a monotonic time. The outputs are effects: messages to
+send, connections to close, and events for the caller. The caller executes them in order.
 
-One connection carries one session. Each side numbers its messages. A session ends when a number does not fit, when its
-connection ends, or when the other side is silent for longer than the lease. Silence counts only while we ourselves run:
-the interval between two ticks counts for `MAX_TICK` at most. A session that has ended never comes back.
+One connection carries one session, and each side numbers its messages. A session ends on an unexpected sequence number,
+when its connection closes, or when the peer is silent for longer than the lease. Silence counts only while this process
+runs: the interval between two ticks counts for at most `MAX_TICK`. An ended session never resumes.
 
-It does not matter which side gives the session up first. What the frontend has ended delivers no token any more,
-whatever the group believes. A group that does not know that yet computes for nobody, until it gets `Over`, sees the end
-of its connection, or has heard nothing for a lease. If the group gives up first, it says so or is silent from then on,
-and its new session ends the old one.
+It does not matter which side ends the session first. Once the frontend has ended it, the session delivers no more
+tokens, whatever the group believes. The group's work is wasted until it receives `OverMessage`, sees the connection
+close, or its lease expires. If the group ends the session first, it says so or stays silent, and its next session
+replaces the old one.
 """
 
 from __future__ import annotations
@@ -33,24 +33,23 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.core.failure_detection import MAX_TICK
 
-#: seconds between two ticks; the owners of sessions try to keep to this
+#: The tick interval that the owners of sessions aim for.
 TICK = 0.05
-#: seconds between two beats. They are sent even among other messages, because only a beat says what has arrived.
-BEAT_INTERVAL = 0.15
-#: A side counts as not reading when it leaves more messages, or more bytes, unread than this.
-MAX_UNSEEN = 50_000
-MAX_UNSEEN_BYTES = 256 << 20
+#: The heartbeat interval. Heartbeats are sent even on a busy session, because only they carry acknowledgements.
+HEARTBEAT_INTERVAL_S = 0.15
+#: A peer that leaves more messages or bytes than this unacknowledged is considered to have stopped reading.
+MAX_UNACKED_MESSAGES = 50_000
+MAX_UNACKED_BYTES = 256 << 20
 
-#: "closed": the connection ended. "silent": nothing came for longer than the lease. "protocol": a message did not fit.
-#: "unread": the other side does not read. "left": one side ended the session on purpose. "over": the other side says
-#: that the session is over. "replaced": the group has joined again.
+#: "closed": the connection closed. "silent": the lease expired. "protocol": a message violated the protocol. "unread":
+#: the peer stopped reading. "left": one side ended the session deliberately. "over": the peer reported the session as
+#: ended. "replaced": the group joined again.
 EndKind = Literal["closed", "silent", "protocol", "unread", "left", "over", "replaced"]
 
 
 @dataclass(frozen=True)
 class Send:
-    """Send a message.
-    ``to``: name of the connection at the frontend's socket; empty at the group, which has only one."""
+    """Send a message. ``to``: the routing id at the frontend's socket; empty at a group, which has one connection."""
 
     to: bytes
     message: FromGroup | ToGroup
@@ -58,31 +57,34 @@ class Send:
 
 @dataclass(frozen=True)
 class HangUp:
-    """Close the connection, but send what was sent before."""
+    """Close the connection after flushing the queued messages."""
 
     to: bytes
 
 
 @dataclass(frozen=True)
 class Dial:
-    """Connect anew, and drop the last connection if there is one."""
+    """Open a new connection, and drop the previous one if there is one."""
 
 
 @dataclass(frozen=True)
 class Joined:
-    """For the frontend: a group has joined."""
+    """Frontend side: a group has joined."""
 
     session: str
     identity: Identity
     state: GroupState
-    #: version of SGLang-Kevlar that the group runs
+    #: The group's SGLang-Kevlar version.
     version: str = ""
 
 
 @dataclass(frozen=True)
 class NotJoined:
-    """For the group: a try to join failed. ``retry_s``: seconds until the next one. None: this frontend will never take
-    the group. It is tried again all the same, because another one may take its place."""
+    """Group side: an attempt to join failed.
+
+    ``retry_s``: seconds until the next attempt, or None if this frontend will never accept the group. The group retries
+    even then, because another frontend may take over the address.
+    """
 
     reason: str
     retry_s: float | None
@@ -90,7 +92,7 @@ class NotJoined:
 
 @dataclass(frozen=True)
 class Suspect:
-    """The other side has been silent for half the lease. New requests should go elsewhere."""
+    """The peer has been silent for half the lease. New requests should go elsewhere."""
 
     session: str
 
@@ -102,17 +104,16 @@ class Trusted:
 
 @dataclass(frozen=True)
 class Ended:
-    """The session has ended.
-    There is exactly one such event for each that was `Joined` or `WelcomeMessage`, and none after it."""
+    """The session has ended. Each `Joined` or `WelcomeMessage` is followed by exactly one, as the last event."""
 
     session: str
     kind: EndKind
     reason: str
-    #: when the earliest evidence was seen, in monotonic seconds
+    #: Monotonic time of the earliest evidence of the failure.
     since: float
 
 
-#: A message that has arrived, and is for the caller, is an event itself.
+#: A received message that is meant for the caller is itself an event.
 Event = (
     Joined
     | WelcomeMessage
@@ -129,76 +130,80 @@ Effect = Send | HangUp | Dial | Event
 
 
 class BacklogFullError(Exception):
-    """The other side has left too much unread, so nothing more was sent."""
+    """The peer has too much unacknowledged data, so the message was not sent."""
 
 
 class Link:
-    """Counts the messages and the silence of one session. Both sides use it."""
+    """Sequence numbers, acknowledgements and the lease of one session. Both sides use it."""
 
     def __init__(self, session: str, lease: float, now: float) -> None:
         self.session = session
         self.lease = lease
         self.suspect = False
-        #: number of the next message to send
+        #: Sequence number of the next message to send.
         self.next = 0
-        #: number of the next message that should arrive
+        #: Sequence number of the next message to receive.
         self.expected = 0
         self.heard_at = now
-        self._at = now
-        self._silence = 0.0
+        self._ticked_at = now
+        self._silence_s = 0.0
         self._beat_at = now
-        #: sizes of the messages that were sent and have not arrived yet, as far as we know
-        self._unseen: deque[int] = deque()
+        #: Sizes of the unacknowledged messages, oldest first.
+        self._unacknowledged: deque[int] = deque()
         self.unseen_bytes = 0
 
     def tick(self, now: float, to: bytes) -> list[Effect] | None:
-        """Returns what is due, or None if the other side was silent for longer than the lease. ``to``: see `Send`."""
-        self._silence += min(max(now - self._at, 0.0), MAX_TICK)
-        self._at = max(now, self._at)
-        if self._silence > self.lease:
+        """Returns the effects that are due, or None if the lease has expired. ``to``: see `Send`."""
+        self._silence_s += min(max(now - self._ticked_at, 0.0), MAX_TICK)
+        self._ticked_at = max(now, self._ticked_at)
+        if self._silence_s > self.lease:
             return None
         effects: list[Effect] = []
-        if self._silence > self.lease / 2 and not self.suspect:
+        if self._silence_s > self.lease / 2 and not self.suspect:
             self.suspect = True
             effects.append(Suspect(self.session))
-        if now - self._beat_at >= BEAT_INTERVAL:
+        if now - self._beat_at >= HEARTBEAT_INTERVAL_S:
             self._beat_at = now
             effects.append(Send(to, BeatMessage(session=self.session, number=self.next, seen=self.expected)))
         return effects
 
     def silent_for(self) -> str:
-        return f"nothing heard for {self._silence:.1f} s"
+        return f"nothing heard for {self._silence_s:.1f} s"
 
     def heard(self, now: float) -> list[Effect]:
-        """The other side has sent something that fits. Returns whether it is trusted again."""
+        """Renew the lease after a valid message. Returns `Trusted` if the peer was suspect."""
         self.heard_at = max(now, self.heard_at)
-        self._silence = 0.0
+        self._silence_s = 0.0
         was_suspect, self.suspect = self.suspect, False
         return [Trusted(self.session)] if was_suspect else []
 
     def arrived(self, number: int) -> str | None:
-        """Count a message that has arrived. Returns what is wrong with its number, or None."""
+        """Count a received message. Returns what is wrong with its sequence number, or None."""
         if number != self.expected:
-            return f"message {number} came, but message {self.expected} was expected"
+            return f"received message {number}, but expected message {self.expected}"
         self.expected += 1
         return None
 
     def on_beat(self, beat: BeatMessage) -> str | None:
         if beat.number != self.expected:
             return f"{beat.number} messages were sent, but {self.expected} arrived"
-        seen = self.next - len(self._unseen)
+        seen = self.next - len(self._unacknowledged)
         if not seen <= beat.seen <= self.next:
-            return f"it says that {beat.seen} messages arrived; {self.next} were sent, and before it said {seen}"
+            return f"the peer acknowledges {beat.seen} messages; {self.next} were sent, {seen} already acknowledged"
         for _ in range(beat.seen - seen):
-            self.unseen_bytes -= self._unseen.popleft()
+            self.unseen_bytes -= self._unacknowledged.popleft()
         return None
 
     def number(self, size: int) -> int:
-        """Number for a message of about ``size`` bytes that is about to be sent. Raises BacklogFullError."""
-        if len(self._unseen) >= MAX_UNSEEN or (self._unseen and self.unseen_bytes + size > MAX_UNSEEN_BYTES):
-            raise BacklogFullError(f"it has left {len(self._unseen)} messages of {self.unseen_bytes} bytes unread")
+        """Allocate the sequence number for an outgoing message of about ``size`` bytes. Raises BacklogFullError."""
+        if len(self._unacknowledged) >= MAX_UNACKED_MESSAGES or (
+            self._unacknowledged and self.unseen_bytes + size > MAX_UNACKED_BYTES
+        ):
+            raise BacklogFullError(
+                f"the peer has left {len(self._unacknowledged)} messages of {self.unseen_bytes} bytes unread"
+            )
         number = self.next
         self.next += 1
-        self._unseen.append(size)
+        self._unacknowledged.append(size)
         self.unseen_bytes += size
         return number

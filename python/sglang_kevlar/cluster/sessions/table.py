@@ -1,8 +1,8 @@
-"""The groups on other hosts, as one frontend knows them. `core.membership` does the same for groups of this host.
+"""One frontend's view of its remote groups. `core.membership` does the same for local groups.
 
-The frontend cannot see the processes of such a group. All that it knows came over the session with the group's gateway.
-It gives each group an id, which stays with the group's name while the frontend lives. When a group joins again, that is
-a new epoch. So nothing of an ended session can be taken for the new one.
+The frontend cannot see a remote group's processes, and knows only what the group's gateway reports over the session. It
+assigns each group name an id for the frontend's lifetime. Every rejoin begins a new epoch, so that nothing from an
+ended session can be mistaken for the new one.
 """
 
 from __future__ import annotations
@@ -17,53 +17,53 @@ from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 
-#: seconds after which a lost group that did not come back is forgotten
-FORGET_AFTER = 600.0
-#: How many names of groups that are gone are remembered with their ids. Then the id of the one that has been away for
-#: longest goes to another group: each has dozens of metrics.
-MAX_GONE = 32
+#: A lost group that has not come back is forgotten after this time.
+FORGET_AFTER_S = 600.0
+#: How many departed groups keep their ids. Beyond that, the id of the longest-departed group is reused, because each id
+#: has dozens of metrics.
+MAX_DEPARTED_GROUPS = 32
 
 Link = Literal["up", "silent", "down"]
 
 
 class JoinedGroup(KnownGroup):
-    """A group on another host. Its own frontend counts its epochs, and uses no number twice for one id."""
+    """A remote group. This frontend numbers its epochs, and never reuses a number for the same id."""
 
     def __init__(self, group: int, name: str, args: FailoverSettings) -> None:
         super().__init__(group, "active", args)
         self.name = name
         self.host = ""
-        #: version of the SGLang-Kevlar that runs the group
+        #: The group's SGLang-Kevlar version.
         self.version = ""
         self.link: Link = "down"
-        #: None while the group is not connected
+        #: None while the group is disconnected.
         self.session: str | None = None
-        #: what the group said last
+        #: The group's last reported state.
         self.state: GroupState | None = None
         self.away_since: float | None = None
 
     def is_primary(self) -> bool:
-        """Whether this frontend may change the group, and may choose where its KV is copied."""
+        """Whether this frontend may change the group and choose where its KV is replicated."""
         return self.state is not None and self.state.primary
 
 
 class JoinedGroups(GroupTable[JoinedGroup]):
-    """All groups on other hosts. Their ids begin with ``first``."""
+    """All remote groups. Their ids start at ``first``."""
 
     def __init__(self, args: KevlarArgs, first: int) -> None:
         super().__init__(args)
         self._first = first
-        #: id and last epoch by name; the name heard of last comes last
+        #: Id and last epoch by name, in the order of the most recent join.
         self._ids: dict[str, tuple[int, int]] = {}
         self._sessions: dict[str, JoinedGroup] = {}
 
     def of_session(self, session: str) -> JoinedGroup | None:
         return self._sessions.get(session)
 
-    # ---- what sessions say ---------------------------------------------------------------------------------------
+    # ---- session events --------------------------------------------------------------------------------------------
 
     def joined(self, session: str, identity: Identity, state: GroupState, now: float, version: str = "") -> list[Event]:
-        """A session with a group has begun. The last session of the same name must have ended."""
+        """A session with a group has started. Any previous session of the same name must have ended."""
         g = self._group(identity.name)
         assert g.session is None, f"group {g.name} joined twice"
         g.session, g.link, g.host, g.away_since = session, "up", identity.host, None
@@ -77,7 +77,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         return [] if g is None else self._apply(g, state, now)
 
     def on_silence(self, session: str, silent: bool) -> list[Event]:
-        """The session has been silent for longer than usual, or speaks again."""
+        """The session has become suspiciously silent, or has recovered."""
         g = self._sessions.get(session)
         if g is None:
             return []
@@ -85,7 +85,8 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         return self._update_suspicions(g)
 
     def ended(self, session: str, kind: LossKind, cause: str, since: float, now: float) -> list[Event]:
-        """A session has ended. A group that ``left`` on purpose is forgotten. A lost one still counts as missing."""
+        """A session has ended. A group that ``left`` deliberately is forgotten; a lost group still counts as
+        missing."""
         g = self._sessions.pop(session, None)
         if g is None:
             return []
@@ -98,7 +99,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
 
     def forget_missing(self, now: float) -> None:
         for g in list(self.groups.values()):
-            if g.away_since is not None and now - g.away_since >= FORGET_AFTER:
+            if g.away_since is not None and now - g.away_since >= FORGET_AFTER_S:
                 self._forget(g)
 
     # ---- one group -----------------------------------------------------------------------------------------------
@@ -113,9 +114,9 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         return g
 
     def _free_id(self) -> tuple[int, int]:
-        """An id, and the last epoch of it."""
+        """An unused id and its last epoch."""
         gone = [name for name, (group, _) in self._ids.items() if group not in self.groups]
-        return self._ids.pop(gone[0]) if len(gone) > MAX_GONE else (self._first + len(self._ids), 0)
+        return self._ids.pop(gone[0]) if len(gone) > MAX_DEPARTED_GROUPS else (self._first + len(self._ids), 0)
 
     def _forget(self, g: JoinedGroup) -> None:
         assert g.session is None
@@ -140,7 +141,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         return events + self._update_suspicions(g)
 
     def _update_suspicions(self, g: JoinedGroup) -> list[Event]:
-        """Judge anew whether the group is suspect: its gateway watches the processes, and we notice a silent host."""
+        """Recompute the group's suspicions: the gateway reports on the processes, and we detect a silent host."""
         g.lifecycle.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
         if g.link == "silent":
             g.lifecycle.watch.suspicions += ("its host is silent",)

@@ -1,4 +1,4 @@
-"""The API server of the Kubernetes cluster in which a router runs."""
+"""Locates the API server of the Kubernetes cluster in which the router runs."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from pathlib import Path
 
 import msgspec
 
-#: where a pod finds who it is to the API server
+#: Where Kubernetes mounts the pod's service account credentials.
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 
 class Cluster(msgspec.Struct, frozen=True):
     url: str
-    #: a folder with ``token``, which changes, and ``ca.crt``
+    #: Directory with ``ca.crt`` and ``token``. The token is rotated.
     account: Path
 
 
 def why_no_cluster() -> str | None:
-    """Why pods cannot be found; None if they can."""
+    """Why service discovery cannot work in this environment, or None if it can."""
     if not os.environ.get("KUBERNETES_SERVICE_HOST"):
-        return "--service-discovery: this is no pod of a Kubernetes cluster (KUBERNETES_SERVICE_HOST is not set)"
+        return "--service-discovery: not running in a Kubernetes pod (KUBERNETES_SERVICE_HOST is not set)"
     if not (ACCOUNT / "token").exists():
         return f"--service-discovery: this pod has no service account ({ACCOUNT}/token is missing)"
     return None

@@ -1,4 +1,4 @@
-"""Pods of a Kubernetes cluster, as its API server describes them. Each class has the fields that we read."""
+"""Kubernetes API objects for pods. Each class declares only the fields that discovery reads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ class Metadata(msgspec.Struct, frozen=True, rename="camel"):
     name: str = ""
     namespace: str = ""
     resource_version: str = ""
-    #: None unless somebody has deleted the pod, which may still run
+    #: Set once the pod has been deleted. Its containers may still be running.
     deletion_timestamp: str | None = None
 
 
@@ -34,12 +34,12 @@ class Pod(msgspec.Struct, frozen=True):
 
     @property
     def is_gone(self) -> bool:
-        """It terminates, or has ended: nothing brings it back."""
+        """Whether the pod is terminating or has terminated. Neither can be undone."""
         return self.metadata.deletion_timestamp is not None or self.status.phase in ("Succeeded", "Failed")
 
     @property
     def is_ready(self) -> bool:
-        """Whether its readiness probes say so."""
+        """Whether the pod has an IP address and passes its readiness probes."""
         return bool(self.status.address) and Condition("Ready", "True") in self.status.conditions
 
     def url(self, port: int) -> str:
@@ -53,15 +53,15 @@ class PodList(msgspec.Struct, frozen=True):
 
 
 class Change(msgspec.Struct, frozen=True):
-    """An event of a watch."""
+    """A watch event."""
 
-    #: ADDED, MODIFIED, DELETED, BOOKMARK, which has nothing but a version, or ERROR
+    #: ADDED, MODIFIED, DELETED, BOOKMARK (which carries only a resource version) or ERROR.
     type: str
     object: msgspec.Raw
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """What is said in the place of an answer, and with the change ERROR."""
+    """The body of an error response, or the object of an ERROR event."""
 
     code: int = 0
     message: str = ""

@@ -1,7 +1,7 @@
-"""Finds the servers of a router in a Kubernetes cluster: those of the pods with certain labels (--service-discovery).
+"""Kubernetes service discovery (--service-discovery): pods that match a label selector become workers.
 
-The API server is asked for all of these pods, and then tells each change. That needs the right to list and to watch
-pods.
+The router lists the matching pods and then watches them for changes. Its service account needs the ``list`` and
+``watch`` permissions on pods.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ from sglang_kevlar.router.external.table import TooManyWorkersError, WorkerAddre
 logger = logging.getLogger(__name__)
 
 NOT_READY = "its pod is not ready"
-#: The API server ends a watch after so many seconds. One that is silent for longer has lost its connection.
-WATCH, SILENCE = 60, 90
-#: seconds between two tries to reach the API server, at first and at most
-RETRY, MOST_RETRY = 0.5, 15.0
-#: most bytes of what it says of one pod, and of all of them
-_LINE, _LIST = 16 << 20, 1 << 30
+#: The API server ends each watch after the first timeout. A watch that is silent for the second has lost its
+#: connection.
+WATCH_TIMEOUT_S, READ_TIMEOUT_S = 60, 90
+#: Initial and maximum backoff between attempts to reach the API server.
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.5, 15.0
+#: Size limits for one watch event and for the pod list.
+_MAX_EVENT_BYTES, _MAX_LIST_BYTES = 16 << 20, 1 << 30
 
 
 def watches_of(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
-    """Those that the flags ask for: none without --service-discovery."""
+    """One watch for each label selector in the flags; none without --service-discovery."""
     if not args.service_discovery:
         return []
     selectors = filter(None, (args.selector, args.prefill_selector, args.decode_selector))
@@ -42,25 +43,26 @@ def watches_of(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
 
 
 class _WatchExpiredError(Exception):
-    """The API server does not know any more what has changed since."""
+    """The resource version is too old for the API server to report the changes since (410 Gone)."""
 
 
 class _ApiError(Exception):
-    """The API server answers with an error."""
+    """The API server returned an error."""
 
 
 class PodWatch:
     def __init__(self, at: Cluster, args: KevlarArgs, servers: WorkerRegistry, labels: Sequence[str]) -> None:
-        """``labels``: the pods have all of them."""
-        self._cluster, self._servers = at, servers
+        """``at``: the API server. ``servers``: the registry to keep up to date. ``labels``: a pod must have all of
+        these."""
+        self._cluster, self._registry = at, servers
         self._key = args.worker_api_key or servers.key
         self._port = args.service_discovery_port
         namespace = args.service_discovery_namespace
         self._path = f"/api/v1/namespaces/{namespace}/pods" if namespace else "/api/v1/pods"
         self.labels = ",".join(labels)
         self._task: asyncio.Task[None] | None = None
-        #: seconds until the next try, and what was wrong with the last one
-        self._pause, self._said = RETRY, ""
+        #: Seconds until the next attempt, and the last error that was logged.
+        self._backoff_s, self._logged_error = MIN_BACKOFF_S, ""
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._run())
@@ -75,62 +77,64 @@ class PodWatch:
                 async with self._session() as session:
                     version = await self._list(session)
                     while True:
-                        version = await self._follow(session, version)
-                        await asyncio.sleep(RETRY)  # whoever stands in between may end each watch at once
+                        version = await self._watch(session, version)
+                        await asyncio.sleep(MIN_BACKOFF_S)  # a proxy may end every watch immediately
             except _WatchExpiredError:
-                pass  # the next list has what was missed
+                pass  # the next list covers the missed events
             except (aiohttp.ClientError, OSError, _ApiError) as error:
-                self._say(str(error) or type(error).__name__)
+                self._log_failure(str(error) or type(error).__name__)
             except Exception as error:
-                logger.exception("what the API server says cannot be read")
-                self._say(type(error).__name__)
-            await asyncio.sleep(self._pause)
-            self._pause = min(2 * self._pause, MOST_RETRY)
+                logger.exception("Cannot parse the response of the Kubernetes API server")
+                self._log_failure(type(error).__name__)
+            await asyncio.sleep(self._backoff_s)
+            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
-    def _say(self, why: str) -> None:
-        """A lost connection is no news while the next one works."""
-        if self._pause > RETRY and why != self._said:
-            logger.error("pods cannot be watched at %s: %s; the servers stay as they are", self._cluster.url, why)
-            self._said = why
+    def _log_failure(self, why: str) -> None:
+        """Log an error once, and only if the first retry has failed too."""
+        if self._backoff_s > MIN_BACKOFF_S and why != self._logged_error:
+            logger.error("Cannot watch pods at %s: %s; keeping the current workers", self._cluster.url, why)
+            self._logged_error = why
 
     def _session(self) -> aiohttp.ClientSession:
-        authority = self._cluster.account / "ca.crt"
-        context = ssl.create_default_context(cafile=str(authority) if authority.exists() else None)
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would refuse the authority of old clusters
+        ca_file = self._cluster.account / "ca.crt"
+        context = ssl.create_default_context(cafile=str(ca_file) if ca_file.exists() else None)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the CA of old clusters
         return aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context), cookie_jar=aiohttp.DummyCookieJar())
 
-    def _ask(self, session: aiohttp.ClientSession, **query: str) -> Any:
-        token = (self._cluster.account / "token").read_text(encoding="utf-8").strip()  # each has an end
+    def _get_pods(self, session: aiohttp.ClientSession, **query: str) -> Any:
+        token = (self._cluster.account / "token").read_text(encoding="utf-8").strip()  # tokens expire
         return session.get(
             self._cluster.url + self._path,
             params={"labelSelector": self.labels, **query},
             headers={"Authorization": f"Bearer {token}"},
             allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=5, sock_read=SILENCE),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=5, sock_read=READ_TIMEOUT_S),
         )
 
     async def _list(self, session: aiohttp.ClientSession) -> str:
-        """Take over which pods there are. Returns from which version on changes are to be told."""
-        async with self._ask(session) as response:
-            data = b"".join([piece async for piece in _limited(response, _LIST)])
+        """Sync the registry with the current pods. Returns the resource version to watch from."""
+        async with self._get_pods(session) as response:
+            data = b"".join([chunk async for chunk in _limited(response, _MAX_LIST_BYTES)])
             _check(response.status, data)
         found = msgspec.json.decode(data, type=PodList)
         pods = {pod.name for pod in found.items}
-        for server in list(self._servers.staying()):
-            if server.named.pod and server.named.labels == self.labels and server.named.pod not in pods:
-                self._servers.leave(server)
+        for worker in list(self._registry.staying()):
+            if worker.named.pod and worker.named.labels == self.labels and worker.named.pod not in pods:
+                self._registry.leave(worker)
         for pod in found.items:
             self._apply(pod)
         return found.metadata.resource_version
 
-    async def _follow(self, session: aiohttp.ClientSession, version: str) -> str:
-        """Take over changes until the API server ends its answer. Returns the last version. Raises
-        _WatchExpiredError."""
-        query = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH)}
-        async with self._ask(session, resourceVersion=version, **query) as response:
+    async def _watch(self, session: aiohttp.ClientSession, version: str) -> str:
+        """Apply watch events until the API server ends the response.
+
+        Returns the last resource version. Raises _WatchExpiredError.
+        """
+        query = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH_TIMEOUT_S)}
+        async with self._get_pods(session, resourceVersion=version, **query) as response:
             if response.status != 200:
                 _check(response.status, await response.read())
-            self._pause, self._said = RETRY, ""
+            self._backoff_s, self._logged_error = MIN_BACKOFF_S, ""
             async for line in _lines(response):
                 change = msgspec.json.decode(line, type=Change)
                 if change.type == "ERROR":
@@ -142,8 +146,8 @@ class PodWatch:
         return version
 
     def _apply(self, pod: Pod, gone: bool = False) -> None:
-        """Act on the state of one pod."""
-        servers, url = self._servers, pod.url(self._port)
+        """Add, withhold or remove the worker of one pod, according to the pod's state."""
+        servers, url = self._registry, pod.url(self._port)
         known = next((each for each in servers.staying() if each.named.pod == pod.name), None)
         if known is not None and (gone or pod.is_gone or (pod.is_ready and known.url != url)):
             servers.leave(known)
@@ -157,42 +161,42 @@ class PodWatch:
             try:
                 servers.come(WorkerAddress(url, self._key, pod.name, self.labels))
             except TooManyWorkersError as error:
-                logger.error("pod %s is left out: %s", pod.name, error)
+                logger.error("Ignoring pod %s: %s", pod.name, error)
 
 
-def _check(status: int, said: bytes | msgspec.Raw) -> None:
-    """Raises _WatchExpiredError or _Refused if this is no answer."""
+def _check(status: int, body: bytes | msgspec.Raw) -> None:
+    """Raise _WatchExpiredError or _ApiError unless ``status`` is 200."""
     if status == 200:
         return
     try:
-        failure = msgspec.json.decode(said, type=Failure)
+        failure = msgspec.json.decode(body, type=Failure)
     except msgspec.DecodeError:
         failure = Failure()
     code = failure.code or status
     if code == 410:
         raise _WatchExpiredError
-    rights = "; the service account needs the rights to list and watch pods" if code == 403 else ""
-    raise _ApiError(f"status {code}: {failure.message}{rights}")
+    hint = "; the service account needs permission to list and watch pods" if code == 403 else ""
+    raise _ApiError(f"status {code}: {failure.message}{hint}")
 
 
-async def _limited(response: aiohttp.ClientResponse, most: int) -> AsyncIterator[bytes]:
+async def _limited(response: aiohttp.ClientResponse, max_bytes: int) -> AsyncIterator[bytes]:
     size = 0
-    async for piece in response.content.iter_any():
-        size += len(piece)
-        if size > most:
-            raise _ApiError(f"it says more than {most >> 20} MiB")
-        yield piece
+    async for chunk in response.content.iter_any():
+        size += len(chunk)
+        if size > max_bytes:
+            raise _ApiError(f"the pod list exceeds {max_bytes >> 20} MiB")
+        yield chunk
 
 
 async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-    begun = bytearray()
-    async for piece in response.content.iter_any():
-        begun += piece
-        if b"\n" in piece:
-            *lines, rest = begun.split(b"\n")
-            begun = bytearray(rest)
+    buffer = bytearray()
+    async for chunk in response.content.iter_any():
+        buffer += chunk
+        if b"\n" in chunk:
+            *lines, rest = buffer.split(b"\n")
+            buffer = bytearray(rest)
             for line in lines:
                 if line.strip():
                     yield bytes(line)
-        if len(begun) > _LINE:
-            raise _ApiError(f"it says more than {_LINE >> 20} MiB of one pod")
+        if len(buffer) > _MAX_EVENT_BYTES:
+            raise _ApiError(f"a watch event exceeds {_MAX_EVENT_BYTES >> 20} MiB")

@@ -1,5 +1,8 @@
-"""Plain servers come and go while a router runs: by calls (`router.discovery.routes`), and with the pods of a
-cluster."""
+"""The registry of external workers, which join and leave a running router.
+
+Changes come from the ``/workers`` routes (`router.discovery.routes`) and from Kubernetes (`pod_watch`). This module
+must stay importable without SGLang and torch.
+"""
 
 from __future__ import annotations
 
@@ -42,21 +45,21 @@ class WorkerSource(Protocol):
 
 
 class WorkerRegistry:
-    #: name of their model for clients, as far as it is known
+    #: The served model name, once it is known.
     model = "unknown"
 
     def __init__(self, plain: WorkerSource, file: str, key: str | None) -> None:
-        """``file``: where the next frontend finds who serves. ``key``: what clients send, and servers get that came
-        without a key of their own."""
+        """``plain``: monitors the workers. ``file``: where the worker list is saved for the next frontend. ``key``: the
+        API key that clients send, which is also used for workers that were added without their own."""
         self.plain, self.key = plain, key
         self._file = file
 
     def staying(self) -> Iterable[ExternalWorker]:
-        """All but those that leave."""
+        """All workers except those that are being removed."""
         return (g for g in self.plain.table.groups.values() if g.withheld != REMOVED)
 
     def come(self, named: WorkerAddress) -> None:
-        """A server has come, or one that was about to leave stays. Raises TooManyWorkersError."""
+        """Add a worker, cancel its pending removal, or update its API key. Raises TooManyWorkersError."""
         known = next((each for each in self.plain.table.groups.values() if each.url == named.url), None)
         if known is None:
             self.plain.add(named)
@@ -65,34 +68,34 @@ class WorkerRegistry:
             known.named = named
             self.withhold(known, "")
         elif named.key != self.key:
-            known.named = named  # it was given a key of its own
+            known.named = named  # the worker now has its own API key
         else:
             return
         self._save()
 
-    def leave(self, server: ExternalWorker) -> None:
-        logger.info("%s was removed", server.url)
-        self.withhold(server, REMOVED)
+    def leave(self, worker: ExternalWorker) -> None:
+        logger.info("%s was removed", worker.url)
+        self.withhold(worker, REMOVED)
         self._save()
-        self.empty(server)
+        self.empty(worker)
 
-    def withhold(self, server: ExternalWorker, why: str) -> None:
-        """Give it no new requests while ``why`` is not empty."""
-        server.withheld = why
+    def withhold(self, worker: ExternalWorker, why: str) -> None:
+        """Route no new requests to the worker while ``why`` is not empty."""
+        worker.withheld = why
         self.route()
 
     def _save(self) -> None:
-        write_whole(self._file, msgspec.json.encode([server.named for server in self.staying()]))
+        write_whole(self._file, msgspec.json.encode([worker.named for worker in self.staying()]))
 
-    # ---- what a frontend does, which has requests ----------------------------------------------------------------
+    # ---- overridden by a frontend that serves requests -------------------------------------------------------------
 
-    def load(self, server: ExternalWorker) -> int:
-        """How many requests it has from here."""
+    def load(self, worker: ExternalWorker) -> int:
+        """The number of this frontend's requests in flight on the worker."""
         return 0
 
     def route(self) -> None:
-        """Decide anew which servers get requests."""
+        """Recompute which workers may receive requests."""
 
-    def empty(self, server: ExternalWorker) -> None:
-        """Move its requests away, and forget it then."""
-        self.plain.forget(server)
+    def empty(self, worker: ExternalWorker) -> None:
+        """Drain the worker, then forget it."""
+        self.plain.forget(worker)

@@ -1,4 +1,4 @@
-"""Puts answers of plain servers into the messages that worker groups send."""
+"""Converts the outputs of external workers into the batch messages that worker groups send."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _OPTIONAL = {field.name: None for field in msgspec.structs.fields(BatchStrOutput
 
 
 def ended(rid: str, status: int, message: str) -> Row:
-    """The end of an answer that a server has refused or failed."""
+    """The final output of a request that a worker rejected or failed."""
     kind = "BadRequestError" if status < 500 else "InternalServerError"
     reason = {"type": "abort", "status_code": status, "message": message, "err_type": kind}
     if status == 400:
@@ -29,7 +29,7 @@ def ended(rid: str, status: int, message: str) -> Row:
 
 
 def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
-    """Each answer must be there once: upstream's code appends what comes to what it has."""
+    """Build one batch. A request may have only one row, because SGLang appends each output to the request's state."""
     usage = [(row.meta.prompt_tokens - row.behind, row.meta.cached_tokens, row.meta.num_retractions) for row in rows]
     fields: dict[str, Any] = {
         "rids": [row.rid for row in rows],
@@ -47,7 +47,7 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
                 columns = [_columns(row.logprobs.get(f"{side}_{name}", ()), name) for row in rows]
                 fields[f"{side}_{name}_val"] = [values for values, _ in columns]
                 fields[f"{side}_{name}_idx"] = [tokens for _, tokens in columns]
-    for ours, theirs in (("output_hidden_states", "hidden_states"), *((name, name) for name in _WHOLE)):
+    for ours, theirs in (("output_hidden_states", "hidden_states"), *((name, name) for name in _PASSED_THROUGH)):
         if any(getattr(row.meta, theirs) is not None for row in rows):
             fields[ours] = [getattr(row.meta, theirs) for row in rows]
     if any(row.beams for row in rows):
@@ -55,17 +55,17 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
     return BatchStrOutput(**{**_OPTIONAL, **fields})
 
 
-_WHOLE = ("routed_experts", "indexer_topk")
+_PASSED_THROUGH = ("routed_experts", "indexer_topk")
 
 
 def _versions(row: Row) -> list[WeightVersionSpan] | None:
-    """Which weights have made the tokens of this part, for the frontend does not know when the server's change."""
-    made = row.count - row.behind
-    if row.meta.weight_version is None or not made:
+    """The weight versions of this segment's tokens. The frontend does not know when the worker's weights change."""
+    generated = row.count - row.behind
+    if row.meta.weight_version is None or not generated:
         return None
-    said = row.meta.weight_versions or [Version(row.meta.weight_version, 0, made)]
-    behind = row.behind
-    return [WeightVersionSpan(version=one.version, start=behind + one.start, end=behind + one.end) for one in said]
+    spans = row.meta.weight_versions or [Version(row.meta.weight_version, 0, generated)]
+    offset = row.behind
+    return [WeightVersionSpan(version=one.version, start=offset + one.start, end=offset + one.end) for one in spans]
 
 
 def _beams(beams: Sequence[Beam] | None) -> BeamSearchOutput | None:
@@ -85,7 +85,7 @@ def _beams(beams: Sequence[Beam] | None) -> BeamSearchOutput | None:
 
 
 def _columns(entries: Sequence[Any], name: str) -> tuple[list[Any], list[Any]]:
-    """Log-probabilities and tokens apart, of entries ``[logprob, token, text]``, or of a list of these for each."""
+    """Split entries ``[logprob, token, text]``, or one list of them per position, into logprobs and token ids."""
     if name == "token_logprobs":
         return [entry[0] for entry in entries], [entry[1] for entry in entries]
     listed = [entry or () for entry in entries]
@@ -95,15 +95,15 @@ def _columns(entries: Sequence[Any], name: str) -> tuple[list[Any], list[Any]]:
     )
 
 
-def embedding(rid: str, answer: dict[str, Any]) -> BatchEmbeddingOutput:
-    """``answer``: what /encode says."""
-    meta = answer["meta_info"]
-    states = answer.get("pooled_hidden_state")
+def embedding(rid: str, response: dict[str, Any]) -> BatchEmbeddingOutput:
+    """``response``: the worker's response to ``/encode``."""
+    meta = response["meta_info"]
+    states = response.get("pooled_hidden_state")
     usage = (meta.get("prompt_tokens", 0), meta.get("cached_tokens", 0), meta.get("num_retractions", 0))
     return BatchEmbeddingOutput(
         rids=[rid],
         finished_reasons=[meta.get("finish_reason") or {"type": "stop"}],
-        embeddings=[answer["embedding"]],
+        embeddings=[response["embedding"]],
         **outputs_api.usage_fields([usage]),
         placeholder_tokens_idx=None,
         placeholder_tokens_val=None,

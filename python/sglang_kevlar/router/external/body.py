@@ -1,7 +1,8 @@
-"""Makes the body of a request to a plain SGLang server from what the frontend has made of the client's request.
+"""Builds the body of a request to an external worker from the frontend's tokenized request.
 
-A field is sent under its own name if it differs from SGLang's default. So an older server gets only what it has to
-know, and no field of a newer SGLang is dropped. A field that the server's API does not have ends the request, by name.
+A field is sent, under its own name, only if it differs from SGLang's default. So an older worker gets only the fields
+that it needs, and no field of a newer SGLang is dropped. If the worker's API lacks a field, the request fails with an
+error that names the field.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.upstream.sampling_guard import tame
 
-#: what `SamplingParams.normalize` makes of fields that clients give
-_GIVEN_AS = {"stop_strs": "stop", "stop_regex_strs": "stop_regex"}
-#: ``n`` is the frontend's work, which makes a request of each answer.
-_OWN = {"n", "stop", "stop_regex", "stop_str_max_len", "stop_regex_max_len", "is_normalized"}
+#: The client's name of each field that `SamplingParams.normalize` renames.
+_API_NAMES = {"stop_strs": "stop", "stop_regex_strs": "stop_regex"}
+#: Not sent. The frontend handles ``n`` by making one request for each choice.
+_FRONTEND_ONLY = {"n", "stop", "stop_regex", "stop_str_max_len", "stop_regex_max_len", "is_normalized"}
 _DEFAULTS = SamplingParams()
 _DEFAULT_VALUES = msgspec.structs.asdict(_DEFAULTS)
 
-#: fields that `asked` handles, or that only this frontend needs
+#: Fields that `asked` handles separately, or that only this frontend needs.
 _HANDLED = {
     "input_text",
     "input_ids",
@@ -43,29 +44,29 @@ _HANDLED = {
     "lora_id",
     "lora_name",
     "resume",
-    "return_flat_raw_top_logprobs",  # the frontend makes that form
+    "return_flat_raw_top_logprobs",  # the frontend builds this format
 }
-#: what the HTTP API has no field for, or answers in a form that cannot be put into a worker group's messages
+#: Fields that the HTTP API lacks, or whose results do not fit into a worker group's messages.
 _NOT_SENT = {"positional_embed_overrides", "return_sampling_mask"}
-#: what upstream puts into fields that the client left out, beside their defaults
-_LEFT_OUT: dict[str, tuple[object, ...]] = {"logprob_start_len": (-1,), "top_logprobs_num": (0,)}
+#: Values other than the default that SGLang fills in when the client omits a field.
+_OMITTED_VALUES: dict[str, tuple[object, ...]] = {"logprob_start_len": (-1,), "top_logprobs_num": (0,)}
 
 
 def sampling(params: SamplingParams) -> dict[str, Any]:
-    """The sampling parameters as a client gives them."""
+    """The sampling parameters in the format of the HTTP API."""
     tame(params)
     given: dict[str, Any] = {"max_new_tokens": params.max_new_tokens}
     for name in params.__struct_fields__:
         value = getattr(params, name)
-        if name not in _OWN and value != getattr(_DEFAULTS, name) and value not in ([], set()):
-            given[_GIVEN_AS.get(name, name)] = sorted(value) if isinstance(value, set) else msgspec.to_builtins(value)
+        if name not in _FRONTEND_ONLY and value != getattr(_DEFAULTS, name) and value not in ([], set()):
+            given[_API_NAMES.get(name, name)] = sorted(value) if isinstance(value, set) else msgspec.to_builtins(value)
     return given
 
 
 def explicit(given: Mapping[str, Any], server: ServerFacts) -> Mapping[str, Any]:
-    """The ``given`` sampling parameters, and the defaults for which the server would put in its preferred values.
+    """The ``given`` sampling parameters, plus the defaults that the worker would replace with its preferred values.
 
-    The frontend has already applied ``--preferred-sampling-params`` to whatever the client left out.
+    The frontend has already applied ``--preferred-sampling-params`` to whatever the client omitted.
     """
     preferred = server.info.get("preferred_sampling_params")
     if not isinstance(preferred, dict):
@@ -74,15 +75,15 @@ def explicit(given: Mapping[str, Any], server: ServerFacts) -> Mapping[str, Any]
 
 
 def _refuse(name: str) -> None:
-    raise CannotSendError(f"{name}: not served through a plain SGLang server; send the request to one directly")
+    raise CannotSendError(f"{name}: not supported through the router; send the request to an external worker directly")
 
 
 def asked(
     message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, original: Any, server: ServerFacts
 ) -> dict[str, Any]:
-    """The body without its tokens and sampling parameters. Raises CannotSendError.
+    """The request body without tokens and sampling parameters. Raises CannotSendError.
 
-    ``original``: the client's request, or None. It has images as the client gave them.
+    ``original``: the client's request, or None. It has the media as the client sent them.
     """
     generates = isinstance(message, TokenizedGenerateReqInput)
     route, known = ("/generate", _names(GenerateReqInput)) if generates else ("/encode", _names(EmbeddingReqInput))
@@ -96,7 +97,7 @@ def asked(
             or value is None
             or value is False
             or value == default
-            or value in _LEFT_OUT.get(name, ())
+            or value in _OMITTED_VALUES.get(name, ())
         ):
             continue
         if name not in known or name in _NOT_SENT:
@@ -112,13 +113,13 @@ def asked(
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
     missing = body.keys() - server.fields.get(route, body.keys())
     if missing:
-        raise CannotSendError(f"{', '.join(sorted(missing))}: SGLang {server.version} does not know it")
+        raise CannotSendError(f"{', '.join(sorted(missing))}: SGLang {server.version} does not support it")
     return body
 
 
 def _for_observability(original: GenerateReqInput, server: ServerFacts) -> dict[str, Any]:
-    """The fields that only the server's metrics and logs read, which SGLang does not send to a scheduler."""
-    # A label that the server does not allow ends its HTTP process.
+    """The fields that only the worker's metrics and logs read, and that SGLang does not send to a scheduler."""
+    # A label that the worker does not allow crashes its HTTP process.
     allowed = server.info.get("tokenizer_metrics_allowed_custom_labels") or ()
     labels = original.custom_labels if isinstance(original.custom_labels, dict) else {}
     fields = {
@@ -130,8 +131,8 @@ def _for_observability(original: GenerateReqInput, server: ServerFacts) -> dict[
     return {name: value for name, value in fields.items() if value is not None and name in known}
 
 
-#: fields of a request with images, video or audio, with the prompt as its client gave it: the server puts in as many
-#: tokens as an image takes
+#: Fields of a multimodal request. They include the client's original prompt, because the worker expands each
+#: placeholder into the tokens of its image, video or audio.
 _MEDIA = """
     text input_ids image_data video_data audio_data modalities use_audio_in_video video_config max_dynamic_patch
     min_dynamic_patch image_max_dynamic_patch video_max_dynamic_patch images_config mm_processor_kwargs mm_hashes
@@ -140,7 +141,7 @@ _MEDIA = """
 
 
 def without_media(message: TokenizedGenerateReqInput) -> list[int]:
-    """The prompt with one token in the place of each image, which stands for all that the image takes."""
+    """The prompt with the tokens of each media item collapsed into one placeholder."""
     prompt = list(message.input_ids or ())
     spans = [span for item in message.mm_inputs.mm_items for span in item.offsets or ()]
     for start, end in sorted(spans, reverse=True):
@@ -148,7 +149,7 @@ def without_media(message: TokenizedGenerateReqInput) -> list[int]:
     return prompt
 
 
-#: fields of one image that no server reads, beside its address
+#: The URL of a media item, and its fields that no worker reads.
 _NO_EFFECT = {"url", "detail", "content_hash"}
 
 
@@ -158,20 +159,20 @@ def _media(original: Any) -> dict[str, Any]:
     for name in _MEDIA:
         value = given.get(name)  # embedding requests and older releases lack some
         if value is not None and value is not False:
-            body[name] = _as_given(value)
+            body[name] = _unwrapped(value)
     return body
 
 
-def _as_given(value: Any) -> Any:
-    """An image as clients write it: upstream's endpoints wrap some."""
+def _unwrapped(value: Any) -> Any:
+    """A media item as clients send it. SGLang's endpoints wrap some in objects."""
     if isinstance(value, list | tuple):
-        return [_as_given(one) for one in value]
+        return [_unwrapped(one) for one in value]
     if isinstance(value, dict):
-        return {name: _as_given(one) for name, one in value.items()}
+        return {name: _unwrapped(one) for name, one in value.items()}
     if isinstance(value, str | int | float | bool | None):
         return value
     if not isinstance(url := messages_api.media_url(value), str):
-        raise CannotSendError(f"an image or the like as {type(value).__name__}: only its text or address can be sent")
+        raise CannotSendError(f"cannot send media of type {type(value).__name__}: use a URL or base64 text")
     for name, more in vars(value).items():
         if more is not None and name not in _NO_EFFECT:
             _refuse(name)

@@ -1,4 +1,4 @@
-"""The channel to one life of a plain SGLang server. Each request of a client is one task here."""
+"""The channel to one epoch of an external worker. Each client request runs as one asyncio task."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ from sglang_kevlar.router.external.pd_pairs import (
     KVTransferUnreachableError,
     PdPairs,
     PrefillFailedError,
-    PrefillLost,
+    PrefillLostError,
     PrefillRefusedError,
     Prompt,
 )
-from sglang_kevlar.router.external.prefill_throttle import PAUSE, PrefillThrottle
+from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
 from sglang_kevlar.router.external.response import DivergedError, Row, WorkerResponse
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.wire_ids import WireIds
@@ -56,19 +56,19 @@ from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
 
-#: how often one answer goes on at the same server after its connection broke
-MOST_BREAKS = 3
-#: so many servers may die while they compute the same prompt
-MOST_DEATHS = 3
-#: A server says so when its queue is full. Seconds until it is asked again, and for how long.
-_NO_ROOM, BUSY_PAUSE, MOST_BUSY = (429, 503), 0.5, 60.0
-#: After so many tokens there is an event for a client that does not stream, where events repeat the answer. SGLang
-#: itself reports such requests as often.
-SELDOM = 50
-#: how many prompts a server is taken to compute at the same time
-MOST_BEGUN = 8
-#: seconds for a control request
-CONTROL_TIMEOUT = 60.0
+#: How often a response is resumed on the same worker after its connection broke.
+MAX_RECONNECTS = 3
+#: A request fails once this many prefill workers have crashed on its prompt.
+MAX_PREFILL_CRASHES = 3
+#: The statuses by which a worker reports a full queue, the retry interval, and how long to keep retrying.
+_QUEUE_FULL_STATUSES, BUSY_RETRY_INTERVAL_S, BUSY_TIMEOUT_S = (429, 503), 0.5, 60.0
+#: Stream interval in tokens for non-streaming clients, on workers whose events are cumulative. SGLang itself reports
+#: such requests as often.
+NON_STREAMING_INTERVAL_TOKENS = 50
+#: How many prompts a worker is assumed to prefill at once.
+MAX_CONCURRENT_PREFILLS = 8
+#: Timeout of a control request.
+CONTROL_TIMEOUT_S = 60.0
 _CONTROL = (FlushCacheReqInput, GetInternalStateReq, FreezeGCReq)
 
 
@@ -88,33 +88,38 @@ class ExternalWorkerChannel(QueuedChannel):
         pairs: PdPairs | None = None,
         ranks: DpRankChoice | None = None,
     ) -> None:
-        """``original``: the client's request behind the id of an attempt. ``lives``: looks whether the server still
-        answers. ``exact_only``: an answer that would go on inexactly ends. ``pairs``: where the prompts are computed,
-        if this server does not do that. ``ranks``: chooses the rank of each request, if the server does not."""
+        """``server``, ``http``: the worker's capabilities and its connection pool.
+        ``original``: returns the client's request for the id of an attempt.
+        ``lives``: probes whether the worker still responds.
+        ``exact_only``: fail a response that would resume only approximately.
+        ``pairs``: provides prefill workers, if this is a decode worker.
+        ``ranks``: chooses each request's DP rank; None leaves that to the worker.
+        """
         super().__init__(lifecycle, place)
         self.server, self.http, self.model = server, http, model
-        self._original, self._lives, self._exact_only, self._pairs = original, lives, exact_only, pairs
+        self._original, self._is_alive, self._exact_only, self._pairs = original, lives, exact_only, pairs
         self._ranks = ranks
         self._runs: dict[str, asyncio.Task[None]] = {}
         self._wire_ids = WireIds()
-        #: the id under which the server knows each request now
-        self._known_as: dict[str, str] = {}
-        #: the last `WorkerFieldsOutput` of each request
+        #: The id under which the worker currently knows each request.
+        self._worker_rids: dict[str, str] = {}
+        #: The last `WorkerFieldsOutput` of each request.
         self._fields: dict[str, dict[str, Any]] = {}
-        self._others: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self._rows: dict[str, Row] = {}
-        #: how many tokens each request has to compute that has not begun to answer
+        #: Tokens to prefill for each request that has produced no output yet.
         self._prompts: dict[str, int] = {}
-        #: the requests that the server has read and not begun to answer, and of which `_note_begun` has told
+        #: Requests that the worker has accepted and that have no output yet. True once `_report_started` has reported
+        #: them.
         self._accepted: dict[str, bool] = {}
-        self._turns = PrefillThrottle()
-        #: the moved prompts that the server computes: how many tokens they have, and since when (monotonic time)
-        self._computing: dict[str, tuple[int, float]] = {}
-        #: the moved requests that wait because the server is full
-        self._without_room: set[str] = set()
-        #: how many tokens have come
+        self._throttle = PrefillThrottle()
+        #: Migrated requests in prefill on this worker: token count and monotonic start time.
+        self._prefilling: dict[str, tuple[int, float]] = {}
+        #: Migrated requests that wait because the worker's queue is full.
+        self._waiting_for_capacity: set[str] = set()
+        #: Tokens received from the worker so far.
         self.tokens = 0
-        #: what the server said last of the load of its schedulers
+        #: The last load report of each of the worker's schedulers.
         self.loads: list[LoadSnapshot] = []
 
     def tells_plans(self) -> bool:
@@ -126,7 +131,7 @@ class ExternalWorkerChannel(QueuedChannel):
     def refusal(self, message: Any) -> str | None:
         if isinstance(message, _CONTROL):
             return None
-        return f"{self.http.url} is a plain SGLang server; send {type(message).__name__} to it directly"
+        return f"{self.http.url} is an external worker; send {type(message).__name__} to it directly"
 
     @property
     def running(self) -> int:
@@ -134,7 +139,7 @@ class ExternalWorkerChannel(QueuedChannel):
 
     @property
     def prompts(self) -> Collection[int]:
-        """How many tokens each request has to compute that has not begun to answer."""
+        """Tokens to prefill for each request that has produced no output yet."""
         return self._prompts.values()
 
     def send(self, message: Any) -> None:
@@ -147,15 +152,15 @@ class ExternalWorkerChannel(QueuedChannel):
             body = asked(message, original, self.server)
             if generates and self.server.repeats and original is not None and not original.stream:
                 params = message.sampling_params = copy.copy(message.sampling_params)
-                params.stream_interval = max(SELDOM, params.stream_interval or 0)
+                params.stream_interval = max(NON_STREAMING_INTERVAL_TOKENS, params.stream_interval or 0)
             if generates and (rank := self.choose_rank(message.input_ids or ())) is not None:
                 body.setdefault(self.server.names_rank, rank)
-            self._runs[message.rid] = asyncio.get_running_loop().create_task(self._answer(message, body, client))
+            self._runs[message.rid] = asyncio.get_running_loop().create_task(self._handle(message, body, client))
         elif isinstance(message, AbortReq):
-            # Other clients of the server keep their requests, also when all of ours are aborted.
+            # The worker's other clients keep their requests, even when all of ours are aborted.
             for rid in [rid for rid in self._runs if message.abort_all or rid.startswith(message.rid or "\0")]:
                 self._runs.pop(rid).cancel()
-                if (wire_rid := self._known_as.get(rid)) is not None:
+                if (wire_rid := self._worker_rids.get(rid)) is not None:
                     self._spawn(self._abort(wire_rid))
                 self._rows.pop(rid, None)
                 reason = message.finished_reason or {"type": "abort", "message": message.abort_message or "Aborted"}
@@ -164,7 +169,7 @@ class ExternalWorkerChannel(QueuedChannel):
             self._spawn(self._control(message))
 
     def choose_rank(self, prompt: Sequence[int]) -> int | None:
-        """Which data-parallel rank gets a request; None if the server decides."""
+        """The DP rank for a request, or None if the worker decides."""
         if self._ranks is None:
             return None
         self._ranks.observe(of_parts(self.loads))
@@ -172,7 +177,7 @@ class ExternalWorkerChannel(QueuedChannel):
 
     # ---- one request ---------------------------------------------------------------------------------------------
 
-    async def _answer(
+    async def _handle(
         self,
         message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput,
         body: dict[str, Any],
@@ -184,168 +189,172 @@ class ExternalWorkerChannel(QueuedChannel):
                 await self._generate(message, body, client)
             else:
                 await self._embed(message, body, client)
-        except Exception as error:  # or its client would wait for ever
-            logger.exception("the answer of %s to request %r cannot be used", self.http.url, rid)
-            self._end(rid, 500, f"the answer of {self.http.url} cannot be used: {type(error).__name__}: {error}")
+        except Exception as error:  # otherwise the client would wait forever
+            logger.exception("Cannot process the response of %s to request %r", self.http.url, rid)
+            self._end(rid, 500, f"cannot process the response of {self.http.url}: {type(error).__name__}: {error}")
         finally:
             self._runs.pop(rid, None)
             self._prompts.pop(rid, None)
             self._accepted.pop(rid, None)
             self._fields.pop(rid, None)
             self._release_id(rid)
-            self._computed(rid)
+            self._end_prefill(rid)
 
-    def _take_id(self, rid: str, client: ClientRequest, part: int) -> str:
+    def _take_id(self, rid: str, client: ClientRequest, segment: int) -> str:
         self._release_id(rid)
-        wire_rid = self._known_as[rid] = self._wire_ids.take(client.rid, rid, part, time.monotonic())
+        wire_rid = self._worker_rids[rid] = self._wire_ids.take(client.rid, rid, segment, time.monotonic())
         return wire_rid
 
     def _release_id(self, rid: str) -> None:
-        if (wire_rid := self._known_as.pop(rid, None)) is not None:
+        if (wire_rid := self._worker_rids.pop(rid, None)) is not None:
             self._wire_ids.release(wire_rid, time.monotonic())
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
-        rid, answer = message.rid, WorkerResponse(message, self.model)
-        not_again, approximate, breaks, deaths = "", "", 0, 0
+        rid, response = message.rid, WorkerResponse(message, self.model)
+        no_replay_reason, approximate, disconnects, crashes = "", "", 0, 0
         full_since: float | None = None
         try:
             if rid.endswith(MOVED):
-                tokens = len(message.input_ids or ()) + len(answer.tokens)
-                await self._turns.begin(tokens)
-                self._computing[rid] = tokens, time.monotonic()
+                tokens = len(message.input_ids or ()) + len(response.tokens)
+                await self._throttle.begin(tokens)
+                self._prefilling[rid] = tokens, time.monotonic()
             for number in range(1, 1_000_000):
-                part = next_segment(message, body, answer.tokens, self.model, self.server, not_again)
-                if part.approximate and part.approximate != approximate:
+                segment = next_segment(message, body, response.tokens, self.model, self.server, no_replay_reason)
+                if segment.approximate and segment.approximate != approximate:
                     if self._exact_only:
-                        raise CannotResumeError(f"{part.approximate} (--moved-answers exact)")
-                    self.put(ApproximateOutput(rid, part.approximate))
-                    approximate = part.approximate
-                answer.begin(part)
+                        raise CannotResumeError(f"{segment.approximate} (--moved-answers exact)")
+                    self.put(ApproximateOutput(rid, segment.approximate))
+                    approximate = segment.approximate
+                response.begin(segment)
                 wire_rid = self._take_id(rid, client, number)
                 try:
-                    if await self._run(answer, part, wire_rid, headers):
+                    if await self._run(response, segment, wire_rid, headers):
                         return
                     full_since = None
-                    if part.behind == 0:
-                        not_again = "min_new_tokens beside a grammar takes two requests"
+                    if segment.behind == 0:
+                        no_replay_reason = "min_new_tokens with a grammar takes two requests"
                 except DivergedError:
-                    not_again = "a run from the start came to other tokens"
+                    no_replay_reason = "a replay from the start produced different tokens"
                     self._spawn(self._abort(wire_rid))
                 except BusyError as full:
                     full_since = time.monotonic() if full_since is None else full_since
                     self.put(QueueFullOutput(rid))
-                    await self._wait_for_room(rid, full_since + MOST_BUSY)
-                    if time.monotonic() - full_since > MOST_BUSY:
-                        self._end(rid, 503, f"{self.http.url} has had no room for {MOST_BUSY:g} s: {full}")
+                    await self._wait_for_capacity(rid, full_since + BUSY_TIMEOUT_S)
+                    if time.monotonic() - full_since > BUSY_TIMEOUT_S:
+                        self._end(
+                            rid, 503, f"the queue of {self.http.url} has been full for {BUSY_TIMEOUT_S:g} s: {full}"
+                        )
                         return
-                except KVTransferUnreachableError as alone:
-                    self._end(rid, 500, f"{self.http.url}: {alone}")  # upon which another server is asked
+                except KVTransferUnreachableError as unreachable:
+                    self._end(
+                        rid, 500, f"{self.http.url}: {unreachable}"
+                    )  # the frontend then retries on another worker
                     return
                 except PrefillRefusedError as refused:
                     self._end(rid, refused.status, str(refused))
                     return
                 except OSError as error:
-                    breaks, deaths = breaks + 1, deaths + isinstance(error, PrefillLost)
+                    disconnects, crashes = disconnects + 1, crashes + isinstance(error, PrefillLostError)
                     if isinstance(error, PrefillFailedError):
-                        logger.info("request %r has its prompt computed anew: %s", rid, error)
+                        logger.info("Retrying the prefill of request %r: %s", rid, error)
                     if self._pairs is not None:
-                        self._spawn(self._abort(wire_rid))  # it may wait for KV that nobody sends
-                    if deaths >= MOST_DEATHS:
-                        self._end(rid, 503, f"{deaths} servers died while they computed its prompt")
+                        self._spawn(self._abort(wire_rid))  # the decode worker may wait for KV that never comes
+                    if crashes >= MAX_PREFILL_CRASHES:
+                        self._end(rid, 503, f"{crashes} prefill workers crashed on this prompt")
                         return
                     why = f"{type(error).__name__}: {error}"
-                    if not await self._lives() or self.closed:
-                        return  # the answer goes on in another server
-                    if breaks > MOST_BREAKS:
-                        self._end(rid, 500, f"the connection to {self.http.url} broke {breaks} times: {why}")
+                    if not await self._is_alive() or self.closed:
+                        return  # the response resumes on another worker
+                    if disconnects > MAX_RECONNECTS:
+                        self._end(rid, 500, f"the connection to {self.http.url} broke {disconnects} times: {why}")
                         return
         except CannotResumeError as why:
-            self._end(rid, 503, f"it cannot go on in another server: {why}")
+            self._end(rid, 503, f"it cannot be resumed on another worker: {why}")
         except BadEventError as why:
-            if await self._lives():
-                self._end(rid, 500, f"{self.http.url} does not answer as SGLang does: {why}")
+            if await self._is_alive():
+                self._end(rid, 500, f"{self.http.url} sent a response that is not in SGLang's format: {why}")
 
-    async def _wait_for_room(self, rid: str, until: float) -> None:
-        """Moved requests are sent again before new ones."""
+    async def _wait_for_capacity(self, rid: str, until: float) -> None:
+        """Wait before a retry. Migrated requests are retried before new ones."""
         if rid.endswith(MOVED):
-            self._without_room.add(rid)
+            self._waiting_for_capacity.add(rid)
         try:
-            await asyncio.sleep(BUSY_PAUSE)
-            while self._without_room and rid not in self._without_room and time.monotonic() < until:
-                await asyncio.sleep(BUSY_PAUSE)
+            await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
+            while self._waiting_for_capacity and rid not in self._waiting_for_capacity and time.monotonic() < until:
+                await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
         finally:
-            self._without_room.discard(rid)
+            self._waiting_for_capacity.discard(rid)
 
-    async def _run(self, answer: WorkerResponse, part: Segment, wire_rid: str, headers: bytes) -> bool:
-        """Returns whether the answer has ended, and not only this part."""
-        # What another server could not continue comes as a whole, so that it can run again until then.
-        streams, rid, reader = answer.message.stream, answer.message.rid, EventReader()
-        self._prompts[rid] = len(answer.message.input_ids or ()) + part.behind
-        line: TokenSink | None = None
+    async def _run(self, response: WorkerResponse, segment: Segment, wire_rid: str, headers: bytes) -> bool:
+        """Run one segment. Returns whether the whole response has finished."""
+        # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
+        streams, rid, reader = response.message.stream, response.message.rid, EventReader()
+        self._prompts[rid] = len(response.message.input_ids or ()) + segment.behind
+        sink: TokenSink | None = None
 
         def take(data: bytes) -> bool | None:
-            nonlocal line
-            if line is not None and (plain := reader.plain(data)) is not None and answer.give(plain, line):
-                reader.passed(plain)
-                self.tokens += len(plain.output_ids)
+            nonlocal sink
+            if sink is not None and (text_event := reader.plain(data)) is not None and response.give(text_event, sink):
+                reader.passed(text_event)
+                self.tokens += len(text_event.output_ids)
                 return None
             for event in reader.feed(data):
-                line = line or self.token_sink(rid)
-                if line is not None and isinstance(event, Event) and answer.give(event, line):
+                sink = sink or self.token_sink(rid)
+                if sink is not None and isinstance(event, Event) and response.give(event, sink):
                     self.tokens += len(event.output_ids)
                     continue
-                if (ended := self._read(answer, part, event)) is not None:
+                if (ended := self._read(response, segment, event)) is not None:
                     if ended and not isinstance(event, Failed) and event.meta_info.finish_reason is None:
-                        self._spawn(self._abort(wire_rid))  # it ends by what the server could not see
+                        self._spawn(self._abort(wire_rid))  # a stop condition matched that the worker cannot see
                     return ended
             return None
 
-        body = {**part.body, "rid": wire_rid, "stream": streams}
+        body = {**segment.body, "rid": wire_rid, "stream": streams}
         body["sampling_params"] = explicit(body["sampling_params"], self.server)
         async with (
             self._prompt(rid, body) as prompt,
             self.http.stream("/generate", {**body, **prompt.meeting}, headers) as (status, connection),
         ):
             if status != 200:
-                said = message_of(parsed(await connection.read()), status)
-                if status in _NO_ROOM:
-                    raise BusyError(said)
+                content = message_of(parsed(await connection.read()), status)
+                if status in _QUEUE_FULL_STATUSES:
+                    raise BusyError(content)
                 if status in BAD_GATEWAY:
-                    raise ConnectionError(f"a proxy answers with status {status}")
-                self._end(rid, status, said)
+                    raise ConnectionError(f"a proxy returned status {status}")
+                self._end(rid, status, content)
                 return True
-            if answer.lacks_input_logprobs and (computed := await prompt.computed()) is not None:
-                answer.of_prompt = msgspec.convert(computed["meta_info"], Meta)
+            if response.lacks_input_logprobs and (prefilled := await prompt.computed()) is not None:
+                response.of_prompt = msgspec.convert(prefilled["meta_info"], Meta)
             self._accepted.setdefault(rid, False)
-            self._note_begun()
+            self._report_started()
             ended = await connection.give(take) if streams else take(b"data: " + await connection.read() + b"\n\n")
             if ended is None:
-                raise ConnectionError(f"{self.http.url} ended an answer in the middle")
+                raise ConnectionError(f"{self.http.url} closed the response before it was complete")
             return ended
 
-    def _read(self, answer: WorkerResponse, part: Segment, event: Event | Failed) -> bool | None:
-        """Returns whether the answer has ended with this event, and None while its part goes on."""
-        rid = answer.message.rid
+    def _read(self, response: WorkerResponse, segment: Segment, event: Event | Failed) -> bool | None:
+        """Handle one event. Returns None while the segment continues, else whether the whole response has finished."""
+        rid = response.message.rid
         if isinstance(event, Failed):
-            if event.code in _NO_ROOM:
+            if event.code in _QUEUE_FULL_STATUSES:
                 raise BusyError(event.message)
             self._end(rid, event.code, event.message)
             return True
         reason = event.meta_info.finish_reason
         if rid in self._prompts and reason is not None:
-            if reason.get("status_code") in _NO_ROOM:
+            if reason.get("status_code") in _QUEUE_FULL_STATUSES:
                 raise BusyError(reason.get("message"))
             if self._pairs is not None and reason.get("status_code") == 500:
-                raise ConnectionError(reason.get("message"))  # no KV has come
+                raise ConnectionError(reason.get("message"))  # the KV transfer failed
         self.tokens += len(event.output_ids)
-        if rid in self._prompts:  # this is the first event of this part
+        if rid in self._prompts:  # first event of this segment
             del self._prompts[rid]
             self._accepted.pop(rid, None)
-            self._note_begun()
-            self._computed(rid, pause=True)
-            self._put_recomputed(answer, part, event.meta_info.cached_tokens)
-        if (row := answer.read(event)) is not None:
+            self._report_started()
+            self._end_prefill(rid, pause=True)
+            self._put_recomputed(response, segment, event.meta_info.cached_tokens)
+        if (row := response.read(event)) is not None:
             self._put_fields(rid, event.worker_fields())
             self._add(row)
         ended = row is not None and row.reason is not None
@@ -355,7 +364,7 @@ class ExternalWorkerChannel(QueuedChannel):
         if fields != self._fields.get(rid):
             self._fields[rid] = fields
             if rid in self._rows:
-                self._flush()  # that output has the earlier fields
+                self._flush()  # the pending output belongs to the earlier fields
             self.put(WorkerFieldsOutput(rid, fields))
 
     def _prompt(self, rid: str, body: Mapping[str, Any]) -> AbstractAsyncContextManager[Prompt]:
@@ -364,7 +373,7 @@ class ExternalWorkerChannel(QueuedChannel):
         return self._pairs.prompt(self.lifecycle, body, lambda: rid in self._prompts)
 
     async def compute(self, path: str, body: Mapping[str, Any]) -> Any:
-        """Compute the prompt of a request that another server answers. Returns what this one says in the end.
+        """Prefill a request that another worker decodes. Returns this worker's response.
 
         Raises BusyError, PrefillRefusedError, PrefillFailedError.
         """
@@ -372,86 +381,87 @@ class ExternalWorkerChannel(QueuedChannel):
         assert task is not None
         self._runs[rid], self._prompts[rid] = task, len(body.get("input_ids") or ())
         try:
-            status, said = await self.http.ask(path, body=body)
+            status, content = await self.http.ask(path, body=body)
         except asyncio.CancelledError:
             self._spawn(self._abort(rid))
             raise
         except OSError as error:
-            kind = PrefillFailedError if await self._lives() else PrefillLost
-            raise kind(f"{self.http.url}, which computes its prompt: {error}") from error
+            kind = PrefillFailedError if await self._is_alive() else PrefillLostError
+            raise kind(f"prefill worker {self.http.url}: {error}") from error
         finally:
             self._runs.pop(rid, None)
             self._prompts.pop(rid, None)
         self.tokens += 1
         if status == 200:
-            return said
-        message = message_of(said, status)
-        if status in _NO_ROOM:
+            return content
+        message = message_of(content, status)
+        if status in _QUEUE_FULL_STATUSES:
             raise BusyError(message)
         raise PrefillRefusedError(status, message) if status < 500 else PrefillFailedError(message)
 
-    def _note_begun(self) -> None:
-        """Say which requests the server may be computing now, so that one of them may be what ends it.
+    def _report_started(self) -> None:
+        """Report the requests that the worker may be prefilling, so that a crash can be attributed to one of them.
 
-        It says so of none before the first token. But it begins them in their order, and only a few at a time.
+        The worker reports nothing before a request's first token, but it starts requests in order, and only a few at a
+        time.
         """
-        for rid in list(islice(self._accepted, MOST_BEGUN)):
+        for rid in list(islice(self._accepted, MAX_CONCURRENT_PREFILLS)):
             if not self._accepted[rid]:
                 self._accepted[rid] = True
                 self.put(StartedReqOutput(rid=rid, recomputed_tokens=0))
 
-    def _computed(self, rid: str, pause: bool = False) -> None:
-        """``pause``: the streams that waited for this prompt come before the next one."""
-        tokens, since = self._computing.pop(rid, (0, 0.0))
+    def _end_prefill(self, rid: str, pause: bool = False) -> None:
+        """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
+        tokens, since = self._prefilling.pop(rid, (0, 0.0))
         if tokens:
-            self._turns.end(tokens, PAUSE * (time.monotonic() - since) if pause else 0.0)
+            self._throttle.end(tokens, DECODE_TIME_RATIO * (time.monotonic() - since) if pause else 0.0)
 
-    def _put_recomputed(self, answer: WorkerResponse, part: Segment, cached: int) -> None:
-        if resume_of(answer.message) is not None:
-            again = max(0, len(answer.message.input_ids or ()) + part.behind - cached)
-            self.put(StartedReqOutput(rid=answer.message.rid, recomputed_tokens=again))
+    def _put_recomputed(self, response: WorkerResponse, segment: Segment, cached: int) -> None:
+        if resume_of(response.message) is not None:
+            recomputed = max(0, len(response.message.input_ids or ()) + segment.behind - cached)
+            self.put(StartedReqOutput(rid=response.message.rid, recomputed_tokens=recomputed))
 
     async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         if "text" not in body and "input_ids" not in body:
             body["input_ids"] = list(message.input_ids or ())
-        until = time.monotonic() + MOST_BUSY
+        until = time.monotonic() + BUSY_TIMEOUT_S
         body["rid"] = self._take_id(message.rid, client, 1)
         ask = partial(self.http.ask, "/encode", body=body, headers=client.header_lines(self.http.key is not None))
         try:
-            while (answer := await ask())[0] in _NO_ROOM and time.monotonic() < until:
+            while (reply := await ask())[0] in _QUEUE_FULL_STATUSES and time.monotonic() < until:
                 self.put(QueueFullOutput(message.rid))
-                await asyncio.sleep(BUSY_PAUSE)
-            status, said = answer
+                await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
+            status, content = reply
             if status in BAD_GATEWAY:
-                raise ConnectionError(f"a proxy answers with status {status}")
+                raise ConnectionError(f"a proxy returned status {status}")
             if status != 200:
-                self._end(message.rid, status, message_of(said, status))
+                self._end(message.rid, status, message_of(content, status))
             else:
-                self.put(batches.embedding(message.rid, said[0] if isinstance(said, list) else said))
+                self.put(batches.embedding(message.rid, content[0] if isinstance(content, list) else content))
         except OSError as error:
-            if await self._lives():
+            if await self._is_alive():
                 why = f"{type(error).__name__}: {error}"
                 self._end(message.rid, 500, f"the connection to {self.http.url} broke: {why}")
 
     async def _abort(self, rid: str) -> None:
-        with suppress(OSError):  # the server also ends what has lost its connection
-            await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT)
+        with suppress(OSError):  # the worker also aborts a request whose connection closes
+            await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
 
     async def _control(self, message: Any) -> None:
         try:
             if isinstance(message, FlushCacheReqInput):
-                status, _ = await self.http.ask("/flush_cache", body={}, seconds=CONTROL_TIMEOUT)
+                status, _ = await self.http.ask("/flush_cache", body={}, seconds=CONTROL_TIMEOUT_S)
                 self.put(FlushCacheReqOutput(success=status == 200))
             else:
-                _, said = await self.http.ask("/server_info", seconds=CONTROL_TIMEOUT)
-                self.put(GetInternalStateReqOutput(internal_state=said["internal_states"][0]))
+                _, content = await self.http.ask("/server_info", seconds=CONTROL_TIMEOUT_S)
+                self.put(GetInternalStateReqOutput(internal_state=content["internal_states"][0]))
         except (OSError, LookupError, TypeError):
-            await self._lives()
+            await self._is_alive()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
-        self._others.add(task)
-        task.add_done_callback(self._others.discard)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
 
     # ---- what the frontend reads ---------------------------------------------------------------------------------
 
@@ -459,7 +469,7 @@ class ExternalWorkerChannel(QueuedChannel):
         self._add(batches.ended(rid, status, message))
 
     def _add(self, row: Row) -> None:
-        """What comes in one turn of the event loop, mostly one step of the server, becomes one message."""
+        """Batch the outputs of one loop iteration, usually one scheduler step of the worker, into one message."""
         if row.rid in self._rows:
             self._flush()
         elif not self._rows:

@@ -1,4 +1,4 @@
-"""What a worker gets of a client's HTTP request, beside the tokens and sampling parameters."""
+"""What is forwarded to a worker from a client's HTTP request, besides the tokens and sampling parameters."""
 
 from __future__ import annotations
 
@@ -6,19 +6,26 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-#: Headers that concern one connection only, or that an HTTP client writes itself.
+#: Hop-by-hop headers, and headers that an HTTP client writes itself.
 OF_CONNECTION = frozenset(
     b"connection keep-alive proxy-connection transfer-encoding te trailer upgrade expect host content-length".split()
 )
-#: These describe the client's body, or the response that the client wants. The worker gets and sends other ones.
-_OF_MESSAGE = (b"content-", b"accept", b"x-body-compressed", b"idempotency-key", b"last-event-id", b"x-kevlar-")
+#: These describe the client's body or the response that the client wants. The worker's request and response differ.
+_NOT_FORWARDED_PREFIXES = (
+    b"content-",
+    b"accept",
+    b"x-body-compressed",
+    b"idempotency-key",
+    b"last-event-id",
+    b"x-kevlar-",
+)
 
 
 @dataclass(frozen=True, slots=True)
 class ClientRequest:
-    #: the request as SGLang's endpoint has parsed it; None if that is not known
+    #: The request as SGLang's endpoint parsed it; None if unknown.
     parsed: Any = None
-    #: its id, if the client chose one
+    #: The request id, if the client chose one.
     rid: str | None = None
     headers: Iterable[tuple[bytes, bytes]] = ()
 
@@ -28,6 +35,6 @@ class ClientRequest:
             b"%b: %b\r\n" % (name, value)
             for name, value in self.headers
             if name not in OF_CONNECTION
-            and not name.startswith(_OF_MESSAGE)
+            and not name.startswith(_NOT_FORWARDED_PREFIXES)
             and not (has_own_key and name == b"authorization")
         )

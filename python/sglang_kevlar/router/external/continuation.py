@@ -1,8 +1,8 @@
-"""Decides what a plain SGLang server is asked for next, so that an answer goes on.
+"""Builds the next request to an external worker, so that a response resumes where it stopped.
 
-An answer may take several requests: one to each server that it lives to see, and sometimes more to the same one. Each
-begins behind the tokens that are there already, or at the start, and then gives them again. docs/plain-servers.md has
-the table of what becomes of each kind of request.
+A response may consist of several segments: one on each worker that it runs on, and sometimes more on the same worker. A
+segment either resumes after the existing tokens, or replays the request from its start and reproduces them.
+docs/plain-servers.md lists what happens to each request type.
 """
 
 from __future__ import annotations
@@ -19,37 +19,38 @@ from sglang_kevlar.router.external.body import sampling, without_media
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.server_info import ServerFacts
 
-#: the sampling parameters with a grammar
+#: The sampling parameters that hold a grammar.
 GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
-#: A token with this ``logit_bias`` comes only where nothing else may. Minus infinity there ends a plain server.
-_LAST_RESORT = -1e4
+#: A token with this ``logit_bias`` is sampled only if no other token is allowed. Minus infinity would crash the worker
+#: in that case.
+_LAST_RESORT_BIAS = -1e4
 
 
 class CannotResumeError(Exception):
-    """No plain server can go on with an answer. The text says why, as half a sentence."""
+    """No external worker can resume the response. The message is a clause that says why."""
 
 
 @dataclass(frozen=True)
 class Segment:
-    """One request to a server, for a part of an answer."""
+    """One request to a worker, which generates a segment of a response."""
 
     body: Mapping[str, Any]
-    #: behind how many tokens of the answer it begins; what is there already behind them comes again
+    #: The offset in the response at which the segment starts. Existing tokens after that offset are generated again.
     behind: int = 0
-    #: how many of those tokens were thinking
+    #: How many of the tokens before that offset are reasoning.
     thought: int = 0
-    #: why the answer is not exactly what it would have been, as half a sentence; empty if it is
+    #: A clause that says why the response may differ from a failure-free run; empty if it is exact.
     approximate: str = ""
-    #: whether the answer is complete when this part has reached its length
+    #: Whether the response is complete when this segment reaches its length limit.
     last: bool = True
 
 
 def resumes_exactly(message: Any) -> bool:
-    """Whether this request would go on in a plain server as it would have."""
+    """Whether an external worker would resume this request exactly."""
     if not isinstance(message, TokenizedGenerateReqInput):
         return True
     lost = any(getattr(message, name) for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER)
-    return not lost and (message.sampling_params.top_k == 1 or not _counted_once(message))
+    return not lost and (message.sampling_params.top_k == 1 or not _non_additive_parameter(message))
 
 
 def next_segment(
@@ -60,30 +61,32 @@ def next_segment(
     server: ServerFacts,
     not_again: str = "",
 ) -> Segment:
-    """``asked``: the body without tokens and sampling parameters (`body.asked`). ``tokens``: what is there already.
+    """The next segment of a response that already has ``tokens``. Raises CannotResumeError.
 
-    ``not_again``: why it must not run from its start, if it must not. Raises CannotResumeError.
+    ``asked``: the body without tokens and sampling parameters (`body.asked`). ``not_again``: if not empty, why the
+    request must not be replayed from its start.
     """
     if tokens and (message.sampling_params.beam_width or 1) > 1:
-        raise CannotResumeError("beam search keeps answers in the server that it has not sent")
+        raise CannotResumeError("beam search keeps unsent candidates in the worker")
     if tokens and (lost := next((name for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER if getattr(message, name)), None)):
-        raise CannotResumeError(f"{lost}: what belongs to the delivered tokens was in the lost server")
+        raise CannotResumeError(f"{lost}: the data for the delivered tokens was lost with the worker")
     params = message.sampling_params
-    repeats = not not_again and (params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None))
-    if not tokens or (repeats and _counted_once(message)):
+    deterministic = not not_again and (params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None))
+    if not tokens or (deterministic and _non_additive_parameter(message)):
         return _from_the_start(message, asked, model, server)
     try:
-        return _behind(message, asked, tokens, model, server, not_again)
+        return _after_tokens(message, asked, tokens, model, server, not_again)
     except grammar.NotExpressibleError as why:
-        if not repeats:
+        if not deterministic:
             raise CannotResumeError(str(why)) from why
         return _from_the_start(message, asked, model, server)
 
 
-def _counted_once(message: TokenizedGenerateReqInput) -> str:
-    """What counts a token once however often it comes, or in a way of its own; empty if nothing does.
+def _non_additive_parameter(message: TokenizedGenerateReqInput) -> str:
+    """The name of a parameter whose effect is not additive over tokens, or an empty string.
 
-    For it the tokens before a move and those behind it do not add up.
+    Such a parameter counts a token once however often it occurs, or in a custom way. So the effects of the tokens
+    before and after a failover cannot be summed.
     """
     params = message.sampling_params
     if params.presence_penalty:
@@ -97,13 +100,13 @@ def _from_the_start(
     message: TokenizedGenerateReqInput, asked: Mapping[str, Any], model: Model, server: ServerFacts
 ) -> Segment:
     given = sampling(message.sampling_params)
-    last = _let_grammar_end(message, given, 0, model, server)
-    # A prompt with images is in ``asked`` as its client gave it.
+    last = _apply_min_new_tokens(message, given, 0, model, server)
+    # A multimodal prompt is already in ``asked``, as the client sent it.
     prompt = {} if message.mm_inputs is not None else {"input_ids": list(message.input_ids or ())}
     return Segment({**asked, **prompt, "sampling_params": given}, last=last)
 
 
-def _behind(
+def _after_tokens(
     message: TokenizedGenerateReqInput,
     asked: Mapping[str, Any],
     tokens: Sequence[int],
@@ -113,80 +116,80 @@ def _behind(
 ) -> Segment:
     params, prompt = message.sampling_params, list(message.input_ids or ())
     given, body = sampling(params), dict(asked)
-    body.pop("logprob_start_len", None)  # the client has them
+    body.pop("logprob_start_len", None)  # the client already has the input logprobs
     if message.mm_inputs is not None:
         prompt = without_media(message)
         body.pop("text", None)
-    thought = None
+    reasoning_state = None
     if message.require_reasoning:
         end = reasoning.end_of(params.custom_params, model.think_end)
-        thought = reasoning.thinking_in(tokens, end)
-        if thought.ended:
+        reasoning_state = reasoning.thinking_in(tokens, end)
+        if reasoning_state.ended:
             del body["require_reasoning"]
         elif not not_again:
-            # The server counts the tokens that end the thinking only if it makes all of them.
+            # The worker recognizes the end of reasoning only if it generates all tokens of the end marker itself.
             tokens = tokens[: len(tokens) - reasoning.begun_end(tokens, end)]
-        if not thought.ended and params.custom_params:
-            given["custom_params"] = reasoning.with_less_to_think(params.custom_params, thought.tokens)
-    _shorten_grammar(message, tokens, thought, given, model, server)
+        if not reasoning_state.ended and params.custom_params:
+            given["custom_params"] = reasoning.with_less_to_think(params.custom_params, reasoning_state.tokens)
+    _shorten_grammar(message, tokens, reasoning_state, given, model, server)
     if params.max_new_tokens is not None:
         given["max_new_tokens"] = params.max_new_tokens - len(tokens)
     counts = penalties.counted(prompt, tokens, server.counts_late)
     if params.frequency_penalty:
         penalties.with_bias(given, ((token, -params.frequency_penalty * n) for token, n in counts.items()))
-    approximate, renewed = "", None
-    if once := _counted_once(message):
-        renewed = penalties.near(given, params, counts, server.caches)
-        approximate = f"{once}: {not_again or 'what came before the move counts nearly and not exactly'}"
-    last = _let_grammar_end(message, given, len(tokens), model, server)
-    if renewed is not None and (given["max_new_tokens"] is None or renewed < given["max_new_tokens"]):
-        given["max_new_tokens"], last = renewed, False
+    approximate, refresh_after = "", None
+    if parameter := _non_additive_parameter(message):
+        refresh_after = penalties.near(given, params, counts, server.caches)
+        approximate = f"{parameter}: {not_again or 'tokens from before the failover count only approximately'}"
+    last = _apply_min_new_tokens(message, given, len(tokens), model, server)
+    if refresh_after is not None and (given["max_new_tokens"] is None or refresh_after < given["max_new_tokens"]):
+        given["max_new_tokens"], last = refresh_after, False
     body |= {"input_ids": [*prompt, *tokens], "sampling_params": given}
-    return Segment(body, len(tokens), 0 if thought is None else thought.tokens, approximate, last)
+    return Segment(body, len(tokens), 0 if reasoning_state is None else reasoning_state.tokens, approximate, last)
 
 
 def _shorten_grammar(
     message: TokenizedGenerateReqInput,
     tokens: Sequence[int],
-    thought: reasoning.ReasoningState | None,
+    reasoning_state: reasoning.ReasoningState | None,
     given: dict[str, Any],
     model: Model,
     server: ServerFacts,
 ) -> None:
-    """Raises NotExpressibleError."""
+    """Replace the grammar in ``given`` with what remains of it after ``tokens``. Raises NotExpressibleError."""
     params = message.sampling_params
     if not any(name in given for name in GRAMMARS):
         return
-    if thought is not None and not reasoning.is_in_grammar(params.custom_params):
-        if not thought.ended:
-            return  # the grammar has not begun
-        tokens = tokens[thought.tokens :]
+    if reasoning_state is not None and not reasoning.is_in_grammar(params.custom_params):
+        if not reasoning_state.ended:
+            return  # the grammar applies only after reasoning
+        tokens = tokens[reasoning_state.tokens :]
     if not server.reads_ebnf or params.ebnf_full_assistant:
-        raise grammar.NotExpressibleError("its server does not read what is left of its grammar")
+        raise grammar.NotExpressibleError("the worker cannot read the remaining grammar")
     rest = grammar.rest_of(params, model.decode(tokens), dict(server.json_flags))
     for name in GRAMMARS:
         given.pop(name, None)
     given["ebnf"] = rest
 
 
-def _let_grammar_end(
-    message: TokenizedGenerateReqInput, given: dict[str, Any], have: int, model: Model, server: ServerFacts
+def _apply_min_new_tokens(
+    message: TokenizedGenerateReqInput, given: dict[str, Any], generated: int, model: Model, server: ServerFacts
 ) -> bool:
-    """Put in what is left of ``min_new_tokens``. Returns whether this part goes to the end of the answer.
+    """Set the remaining ``min_new_tokens``. Returns whether this segment runs to the end of the response.
 
-    A grammar may be complete before, and then allow nothing but the end. A plain server forbids that, too, and ends
-    with all its requests. So here the end is only made so unlikely that it comes where nothing else may, and the answer
-    needs another part behind ``min_new_tokens``. A server that does not read what is left of a grammar has to make the
-    answer in one part, so it is asked as SGLang would be.
+    A grammar may complete before ``min_new_tokens``, and then allows only a stop token. An unmodified SGLang server
+    masks that token too, and crashes with all its requests. So stop tokens are only biased down, to be sampled when
+    nothing else is allowed, and a second segment follows after ``min_new_tokens``. A worker that cannot read the
+    remaining grammar must generate the response in one segment, so it gets ``min_new_tokens`` unchanged.
     """
     params = message.sampling_params
-    least = max(0, params.min_new_tokens - have)
+    remaining = max(0, params.min_new_tokens - generated)
     given.pop("min_new_tokens", None)
-    if least and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
-        given["min_new_tokens"] = least
-    elif least:
-        penalties.with_bias(given, ((end, _LAST_RESORT) for end in (*model.ends, *(params.stop_token_ids or ()))))
-        if given["max_new_tokens"] is None or least < given["max_new_tokens"]:
-            given["max_new_tokens"] = least
+    if remaining and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
+        given["min_new_tokens"] = remaining
+    elif remaining:
+        penalties.with_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*model.ends, *(params.stop_token_ids or ()))))
+        if given["max_new_tokens"] is None or remaining < given["max_new_tokens"]:
+            given["max_new_tokens"] = remaining
             return False
     return True

@@ -1,8 +1,9 @@
-"""What is left of a grammar behind a text, as EBNF. So a server can go on in the middle of a JSON object.
+"""Computes the remainder of a grammar after a text, as EBNF, so that a worker can resume in the middle of a JSON
+object.
 
-xgrammar turns every regular expression, JSON schema, structural tag and EBNF into rules of one simple form. `Rules`
-follows the text through them with stacks of symbols. Each stack that remains says what may come next, and so becomes an
-alternative of the new ``root``.
+xgrammar normalizes every regular expression, JSON schema, structural tag and EBNF into rules of one simple form.
+`Rules` matches the text against them with stacks of symbols. Each remaining stack describes what may come next, and
+becomes an alternative of the new ``root``.
 """
 
 from __future__ import annotations
@@ -13,29 +14,29 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-#: more stacks than this mean that the grammar is too ambiguous to be written down
-MOST_STACKS = 256
-#: a rule that begins with itself would be expanded for ever
-MOST_EXPANSIONS = 20_000
+#: A grammar that needs more stacks is too ambiguous to write out.
+MAX_STACKS = 256
+#: Bounds the expansion of left-recursive rules, which would never end.
+MAX_EXPANSIONS = 20_000
 
 _ESCAPE = r"\\(?:x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.)"
-_PART = re.compile(
+_TOKEN = re.compile(
     rf'\s*(?:(?P<text>"(?:[^"\\]|{_ESCAPE})*")|(?P<class>\[(?:[^\]\\]|{_ESCAPE})*\])(?P<star>\*?)|(?P<ahead>\(=)'
     r"|(?P<mark>[()|])|(?P<name>[A-Za-z_][\w.-]*)(?:\{(?P<least>\d+), ?(?P<most>-?\d*)\})?)",
     re.DOTALL,
 )
 _UNIT = re.compile(rf"{_ESCAPE}|.", re.DOTALL)
-#: a rule, which may have several lines
+#: One rule, which may span several lines.
 _RULE = re.compile(r"^[\w.-]+ ::= .*(?:\n(?![\w.-]+ ::= ).*\S.*)*", re.MULTILINE)
 _STRING = r'"((?:[^"\\]|\\.)*)"'
 _CALL, _EXCLUDED = re.compile(rf"\({_STRING}, ([\w.-]+)\)"), re.compile(r"excludes=\((.*)\)")
 _NAMED = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "a": "\a", "b": "\b", "f": "\f", "v": "\v", "e": "\x1b"}
-#: what the old ``root`` is called beside the new one
+#: The name of the original ``root`` in the new grammar.
 _OLD_ROOT = "root_before_the_move"
 
 
 class NotExpressibleError(Exception):
-    """What is left of the grammar cannot be written as EBNF. The text says why, as half a sentence."""
+    """The remaining grammar cannot be written as EBNF. The message is a clause that says why."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,7 @@ class _Text:
 @dataclass(frozen=True)
 class _Class:
     source: str
-    #: whether it may come any number of times
+    #: Whether the class may repeat any number of times.
     star: bool
     ranges: tuple[tuple[str, str], ...] = field(compare=False)
 
@@ -69,8 +70,8 @@ class _Rule:
 
 
 @dataclass(frozen=True)
-class _Times:
-    """A rule that comes ``least`` to ``most`` times; -1: any number of times."""
+class _Repeat:
+    """A rule that repeats ``least`` to ``most`` times. A ``most`` of -1 is unbounded."""
 
     rule: _Rule
     least: int
@@ -85,15 +86,15 @@ class _Dispatch:
     """Free text, in which some strings call a rule and others are forbidden (xgrammar's ``TagDispatch``)."""
 
     name: str
-    #: the rule behind each string; None: it is forbidden
+    #: The rule that each string triggers; None if the string is forbidden.
     strings: tuple[tuple[str, str | None], ...] = field(compare=False)
-    #: whether free text goes on behind a rule
+    #: Whether free text continues after a triggered rule.
     loops: bool = field(compare=False)
-    #: the end of the text so far, as far as it may become one of the strings
+    #: The longest suffix of the text so far that is a prefix of one of the strings.
     begun: str = ""
 
     def after(self, character: str) -> tuple[_Dispatch, str | None, bool]:
-        """The free text behind this character, the string that it completes, and whether that one calls a rule."""
+        """The state after this character, the rule that it triggers if any, and whether it completes a string."""
         text = self.begun + character
         for string, rule in self.strings:
             if text.endswith(string):
@@ -106,33 +107,35 @@ class _Dispatch:
         return f"{self.name}_behind_{self.begun.encode().hex()}" if self.begun else self.name
 
     def rules(self) -> Iterator[str]:
-        """The rules for a text that ends in the middle of a string: one for each such beginning."""
+        """The rules for a text that ends inside one of the strings: one rule for each proper prefix."""
         letters = sorted({character for string, _ in self.strings for character in string})
         others = "".join(f"\\U{ord(letter):08x}" for letter in letters)
         for begun in sorted({string[:end] for string, _ in self.strings for end in range(1, len(string))}):
             state = replace(self, begun=begun)
-            ways = ['""', f"[^{others}] {self.name}"]
+            alternatives = ['""', f"[^{others}] {self.name}"]
             for letter in letters:
-                behind, rule, complete = state.after(letter)
+                next_state, rule, complete = state.after(letter)
                 if not complete:
-                    ways.append(f"{_Text(letter).written()} {behind.written()}")
+                    alternatives.append(f"{_Text(letter).written()} {next_state.written()}")
                 elif rule is not None:
-                    ways.append(f"{_Text(letter).written()} {_Rule(rule).written()} {self.name if self.loops else ''}")
-            yield f"{state.written()} ::= {' | '.join(ways)}"
+                    alternatives.append(
+                        f"{_Text(letter).written()} {_Rule(rule).written()} {self.name if self.loops else ''}"
+                    )
+            yield f"{state.written()} ::= {' | '.join(alternatives)}"
 
 
-_Symbol = _Text | _Class | _Rule | _Times | _Dispatch
+_Symbol = _Text | _Class | _Rule | _Repeat | _Dispatch
 
 
 @dataclass(frozen=True, eq=False)
 class _Stack:
-    """What has to come: the symbol on top first. Equal stacks are one object (`Rules._on`)."""
+    """The symbols still to match, top first. Equal stacks are interned (`Rules._push`)."""
 
     top: _Symbol
     below: _Stack | None
 
 
-#: Nothing has to come any more.
+#: The empty stack.
 _END: None = None
 
 
@@ -143,18 +146,18 @@ class Rules:
         self._rules: dict[str, list[list[_Symbol]]] = {}
         for line in self._lines:
             name, _, right = line.partition(" ::= ")
-            self._rules[name] = [[_dispatch(name, right)]] if right.startswith("TagDispatch(") else _ways(right)
+            self._rules[name] = [[_dispatch(name, right)]] if right.startswith("TagDispatch(") else _alternatives(right)
         self._stacks: dict[tuple[_Symbol, int], _Stack] = {}
         self._expanded: dict[_Stack, frozenset[_Stack | None]] = {}
 
     def behind(self, text: str) -> str:
         """The EBNF for what may follow ``text``. Raises NotExpressibleError."""
-        stacks: set[_Stack | None] = set(self._expand(self._on(_Rule("root"), _END)))
+        stacks: set[_Stack | None] = set(self._expand(self._push(_Rule("root"), _END)))
         for place, character in enumerate(text):
             after = {next_one for stack in stacks if stack for next_one in self._consume(stack, character)}
             if not after:
-                raise NotExpressibleError(f"its grammar does not allow character {place + 1} of what was delivered")
-            if len(after) > MOST_STACKS:
+                raise NotExpressibleError(f"its grammar does not allow character {place + 1} of the delivered text")
+            if len(after) > MAX_STACKS:
                 raise NotExpressibleError("its grammar is too ambiguous")
             stacks = set().union(*(self._expand(stack) if stack else {_END} for stack in after))
         root = " | ".join(sorted(_sequence(stack) for stack in stacks))
@@ -162,7 +165,7 @@ class Rules:
         more = [rule for dispatch in within for rule in dispatch.rules()]
         return "\n".join([f"root ::= {root}", *map(_without_root, self._lines), *more]) + "\n"
 
-    def _on(self, symbol: _Symbol, below: _Stack | None) -> _Stack:
+    def _push(self, symbol: _Symbol, below: _Stack | None) -> _Stack:
         key = symbol, id(below)
         stack = self._stacks.get(key)
         if stack is None:
@@ -170,20 +173,20 @@ class Rules:
         return stack
 
     def _expand(self, stack: _Stack) -> frozenset[_Stack | None]:
-        """The same as stacks that begin with characters, not with a rule."""
+        """Expand rules until each resulting stack has a terminal on top."""
         known = self._expanded.get(stack)
         if known is not None:
             return known
         found: set[_Stack | None] = set()
         seen: set[_Stack | None] = set()
-        left: list[_Stack | None] = [stack]
-        while left:
-            one = left.pop()
+        pending: list[_Stack | None] = [stack]
+        while pending:
+            one = pending.pop()
             if one in seen:
                 continue
             seen.add(one)
-            if len(seen) > MOST_EXPANSIONS:
-                raise NotExpressibleError("its grammar has a rule that begins with itself")
+            if len(seen) > MAX_EXPANSIONS:
+                raise NotExpressibleError("its grammar has a left-recursive rule")
             if one is None:
                 found.add(_END)
                 continue
@@ -191,21 +194,21 @@ class Rules:
             if isinstance(top, _Rule):
                 if top.name not in self._rules:
                     raise NotExpressibleError(f"its grammar has no rule {top.name}")
-                for way in self._rules[top.name]:
+                for alternative in self._rules[top.name]:
                     deeper = below
-                    for symbol in reversed(way):
-                        deeper = self._on(symbol, deeper)
-                    left.append(deeper)
-            elif isinstance(top, _Times):
+                    for symbol in reversed(alternative):
+                        deeper = self._push(symbol, deeper)
+                    pending.append(deeper)
+            elif isinstance(top, _Repeat):
                 if top.most != 0:
-                    rest = _Times(top.rule, max(0, top.least - 1), top.most - (top.most > 0))
-                    left.append(self._on(top.rule, self._on(rest, below)))
+                    rest = _Repeat(top.rule, max(0, top.least - 1), top.most - (top.most > 0))
+                    pending.append(self._push(top.rule, self._push(rest, below)))
                 if top.least == 0:
-                    left.append(below)
+                    pending.append(below)
             else:
                 found.add(one)
                 if isinstance(top, _Dispatch) or (isinstance(top, _Class) and top.star):
-                    left.append(below)
+                    pending.append(below)
         result = self._expanded[stack] = frozenset(found)
         return result
 
@@ -214,53 +217,55 @@ class Rules:
         if isinstance(top, _Text):
             if top.characters[0] == character:
                 rest = top.characters[1:]
-                yield self._on(_Text(rest), stack.below) if rest else stack.below
+                yield self._push(_Text(rest), stack.below) if rest else stack.below
         elif isinstance(top, _Class) and top.has(character):
             yield stack if top.star else stack.below
         elif isinstance(top, _Dispatch):
-            behind, rule, complete = top.after(character)
+            next_state, rule, complete = top.after(character)
             if not complete:
-                yield self._on(behind, stack.below)
+                yield self._push(next_state, stack.below)
             elif rule is not None:
-                yield self._on(_Rule(rule), self._on(behind, stack.below) if top.loops else stack.below)
+                yield self._push(_Rule(rule), self._push(next_state, stack.below) if top.loops else stack.below)
 
 
 def _dispatch(name: str, right: str) -> _Dispatch:
-    calls: list[tuple[str, str | None]] = [(_plain(string), rule) for string, rule in _CALL.findall(right)]
+    calls: list[tuple[str, str | None]] = [(_unescape(string), rule) for string, rule in _CALL.findall(right)]
     excluded = _EXCLUDED.search(right)
-    never = re.findall(_STRING, excluded[1]) if excluded else []
-    return _Dispatch(name, (*calls, *((_plain(string), None) for string in never)), "loop_after_dispatch=true" in right)
+    forbidden = re.findall(_STRING, excluded[1]) if excluded else []
+    return _Dispatch(
+        name, (*calls, *((_unescape(string), None) for string in forbidden)), "loop_after_dispatch=true" in right
+    )
 
 
-def _ways(right: str) -> list[list[_Symbol]]:
-    """Read the right side of a rule, such as ``((a b) | (c)) (=(d))``."""
-    way: list[_Symbol] = []
-    ways = [way]
+def _alternatives(right: str) -> list[list[_Symbol]]:
+    """Parse the right-hand side of a rule, such as ``((a b) | (c)) (=(d))``."""
+    alternative: list[_Symbol] = []
+    alternatives = [alternative]
     at, end = 0, len(right.rstrip())
     while at < end:
-        found = _PART.match(right, at)
+        found = _TOKEN.match(right, at)
         if found is None:
-            raise NotExpressibleError(f"its grammar has a rule that cannot be read: {right[at : at + 40]}")
+            raise NotExpressibleError(f"its grammar has a rule that cannot be parsed: {right[at : at + 40]}")
         at = found.end()
         if found["ahead"]:
-            break  # what follows must come after this rule. Other rules say so already; this one saves xgrammar time.
+            break  # a lookahead only saves xgrammar time; the other rules already imply it
         if found["mark"] == "|":
-            way = []
-            ways.append(way)
+            alternative = []
+            alternatives.append(alternative)
         elif found["text"]:
-            if text := _plain(found["text"][1:-1]):
-                way.append(_Text(text))
+            if text := _unescape(found["text"][1:-1]):
+                alternative.append(_Text(text))
         elif found["class"]:
-            way.append(_Class(found["class"], bool(found["star"]), _ranges(found["class"])))
+            alternative.append(_Class(found["class"], bool(found["star"]), _ranges(found["class"])))
         elif found["name"]:
             if right[at : at + 1] == "(":
-                raise NotExpressibleError(f"its grammar has a rule that EBNF has not: {found['name']}")
+                raise NotExpressibleError(f"its grammar has a construct that EBNF lacks: {found['name']}")
             rule = _Rule(found["name"])
-            way.append(_Times(rule, int(found["least"]), int(found["most"] or -1)) if found["least"] else rule)
-    return ways
+            alternative.append(_Repeat(rule, int(found["least"]), int(found["most"] or -1)) if found["least"] else rule)
+    return alternatives
 
 
-def _plain(source: str) -> str:
+def _unescape(source: str) -> str:
     return "".join(map(_character, _UNIT.findall(source)))
 
 
@@ -290,10 +295,10 @@ def _sequence(stack: _Stack | None) -> str:
 
 
 def _without_root(line: str) -> str:
-    """The rule as it is, with the other name for ``root``."""
+    """The rule with ``root`` renamed."""
     name, _, right = line.partition(" ::= ")
     parts, at = [], 0
-    for found in _PART.finditer(right):
+    for found in _TOKEN.finditer(right):
         if found["name"] == "root":
             parts += [right[at : found.start("name")], _OLD_ROOT]
             at = found.end("name")
@@ -303,15 +308,15 @@ def _without_root(line: str) -> str:
 def rest_of(params: Any, text: str, json_flags: dict[str, Any]) -> str:
     """The EBNF for what may follow ``text`` under the grammar of these sampling parameters. Raises NotExpressibleError.
 
-    ``json_flags``: how the server reads JSON schemas, as arguments of xgrammar.
+    ``json_flags``: the xgrammar arguments with which the worker compiles JSON schemas.
     """
     import xgrammar
 
     if text.endswith("\N{REPLACEMENT CHARACTER}"):
-        raise NotExpressibleError("what was delivered ends within a character")
+        raise NotExpressibleError("the delivered text ends inside a character")
     try:
         if params.structural_tag:
-            grammar = xgrammar.Grammar.from_structural_tag(_current(params.structural_tag))
+            grammar = xgrammar.Grammar.from_structural_tag(_upgrade_tag(params.structural_tag))
         elif params.json_schema == "$$ANY$$":
             grammar = xgrammar.Grammar.builtin_json_grammar()
         elif params.json_schema:
@@ -321,12 +326,12 @@ def rest_of(params: Any, text: str, json_flags: dict[str, Any]) -> str:
         else:
             grammar = xgrammar.Grammar.from_ebnf(params.ebnf)
         return Rules(str(grammar)).behind(text)
-    except RuntimeError as error:  # of xgrammar
-        raise NotExpressibleError(f"its grammar cannot be read here: {error}") from error
+    except RuntimeError as error:  # raised by xgrammar
+        raise NotExpressibleError(f"its grammar cannot be compiled in the router: {error}") from error
 
 
-def _current(tag: str) -> str:
-    """A structural tag in the form that xgrammar reads today. Clients may send an older one."""
+def _upgrade_tag(tag: str) -> str:
+    """Convert a structural tag to xgrammar's current format. Clients may send the legacy one."""
     given = json.loads(tag)
     if "structures" not in given:
         return tag

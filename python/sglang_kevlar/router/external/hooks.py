@@ -1,4 +1,4 @@
-"""The part of external workers in the failover core: a placement hint, and the messages of `external.messages`."""
+"""Connects external workers to the failover core: a placement hint, and the messages of `external.messages`."""
 
 from __future__ import annotations
 

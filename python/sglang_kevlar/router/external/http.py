@@ -1,7 +1,7 @@
-"""HTTP with one plain SGLang server.
+"""A minimal HTTP client for one external worker.
 
-Each token comes as a piece of its own. So a piece goes to whoever asked in the same step of the event loop in which it
-has come: no task wakes up for it, and it waits in no queue.
+Each token arrives as its own chunk. So a chunk goes to its consumer in the loop iteration in which it arrives, without
+waking a task or waiting in a queue.
 """
 
 from __future__ import annotations
@@ -20,87 +20,89 @@ import msgspec
 from sglang_kevlar.router.external import tls
 from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
 
-#: an answer that is no stream has at most this many bytes
-MOST_BYTES = 256 << 20
-#: seconds within which a server must take a connection
+#: Size limit of a response that is not streamed.
+MAX_RESPONSE_BYTES = 256 << 20
+#: Timeout for establishing a connection.
 CONNECT_TIMEOUT = 5.0
-#: so many connections wait for further requests; a server closes each after some seconds
-MOST_IDLE = 1000
-#: SGLang sends neither status. A proxy does, when the server behind it is gone.
+#: Limit of idle keep-alive connections. The worker closes each after a few seconds.
+MAX_IDLE_CONNECTIONS = 1000
+#: SGLang sends neither status. A proxy does when the worker behind it is gone.
 BAD_GATEWAY = (502, 504)
 
 T = TypeVar("T")
 
 
 class NotHttpError(ConnectionError):
-    """Whoever answers there speaks something else."""
+    """The peer does not speak HTTP."""
 
 
 class ServerConnection(asyncio.Protocol):
-    """A connection that carries one request after the other."""
+    """A keep-alive connection that carries one request at a time."""
 
     def __init__(self) -> None:
         self._transport: Any
         self._parser = httptools.HttpResponseParser(self)
         self._began: asyncio.Future[int]
         self._ended: asyncio.Future[Any]
-        self._take: Callable[[bytes], object] | None = None
-        #: what has come before somebody takes it
-        self._early: list[bytes] = []
-        #: whether the answer has come to its end
+        self._consumer: Callable[[bytes], object] | None = None
+        #: Chunks that arrived before `give` set a consumer.
+        self._buffered: list[bytes] = []
+        #: Whether the whole response has arrived.
         self.is_complete = False
-        #: whether the answer ends with the connection, because it has no length
+        #: Whether the response declares no length, and so ends when the connection closes.
         self._has_no_length = True
-        #: whether the connection can carry another request
+        #: Whether the connection can carry another request.
         self.may_go_on = False
         self.is_lost = False
-        #: called when the connection is lost, and when an answer is complete of which nobody reads the rest
+        #: Called when the connection is lost, and when a response completes, even if its consumer has stopped reading.
         self.on_change: Callable[[ServerConnection], None] = lambda _: None
 
     # ---- one request ---------------------------------------------------------------------------------------------
 
     async def ask(self, request: bytes) -> int:
-        """Send a request. Returns the status of the answer. Raises ConnectionError."""
+        """Send a request. Returns the response's status. Raises ConnectionError."""
         loop = asyncio.get_running_loop()
         self._parser = httptools.HttpResponseParser(self)
         self._began, self._ended = loop.create_future(), loop.create_future()
-        self._take, self._early = None, []
+        self._consumer, self._buffered = None, []
         self.is_complete = self.may_go_on = False
         self._has_no_length = True
         if self.is_lost:
-            raise ConnectionResetError("the server has closed the connection")
+            raise ConnectionResetError("the worker closed the connection")
         self._transport.write(request)
         return await self._began
 
     async def give(self, take: Callable[[bytes], T | None]) -> T | None:
-        """Give each piece of the answer to ``take``, until that returns something or raises an exception. None if the
-        answer ends before. Raises ConnectionError."""
-        self._take = take
-        early, self._early = self._early, []
-        for piece in early:
-            self.on_body(piece)
+        """Pass each chunk of the response to ``take`` until that returns a value or raises.
+
+        Returns that value, or None if the response ends first. Raises ConnectionError.
+        """
+        self._consumer = take
+        buffered, self._buffered = self._buffered, []
+        for chunk in buffered:
+            self.on_body(chunk)
         if self.is_complete and not self._ended.done():
             self._ended.set_result(None)
         try:
             result: T | None = await self._ended
             return result
         finally:
-            self._take = _ignore
+            self._consumer = _ignore
 
     async def read(self) -> bytes:
-        """The whole answer. Raises ConnectionError."""
+        """The whole response body. Raises ConnectionError."""
         whole = bytearray()
 
-        def take(piece: bytes) -> None:
-            whole.extend(piece)
-            if len(whole) > MOST_BYTES:
-                raise ConnectionError(f"its answer is longer than {MOST_BYTES >> 20} MiB")
+        def take(chunk: bytes) -> None:
+            whole.extend(chunk)
+            if len(whole) > MAX_RESPONSE_BYTES:
+                raise ConnectionError(f"the response is longer than {MAX_RESPONSE_BYTES >> 20} MiB")
 
         await self.give(take)
         return bytes(whole)
 
     async def end(self) -> None:
-        """Wait until the server ends this connection, on which nobody asks anything."""
+        """Wait until the worker closes this idle connection."""
         ended = asyncio.Event()
         self.on_change = lambda _: ended.set()
         if not self.is_lost:
@@ -109,7 +111,7 @@ class ServerConnection(asyncio.Protocol):
     def close(self) -> None:
         self._transport.abort()
 
-    # ---- what asyncio and httptools call -------------------------------------------------------------------------
+    # ---- callbacks of asyncio and httptools ------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
@@ -118,7 +120,7 @@ class ServerConnection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
-            self._fail(NotHttpError(f"it does not answer in HTTP: {error}"))
+            self._fail(NotHttpError(f"the response is not HTTP: {error}"))
             self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -126,7 +128,7 @@ class ServerConnection(asyncio.Protocol):
         if error is None and self._has_no_length and hasattr(self, "_began") and self._began.done():
             self.on_message_complete()
             return
-        self._fail(error or ConnectionResetError("the server has closed the connection"))
+        self._fail(error or ConnectionResetError("the worker closed the connection"))
         self.on_change(self)
 
     def on_header(self, name: bytes, _: bytes) -> None:
@@ -137,12 +139,12 @@ class ServerConnection(asyncio.Protocol):
         if not self._began.done() and (status := self._parser.get_status_code()) >= 200:
             self._began.set_result(status)
 
-    def on_body(self, piece: bytes) -> None:
-        if self._take is None:
-            self._early.append(piece)
+    def on_body(self, chunk: bytes) -> None:
+        if self._consumer is None:
+            self._buffered.append(chunk)
         elif not self._ended.done():
             try:
-                result = self._take(piece)
+                result = self._consumer(chunk)
             except Exception as error:
                 self._ended.set_exception(error)
             else:
@@ -153,8 +155,8 @@ class ServerConnection(asyncio.Protocol):
         if not self._began.done():  # an interim response, such as 103 Early Hints
             return
         self.is_complete = True
-        self.may_go_on = not self.is_lost and self._parser.should_keep_alive()  # it knows this only now
-        if self._take is not None and not self._ended.done():
+        self.may_go_on = not self.is_lost and self._parser.should_keep_alive()  # the parser knows this only now
+        if self._consumer is not None and not self._ended.done():
             self._ended.set_result(None)
         self.on_change(self)
 
@@ -162,7 +164,7 @@ class ServerConnection(asyncio.Protocol):
         for future in (self._began, self._ended) if hasattr(self, "_began") else ():
             if not future.done():
                 future.set_exception(error)
-                future.exception()  # nobody may wait for both
+                future.exception()  # mark it as retrieved: only one of the two may be awaited
 
 
 def _ignore(_: bytes) -> None:
@@ -170,7 +172,7 @@ def _ignore(_: bytes) -> None:
 
 
 class WorkerHttp:
-    """All connections to one server. It cannot send us elsewhere, for redirects are not followed."""
+    """The connection pool for one worker. Redirects are not followed, so the worker cannot send us elsewhere."""
 
     def __init__(self, url: str, key: str | None) -> None:
         self.url, self.key = url, key
@@ -179,7 +181,7 @@ class WorkerHttp:
         self._host, self._port = parts.hostname or "", parts.port or (443 if self._secure else 80)
         authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
         self._head = f"Host: {parts.netloc}\r\n{authorization}Content-Type: application/json\r\n".encode()
-        #: a proxy may have several servers, each under a path of its own
+        #: Path prefix: a proxy may serve several workers, each under its own path.
         self._path = parts.path
         self._idle: list[ServerConnection] = []
         self._is_closed = False
@@ -187,32 +189,32 @@ class WorkerHttp:
     async def ask(
         self, *paths: str, body: Any = None, seconds: float | None = None, headers: bytes = b""
     ) -> tuple[int, Any]:
-        """The status and the JSON of an answer; None if it is no JSON. Raises OSError.
+        """Send a request. Returns the status and the parsed JSON, which is None for other content. Raises OSError.
 
-        Without a ``body`` this is a GET. If the server does not know a path, it is asked for the next one.
+        Without a ``body`` this is a GET. After a 404 the next of ``paths`` is tried.
         """
-        status, said = 0, b""
+        status, content = 0, b""
         async with asyncio.timeout(seconds):
             for path in paths:
                 async with self.stream(path, body, headers) as (status, connection):
-                    said = await connection.read()
+                    content = await connection.read()
                 if status != 404:
                     break
-        return status, parsed(said)
+        return status, parsed(content)
 
     @asynccontextmanager
     async def stream(
         self, path: str, body: Any = None, headers: bytes = b""
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
-        """The status of the answer, and the connection on which it comes. Raises OSError.
+        """Send a request, and yield the status and the connection that carries the response. Raises OSError.
 
-        ``headers``: further header lines. A connection is closed if its answer is not wanted to its end. The server
-        then ends the request.
+        ``headers``: additional header lines. If the block raises, the connection is closed, which makes the worker
+        abort the request.
         """
         method = "GET" if body is None else "POST"
         data = b"" if body is None else msgspec.json.encode(body)
         first = f"{method} {self._path}{path} HTTP/1.1\r\n".encode()
-        connection, status = await self._asked(
+        connection, status = await self._send(
             b"%b%b%bContent-Length: %d\r\n\r\n%b" % (first, self._head, headers, len(data), data)
         )
         try:
@@ -220,21 +222,21 @@ class WorkerHttp:
         except BaseException:
             connection.close()
             raise
-        self._keep(connection)
+        self._release(connection)
 
-    async def _asked(self, request: bytes) -> tuple[ServerConnection, int]:
+    async def _send(self, request: bytes) -> tuple[ServerConnection, int]:
         if self._idle:
             connection = self._idle.pop()
             connection.on_change = lambda _: None
             try:
                 return connection, await _status(connection, request)
             except ConnectionError:
-                pass  # The server may just have closed it. So the request is sent once more, by a new connection.
+                pass  # The worker may just have closed the idle connection. Retry once on a new one.
         connection = await self.connect()
         return connection, await _status(connection, request)
 
     async def connect(self) -> ServerConnection:
-        """Raises OSError if nobody listens."""
+        """Open a new connection. Raises OSError if nothing listens."""
         context, name = (tls.context(), self._host) if self._secure else (None, None)
         async with asyncio.timeout(CONNECT_TIMEOUT):
             transport, connection = await asyncio.get_running_loop().create_connection(
@@ -246,7 +248,7 @@ class WorkerHttp:
         return connection
 
     async def speaks_tls(self) -> bool:
-        """Whether the server does, although its address says otherwise."""
+        """Whether the worker accepts a TLS handshake, even though its URL has ``http://``."""
         context = ssl._create_unverified_context()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
@@ -256,15 +258,15 @@ class WorkerHttp:
         writer.close()
         return True
 
-    def _keep(self, connection: ServerConnection) -> None:
-        """Use the connection again as soon as its answer has ended."""
-        if connection.may_go_on and len(self._idle) < MOST_IDLE and not self._is_closed:
+    def _release(self, connection: ServerConnection) -> None:
+        """Return the connection to the pool as soon as its response is complete."""
+        if connection.may_go_on and len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed:
             self._idle.append(connection)
             connection.on_change = self._idle.remove
         elif connection.is_complete or connection.is_lost:
             connection.close()
         else:
-            connection.on_change = self._keep
+            connection.on_change = self._release
 
     def close(self) -> None:
         self._is_closed = True
@@ -287,9 +289,9 @@ def parsed(data: bytes) -> Any:
         return None
 
 
-def message_of(answer: Any, status: int) -> str:
-    """What a server says of an error. Its endpoints put that in different places."""
-    error = answer.get("error", answer) if isinstance(answer, dict) else answer
+def message_of(response: Any, status: int) -> str:
+    """The message of an error response. SGLang's endpoints put it in different fields."""
+    error = response.get("error", response) if isinstance(response, dict) else response
     if isinstance(error, dict):
         error = error.get("message") or error.get("detail") or error
     return str(error)[:2000] if error else f"status {status}"

@@ -1,4 +1,4 @@
-"""Follows what plain servers publish of their KV caches."""
+"""Subscribes to the KV cache events that external workers publish."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from sglang_kevlar.router.external.published_prefixes import EventBatch, Publish
 
 logger = logging.getLogger(__name__)
 
-#: Each block of a server takes room here, so those of single tokens would take too much.
-LEAST_BLOCK = 16
-#: an event has at most this many bytes
-MOST_BYTES = 64 << 20
-#: what a server has to tell of its publisher
-_TOLD = {"endpoint_host", "endpoint_port_base", "topic", "block_size", "dp_size"}
+#: Smallest block size to track. Every block takes memory here, so single-token blocks would take too much.
+MIN_BLOCK_TOKENS = 16
+#: Size limit of one event.
+MAX_EVENT_BYTES = 64 << 20
+#: The fields that a worker must report about its publisher.
+_REQUIRED_FIELDS = {"endpoint_host", "endpoint_port_base", "topic", "block_size", "dp_size"}
 _ALL_ADDRESSES = ("*", "0.0.0.0", "::", "[::]")
 
 
 def publishers_of(url: str, described: Mapping[str, Any]) -> list[str]:
-    """Where each data-parallel rank of a server publishes. ``described``: by its /server_info.
+    """The publisher endpoint of each of a worker's DP ranks. ``described``: from the worker's ``/server_info``.
 
-    Only at the server's own host: no server sends this process elsewhere.
+    Only endpoints on the worker's own host are returned, so that a worker cannot direct this process elsewhere.
     """
-    if described.get("publisher") != "zmq" or not described.keys() >= _TOLD:
+    if described.get("publisher") != "zmq" or not described.keys() >= _REQUIRED_FIELDS:
         return []
-    if described["block_size"] < LEAST_BLOCK:
-        logger.info("%s publishes blocks of less than %d tokens, which are not followed", url, LEAST_BLOCK)
+    if described["block_size"] < MIN_BLOCK_TOKENS:
+        logger.info("Ignoring the KV events of %s: its blocks have fewer than %d tokens", url, MIN_BLOCK_TOKENS)
         return []
     host = urlsplit(url).hostname or ""
     if described["endpoint_host"] not in (*_ALL_ADDRESSES, host):
         return []
-    written, first = f"[{host}]" if ":" in host else host, described["endpoint_port_base"]
-    return [f"tcp://{written}:{first + rank}" for rank in range(described["dp_size"])]
+    url_host, first = f"[{host}]" if ":" in host else host, described["endpoint_port_base"]
+    return [f"tcp://{url_host}:{first + rank}" for rank in range(described["dp_size"])]
 
 
 async def follow(endpoint: str, topic: str, prompts: PublishedPrefixes) -> None:
-    """Give ``prompts`` what is published there, until this is cancelled."""
+    """Feed the events from ``endpoint`` to ``prompts`` until cancelled."""
     socket = zmq.asyncio.Context.instance().socket(zmq.SUB)
     try:
-        socket.setsockopt(zmq.MAXMSGSIZE, MOST_BYTES)
+        socket.setsockopt(zmq.MAXMSGSIZE, MAX_EVENT_BYTES)
         socket.setsockopt(zmq.IPV6, 1)
         socket.connect(endpoint)
         socket.subscribe(topic)
@@ -53,10 +53,10 @@ async def follow(endpoint: str, topic: str, prompts: PublishedPrefixes) -> None:
         while True:
             _, number, batch = await socket.recv_multipart()
             if expected not in (None, number):
-                prompts.forget()  # some were lost
+                prompts.forget()  # events were lost
             expected = (int.from_bytes(number, "big") + 1).to_bytes(8, "big")
             prompts.read(decoder.decode(batch).events)
     except (ValueError, msgspec.DecodeError, zmq.ZMQError) as error:
-        logger.warning("%s is followed no more, since it does not publish as SGLang does: %r", endpoint, error)
+        logger.warning("Unsubscribing from %s: its KV events are not in SGLang's format: %r", endpoint, error)
     finally:
         socket.close(0)

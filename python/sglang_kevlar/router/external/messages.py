@@ -1,20 +1,20 @@
-"""What a plain server's channel tells the frontend, beside what every worker group does."""
+"""Messages to the frontend that only an external worker's channel sends."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Any
 
-#: marks the finish reason of a request that the worker refused with an error, and not with an output that aborts it
+#: Marks the finish reason of a request that the worker rejected with an HTTP error, not with an abort output.
 REFUSED_AT_ONCE = "refused_at_once"
 
 
 @dataclass(frozen=True)
 class ApproximateOutput:
-    """From now on the answer ``rid`` is not exactly the one that its client would have got."""
+    """From here on, the response to ``rid`` may differ from a failure-free run."""
 
     rid: str
-    #: as half a sentence
+    #: A clause that says why.
     why: str
 
 

@@ -1,7 +1,7 @@
-"""Has prompts computed by a second server, for SGLang's pairs of prefill and decode.
+"""PD disaggregation with external workers: pairs each request on a decode worker with a prefill worker.
 
-Both servers get the same request. They find each other by a random number, the room. The first one computes the prompt
-and sends its KV to the second one, which makes the answer.
+Both workers get the same request, and find each other by a random ``bootstrap_room``. The prefill worker computes the
+prompt's KV and transfers it to the decode worker, which generates the response.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from sglang_kevlar.router.external.server_info import ServerFacts
 
 logger = logging.getLogger(__name__)
 
-#: seconds between two tries to get KV from one server to another
-RETRY = 1.0
-#: after so many seconds the log says that none has come
-SAY_AFTER = 10.0
+#: Interval between two probes of the KV transfer from a prefill worker to a decode worker.
+PROBE_INTERVAL_S = 1.0
+#: A probe that takes longer than this logs a warning.
+PROBE_WARN_AFTER_S = 10.0
 
 
-#: fields of a request that concern only its answer
-_OF_ANSWER = ("routed_dp_rank", "data_parallel_rank", "stream_options")
+#: Request fields that apply only to the decode worker.
+_DECODE_ONLY_FIELDS = ("routed_dp_rank", "data_parallel_rank", "stream_options")
 
 
 class BusyError(Exception):
-    """No server takes the request now. The text says why."""
+    """No worker accepts the request right now. The message says why."""
 
 
 class KVTransferUnreachableError(Exception):
-    """No KV gets to this server, but to another one."""
+    """No ready prefill worker can transfer KV to this decode worker, but another decode worker is reachable."""
 
 
 class PrefillRefusedError(Exception):
-    """A server does not compute this prompt, and no other one would."""
+    """A prefill worker rejected the request, and so would any other."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -53,23 +53,24 @@ class PrefillRefusedError(Exception):
 
 
 class PrefillFailedError(ConnectionError):
-    """A server has not computed a prompt. Another one may."""
+    """A prefill failed. It may succeed on another worker."""
 
 
-class PrefillLost(PrefillFailedError):
-    """The server has died that computed a prompt."""
+class PrefillLostError(PrefillFailedError):
+    """The prefill worker crashed during the prefill."""
 
 
 class Prompt(msgspec.Struct, frozen=True):
-    """A prompt that another server computes. Without one there is nothing in it."""
+    """A prefill that runs on another worker. Empty without PD disaggregation."""
 
-    #: what is added to the request, so that both servers find each other
+    #: The bootstrap fields to add to the request, by which the two workers find each other.
     meeting: Mapping[str, Any] = {}
-    #: ends with what the other server answers
+    #: Resolves to the prefill worker's response.
     computing: asyncio.Future[Any] | None = None
 
     async def computed(self) -> Any:
-        """What the other server answers; None if there is none. When that fails, `PdPairs.prompt` interrupts this."""
+        """The prefill worker's response, or None without one. If the prefill fails, `PdPairs.prompt` interrupts
+        this."""
         if self.computing is None:
             return None
         await asyncio.wait({self.computing})
@@ -95,14 +96,14 @@ class PdChannel(Protocol):
 
 class PdPairs:
     def __init__(self, args: KevlarArgs, on_partner: Callable[[GroupLifecycle], None]) -> None:
-        """``on_partner`` is told when a server has got KV of another one for the first time."""
+        """``on_partner``: called with a decode worker's lifecycle when it first receives KV from a prefill worker."""
         self._router = RequestRouter(args, for_prompts=True)
         self._channels: dict[int, PdChannel] = {}
         self._on_partner = on_partner
-        self._meetings: set[asyncio.Task[None]] = set()
+        self._probes: set[asyncio.Task[None]] = set()
 
     def add(self, channel: PdChannel) -> None:
-        """A server is ready that does half of each request."""
+        """Register a prefill or decode worker that has become ready."""
         for group, gone in list(self._channels.items()):
             if gone.closed:
                 del self._channels[group]
@@ -111,115 +112,117 @@ class PdPairs:
         for other in self._channels.values():
             if other.server.half != channel.server.half:
                 both = (channel, other) if channel.server.half == "prefill" else (other, channel)
-                task = asyncio.get_running_loop().create_task(self._meet(*both))
-                self._meetings.add(task)
-                task.add_done_callback(self._meetings.discard)
+                task = asyncio.get_running_loop().create_task(self._probe_transfer(*both))
+                self._probes.add(task)
+                task.add_done_callback(self._probes.discard)
         self._channels[channel.lifecycle.group] = channel
         if channel.server.half == "prefill":
             self._router.add(channel.lifecycle, channel.server.capacity)
 
     def close(self) -> None:
-        for task in self._meetings:
+        for task in self._probes:
             task.cancel()
 
-    async def _meet(self, prompts: PdChannel, answers: PdChannel) -> None:
-        """Find out whether KV gets from one server to the other, before requests depend on it.
+    async def _probe_transfer(self, prefill: PdChannel, decode: PdChannel) -> None:
+        """Probe the KV transfer between two workers until it works, before requests depend on it.
 
-        A server that makes answers remembers where the others were. It may take SGLang minutes to notice that one of
-        them was started anew, and all its requests hang until then.
+        A decode worker caches the addresses of prefill workers. SGLang may take minutes to notice that one of them was
+        restarted, and all of the decode worker's requests hang until then.
         """
-        said = False
-        while not (prompts.closed or answers.closed):
+        warned = False
+        while not (prefill.closed or decode.closed):
             sampling = {"max_new_tokens": 1, "temperature": 0}
             body = {"rid": f"kevlar-{uuid.uuid4().hex}", "input_ids": [0], "sampling_params": sampling}
-            body |= _meeting(prompts)
-            asked = [asyncio.ensure_future(_problem(each.http, body)) for each in (answers, prompts)]
+            body |= _bootstrap_fields(prefill)
+            probes = [asyncio.ensure_future(_probe_error(each.http, body)) for each in (decode, prefill)]
             try:
-                await asyncio.wait(asked[:1], timeout=SAY_AFTER)
-                if not asked[0].done() and not said:
-                    said = True
-                    logger.warning("%s gets no KV of %s, and no requests for it.", answers.http.url, prompts.http.url)
-                problem = await asked[0]
+                await asyncio.wait(probes[:1], timeout=PROBE_WARN_AFTER_S)
+                if not probes[0].done() and not warned:
+                    warned = True
+                    logger.warning(
+                        "%s receives no KV from %s; not pairing them yet.", decode.http.url, prefill.http.url
+                    )
+                problem = await probes[0]
             finally:
-                for each in asked:
+                for each in probes:
                     each.cancel()
             if not problem:
-                others = {lifecycle for lifecycle in answers.lifecycle.partners if not lifecycle.is_over}
-                answers.lifecycle.partners = {*others, prompts.lifecycle}
-                self._on_partner(answers.lifecycle)
+                others = {lifecycle for lifecycle in decode.lifecycle.partners if not lifecycle.is_over}
+                decode.lifecycle.partners = {*others, prefill.lifecycle}
+                self._on_partner(decode.lifecycle)
                 return
-            logger.info("%s has got no KV of %s: %s", answers.http.url, prompts.http.url, problem)
-            await asyncio.sleep(RETRY)
+            logger.info("%s received no KV from %s: %s", decode.http.url, prefill.http.url, problem)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
     @asynccontextmanager
     async def prompt(
-        self, answers: GroupLifecycle, body: Mapping[str, Any], waits: Callable[[], bool], path: str = "/generate"
+        self, decode: GroupLifecycle, body: Mapping[str, Any], waits: Callable[[], bool], path: str = "/generate"
     ) -> AsyncIterator[Prompt]:
-        """Let another server compute the prompt of this request to ``answers``.
+        """Run the prefill of a request whose decode worker is ``decode``.
 
-        ``waits``: whether the answer has not begun. Until then whoever waits for it within this context is interrupted
-        when the prompt is lost. Raises BusyError, Alone, PrefillRefusedError, PrefillFailedError.
+        ``waits``: whether the response has no output yet. Until it has, the body of this context is interrupted if the
+        prefill fails. Raises BusyError, KVTransferUnreachableError, PrefillRefusedError, PrefillFailedError.
         """
         tokens = list(body.get("input_ids") or ())
         blocks = block_hashes(tokens)
-        group = self._router.choose(blocks, len(tokens), weights=answers.weights, among=answers.partners)
+        group = self._router.choose(blocks, len(tokens), weights=decode.weights, among=decode.partners)
         if group is None:
             others = [
-                channel.lifecycle.partners for channel in self._channels.values() if channel.lifecycle is not answers
+                channel.lifecycle.partners for channel in self._channels.values() if channel.lifecycle is not decode
             ]
             if any(partner.serves for partners in others for partner in partners):
-                raise KVTransferUnreachableError("no server is ready whose KV gets there")
-            raise BusyError("no server is ready that computes prompts")
-        server, meeting = self._channels[group], _meeting(self._channels[group])
-        # The rank that the client has named makes the answer.
-        asked = {name: value for name, value in body.items() if name not in _OF_ANSWER}
+                raise KVTransferUnreachableError("no ready prefill worker can transfer KV to it")
+            raise BusyError("no prefill worker is ready")
+        worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])
+        # A DP rank that the client chose applies to the decode worker.
+        request = {name: value for name, value in body.items() if name not in _DECODE_ONLY_FIELDS}
         if (rank := body.get("disagg_prefill_dp_rank")) is None:
-            rank = server.choose_rank(tokens)
+            rank = worker.choose_rank(tokens)
         if rank is not None:
-            asked[server.server.names_rank] = meeting["disagg_prefill_dp_rank"] = rank
+            request[worker.server.names_rank] = bootstrap["disagg_prefill_dp_rank"] = rank
         self._router.started(group, len(tokens), blocks)
-        asked = {"rid": f"kevlar-{uuid.uuid4().hex}", **asked, **meeting, "stream": False}
-        computing = asyncio.ensure_future(server.compute(path, asked))
+        request = {"rid": f"kevlar-{uuid.uuid4().hex}", **request, **bootstrap, "stream": False}
+        prefilling = asyncio.ensure_future(worker.compute(path, request))
         inside = True
 
         def ended(task: asyncio.Future[Any]) -> None:
-            self._router.finished(group, server.lifecycle.epoch, len(tokens))
+            self._router.finished(group, worker.lifecycle.epoch, len(tokens))
             if (task.cancelled() or task.exception() is not None) and inside and waits():
                 limit.reschedule(0.0)
 
         try:
             async with asyncio.timeout(None) as limit:
-                computing.add_done_callback(ended)
+                prefilling.add_done_callback(ended)
                 try:
-                    yield Prompt(meeting, computing)
+                    yield Prompt(bootstrap, prefilling)
                 finally:
                     inside = False
         except TimeoutError:
             if not limit.expired():
                 raise
-            if computing.cancelled():
-                raise PrefillLost(f"{server.http.url} is lost") from None
-            computing.result()
+            if prefilling.cancelled():
+                raise PrefillLostError(f"{worker.http.url} is lost") from None
+            prefilling.result()
             raise
         finally:
             if waits():
-                computing.cancel()
+                prefilling.cancel()
 
 
-def _meeting(prompts: PdChannel) -> dict[str, Any]:
-    host = urlsplit(prompts.http.url).hostname or ""
+def _bootstrap_fields(prefill: PdChannel) -> dict[str, Any]:
+    host = urlsplit(prefill.http.url).hostname or ""
     return {
         "bootstrap_host": f"[{host}]" if ":" in host else host,
-        "bootstrap_port": prompts.server.bootstrap_port,
-        # Not `random`: a process that seeds it would repeat the rooms of an earlier process.
+        "bootstrap_port": prefill.server.bootstrap_port,
+        # Not `random`: a process that seeds it would repeat the bootstrap rooms of an earlier process.
         "bootstrap_room": secrets.randbits(63),
     }
 
 
-async def _problem(http: WorkerHttp, body: Mapping[str, Any]) -> str:
-    """Why a server does not answer this request; empty if it does."""
+async def _probe_error(http: WorkerHttp, body: Mapping[str, Any]) -> str:
+    """Send a probe request. Returns why it failed, or an empty string if it succeeded."""
     try:
-        status, said = await http.ask("/generate", body=body)
+        status, content = await http.ask("/generate", body=body)
     except OSError as error:
         return str(error) or type(error).__name__
-    return "" if status == 200 else message_of(said, status)
+    return "" if status == 200 else message_of(content, status)

@@ -1,7 +1,7 @@
-"""Lets a plain SGLang server go on with penalties for tokens that it has not made itself.
+"""Carries sampling penalties over to an external worker that did not generate the earlier tokens.
 
-SGLang counts only the tokens of the present request. What came before travels as ``logit_bias``, which adds to the
-logits as penalties do.
+SGLang penalizes only the tokens of the current request. The penalties for earlier tokens are sent as ``logit_bias``,
+which is added to the logits in the same way.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-#: the logit of a likely token, as language models have it
-_USUAL_LOGIT = 20.0
-#: after so many tokens a presence penalty is put in anew
-_RENEWED = 64
-#: a token that came as often is rare
-_RARE = 2
+#: The typical logit of a likely token in a language model.
+_TYPICAL_LOGIT = 20.0
+#: The bias for a presence penalty is refreshed after this many tokens.
+_REFRESH_INTERVAL_TOKENS = 64
+#: A token that occurred at most this often counts as rare.
+_MAX_RARE_COUNT = 2
 
 
 def counted(prompt: Sequence[int], tokens: Sequence[int], late: bool) -> Counter[int]:
-    """How often penalties have counted each token when the next one is drawn. ``late``: see `ServerFacts`."""
+    """The token counts that penalties use when the next token is sampled. ``late``: `ServerFacts.counts_late`."""
     return Counter([*prompt[-1:], *tokens[:-1]] if late else tokens)
 
 
@@ -33,21 +33,26 @@ def with_bias(given: dict[str, Any], more: Iterable[tuple[int, float]]) -> None:
 
 
 def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool) -> int | None:
-    """Change sampling parameters so that a presence or repetition penalty comes near to what it would be.
+    """Change sampling parameters to approximate a presence or repetition penalty.
 
-    benchmark/figures.md says how near. Returns after how many tokens this has to be done again; None: never.
+    benchmark/figures.md has the error. Returns after how many tokens the bias must be refreshed, or None for never.
 
-    * **Presence**: ``logit_bias`` is exact for the tokens that are there. New ones have no penalty until it is done
-      again. Without a cache that would cost too much. So then the server counts, too, and only rare tokens have a bias:
-      the others come again soon, and would count twice.
-    * **Repetition** divides a logit, which nobody outside sees. A bias takes as much from rare tokens as the penalty
-      would from a usual logit. The server counts, too.
+    * **Presence**: ``logit_bias`` is exact for the existing tokens. New tokens have no penalty until the next refresh.
+      Without a prefix cache, refreshing would cost too much. Then the worker applies the penalty too, and only rare
+      tokens get a bias: frequent ones recur soon, and would be penalized twice.
+    * **Repetition** divides a logit, which is not visible from outside. Rare tokens get a bias equal to what the
+      penalty would take from a typical logit. The worker applies the penalty too.
     """
     presence, repetition = params.presence_penalty, params.repetition_penalty
-    usual = _USUAL_LOGIT * (1 - 1 / repetition)
+    repetition_bias = _TYPICAL_LOGIT * (1 - 1 / repetition)
     if presence and caches:
         given.pop("presence_penalty", None)
-        with_bias(given, ((token, -presence - usual * (count <= _RARE)) for token, count in counts.items()))
-        return _RENEWED
-    with_bias(given, ((token, -presence - usual) for token, count in counts.items() if count <= _RARE))
+        with_bias(
+            given,
+            ((token, -presence - repetition_bias * (count <= _MAX_RARE_COUNT)) for token, count in counts.items()),
+        )
+        return _REFRESH_INTERVAL_TOKENS
+    with_bias(
+        given, ((token, -presence - repetition_bias) for token, count in counts.items() if count <= _MAX_RARE_COUNT)
+    )
     return None

@@ -1,8 +1,8 @@
-"""Lets a server compute moved prompts a few at a time.
+"""Throttles the prefill of migrated requests on an external worker.
 
-When a server dies, its prompts are computed again by the others. SGLang computes prompts before it goes on with
-answers, so hundreds of them at once would stop the streams that the other servers have. The shortest come first: most
-clients then wait least.
+When a worker crashes, the others recompute its requests. SGLang schedules prefill before decode, so hundreds of prompts
+at once would stall the streams that these workers already have. The shortest prompts go first, which minimizes the wait
+for most clients.
 """
 
 from __future__ import annotations
@@ -11,49 +11,49 @@ import asyncio
 import heapq
 import itertools
 
-#: how many tokens of prompts one server may have to compute at the same time; a longer prompt has it for itself
-AT_ONCE = 8192
-#: The others' streams get as much time as the prompts took, times this.
-PAUSE = 1.0
+#: Prompt tokens that one worker may prefill at once. A longer prompt runs alone.
+MAX_PREFILL_TOKENS = 8192
+#: After a prefill, running streams get this multiple of its duration to decode.
+DECODE_TIME_RATIO = 1.0
 
 
 class PrefillThrottle:
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._numbers = itertools.count()
-        self._computing = 0
-        self._pauses = False
+        self._admitted_tokens = 0
+        self._paused = False
 
     async def begin(self, tokens: int) -> None:
-        """Wait until the server may compute a prompt of so many tokens. `end` must follow."""
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._waiting, (tokens, next(self._numbers), turn))
+        """Wait until the worker may prefill this many tokens. The caller must call `end` afterwards."""
+        admission: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (tokens, next(self._numbers), admission))
         self._admit()
         try:
-            await turn
+            await admission
         except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled():
+            if admission.done() and not admission.cancelled():
                 self.end(tokens)
             raise
 
     def end(self, tokens: int, pause: float = 0.0) -> None:
-        """The prompt is computed, or will not be. ``pause``: seconds in which no other may begin."""
-        self._computing -= tokens
-        if pause > 0 and self._waiting and not self._pauses:
-            self._pauses = True
+        """The prefill has finished or was abandoned. ``pause``: seconds during which no other prefill may start."""
+        self._admitted_tokens -= tokens
+        if pause > 0 and self._waiting and not self._paused:
+            self._paused = True
             asyncio.get_running_loop().call_later(pause, self._resume)
         self._admit()
 
     def _resume(self) -> None:
-        self._pauses = False
+        self._paused = False
         self._admit()
 
     def _admit(self) -> None:
-        while self._waiting and not self._pauses:
-            tokens, _, turn = self._waiting[0]
-            if self._computing and self._computing + tokens > AT_ONCE:
+        while self._waiting and not self._paused:
+            tokens, _, admission = self._waiting[0]
+            if self._admitted_tokens and self._admitted_tokens + tokens > MAX_PREFILL_TOKENS:
                 return
             heapq.heappop(self._waiting)
-            if not turn.done():  # its request may have been aborted
-                self._computing += tokens
-                turn.set_result(None)
+            if not admission.done():  # its request may have been aborted
+                self._admitted_tokens += tokens
+                admission.set_result(None)

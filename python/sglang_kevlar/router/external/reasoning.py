@@ -1,4 +1,4 @@
-"""Whether a model has ended its thinking: a grammar holds only behind it, and usage counts it apart."""
+"""Finds the end of a response's reasoning. A grammar applies only after it, and usage counts it separately."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-#: upstream's key in ``custom_params`` for the end that a request has chosen (`sampling_params` of SGLang)
+#: SGLang's key in ``custom_params`` for a request's own end marker (see SGLang's `sampling_params`).
 _CHOSEN_END = "__sglang_reasoning_end_token_ids"
 _IN_GRAMMAR = "__sglang_reasoning_in_grammar"
 _BUDGET = "thinking_budget"
@@ -14,15 +14,15 @@ _BUDGET = "thinking_budget"
 
 @dataclass(frozen=True)
 class ReasoningState:
-    """How far an answer has come that begins with thinking."""
+    """The progress of a response that starts with reasoning."""
 
-    #: how many tokens of it were thinking
+    #: The number of reasoning tokens.
     tokens: int
     ended: bool
 
 
 def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
-    """``end``: the tokens that end it. Without them thinking goes on to the end, as SGLang counts."""
+    """``end``: the end marker. Without one, SGLang counts the whole response as reasoning."""
     size = len(end)
     first = list(end)
     for at in range(len(tokens) - size + 1) if size else ():
@@ -32,24 +32,24 @@ def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
 
 
 def begun_end(tokens: Sequence[int], end: Sequence[int]) -> int:
-    """How many tokens at the end of an answer may begin the end of its thinking."""
+    """The length of the longest suffix of ``tokens`` that is a proper prefix of the end marker."""
     lengths = range(min(len(tokens), len(end) - 1), 0, -1)
     return next((length for length in lengths if list(tokens[-length:]) == list(end[:length])), 0)
 
 
-def end_of(custom_params: dict[str, Any] | None, usual: Sequence[int]) -> Sequence[int]:
+def end_of(custom_params: dict[str, Any] | None, default: Sequence[int]) -> Sequence[int]:
     chosen = (custom_params or {}).get(_CHOSEN_END)
-    return chosen if isinstance(chosen, list) and chosen else usual
+    return chosen if isinstance(chosen, list) and chosen else default
 
 
 def is_in_grammar(custom_params: dict[str, Any] | None) -> bool:
-    """Whether the request's grammar describes the thinking, too, and so holds from the first token."""
+    """Whether the request's grammar also covers the reasoning, and so applies from the first token."""
     return (custom_params or {}).get(_IN_GRAMMAR) is True
 
 
-def with_less_to_think(custom_params: dict[str, Any] | None, thought: int) -> dict[str, Any] | None:
-    """The parameters for a request that goes on within its thinking."""
+def with_less_to_think(custom_params: dict[str, Any] | None, used: int) -> dict[str, Any] | None:
+    """The parameters for resuming inside reasoning: the budget is reduced by the ``used`` tokens."""
     budget = (custom_params or {}).get(_BUDGET)
     if custom_params is None or not isinstance(budget, int) or budget < 0:
         return custom_params
-    return {**custom_params, _BUDGET: max(0, budget - thought)}
+    return {**custom_params, _BUDGET: max(0, budget - used)}

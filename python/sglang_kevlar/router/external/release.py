@@ -1,4 +1,4 @@
-"""Says when workers run another SGLang than the router, whose clients then get the API of the router's release."""
+"""Detects workers that run a different SGLang release than the router. Clients get the API of the router's release."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from sglang_kevlar.router.external.http import WorkerHttp
 from sglang_kevlar.router.external.probe import NotReadyError, UnusableWorkerError, server_info
 from sglang_kevlar.upstream.releases import SUPPORTED
 
-#: on responses that the router's own SGLang has written for workers of another release; names the router's release
+#: Names the router's release, on responses that the router's SGLang wrote for workers of a different release.
 HEADER = "x-kevlar-sglang-version"
-#: how long ``--check`` waits for a worker
+#: How long ``--check`` waits for a worker.
 CHECK_TIMEOUT_S = 2.0
 
 

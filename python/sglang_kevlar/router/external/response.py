@@ -1,4 +1,5 @@
-"""Makes of a server's events what the frontend expects of a worker group: each token once, and text that stays."""
+"""Turns an external worker's events into what the frontend expects: each token once, and text that is never
+retracted."""
 
 from __future__ import annotations
 
@@ -16,81 +17,81 @@ from sglang_kevlar.router.external.events import Beam, Event, Meta, TextEvent
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.worker.messages import resume_of
 
-#: the lists of log-probabilities in ``meta_info``, without "output_" and "input_"
+#: The logprob lists in ``meta_info``, without the prefixes "output_" and "input_".
 LOGPROBS = ("token_logprobs", "top_logprobs", "token_ids_logprobs")
-#: as many tokens of the prompt are decoded with the answer, as SGLang does: some decoders treat the first specially
-_CONTEXT = 5
+#: Prompt tokens that are decoded with the response, as in SGLang: some decoders treat the first token specially.
+_CONTEXT_TOKENS = 5
 
 
 class DivergedError(Exception):
-    """An answer that ran again from its start came to other tokens than those that are there."""
+    """A replay from the start produced tokens that differ from the existing ones."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """What is new of an answer."""
+    """The new output of one request."""
 
     rid: str
     text: str
     tokens: array[int]
-    #: how many tokens the answer has by now
+    #: The response's total token count so far.
     count: int
     thought: int
-    #: how many of them came before this part of it
+    #: How many of those tokens precede this segment.
     behind: int
     meta: Meta
     reason: dict[str, Any] | None
-    #: log-probabilities of the new tokens, and of the prompt with the first ones, by the names in ``meta_info``
+    #: Logprobs of the new tokens, and in the first row of the prompt too, under their names in ``meta_info``.
     logprobs: dict[str, list[Any]] = field(default_factory=dict)
     beams: list[Beam] | None = None
 
 
 class WorkerResponse:
-    """An answer while one server makes it."""
+    """The state of one response during one attempt on an external worker."""
 
     def __init__(self, message: TokenizedGenerateReqInput, model: Model) -> None:
         self.message = message
         self._model = model
         resume = resume_of(message)
-        #: all tokens that are there, first those that the client has
+        #: All output tokens, starting with those that the client already has.
         self.tokens: array[int] = array("q") if resume is None else resume.output_ids[:]
         self._logprobs_wanted = bool(message.return_logprob)
         self._input_logprobs_sent = bool(resume is not None and resume.input_logprobs_sent)
-        #: how many of the tokens the frontend has
-        self._given = len(self.tokens)
-        #: up to which token this part has come
-        self._at = 0
-        self._part = Segment({})
-        #: text that the frontend has not got yet, and how many characters it has got of this attempt
+        #: How many of the tokens the frontend has.
+        self._delivered = len(self.tokens)
+        #: The offset in the response that the current segment has reached.
+        self._offset = 0
+        self._segment = Segment({})
+        #: Text not yet passed to the frontend, and the number of characters already passed in this attempt.
         self._text = ""
         self._characters = 0
-        self._decoded_here: text.RestOfText | None = None
-        #: how many characters of this attempt will come again
-        self._again = 0
+        self._local_decoder: text.RestOfText | None = None
+        #: How many of this attempt's characters the worker will send again.
+        self._repeated_characters = 0
         self._logprobs: dict[str, list[Any]] = {}
         params = message.sampling_params
-        #: what another server says of the prompt, if it has computed that
+        #: The prefill worker's ``meta_info``, with PD disaggregation.
         self.of_prompt: Meta | None = None
         self._constrained = any(getattr(params, name) for name in GRAMMARS)
         self._special = not params.skip_special_tokens
         self._stop_regexes = text.StopRegexes(params, self._decode)
-        #: whether its events bring tokens and text alone
-        self._is_plain = message.stream and not self._logprobs_wanted and not params.stop_regex_strs
-        #: whether it is plain, and nothing of it waits here
-        self._is_given = False
-        self._context = model.clamped((message.input_ids or ())[-_CONTEXT:])
+        #: Whether this is a text-only stream, whose events carry nothing but tokens and text.
+        self._is_text_only = message.stream and not self._logprobs_wanted and not params.stop_regex_strs
+        #: Whether the fast path applies: the stream is text-only, and nothing is buffered here.
+        self._fast_path = False
+        self._context = model.clamped((message.input_ids or ())[-_CONTEXT_TOKENS:])
 
-    def begin(self, part: Segment) -> None:
-        """The events of another part follow."""
-        self._part, self._at, self._decoded_here, self._is_given = part, part.behind, None, False
-        there = ""
-        if part.behind:
-            tokens = [*self._context, *self.tokens[: part.behind]]
+    def begin(self, segment: Segment) -> None:
+        """Start a new segment."""
+        self._segment, self._offset, self._local_decoder, self._fast_path = segment, segment.behind, None, False
+        existing = ""
+        if segment.behind:
+            tokens = [*self._context, *self.tokens[: segment.behind]]
             end = text.complete(tokens, self._decode)
-            there = self._decode(tokens[:end])[len(self._decode(self._context)) :]
+            existing = self._decode(tokens[:end])[len(self._decode(self._context)) :]
             if text.may_end_within(tokens, self._decode):
-                self._decoded_here = text.RestOfText(tokens, end, self._decode)
-        self._text, self._again = there[self._characters :], max(0, self._characters - len(there))
+                self._local_decoder = text.RestOfText(tokens, end, self._decode)
+        self._text, self._repeated_characters = existing[self._characters :], max(0, self._characters - len(existing))
 
     def _decode(self, tokens: Sequence[int]) -> str:
         return self._model.decode(tokens, self._special)
@@ -99,98 +100,100 @@ class WorkerResponse:
     def lacks_input_logprobs(self) -> bool:
         return self._logprobs_wanted and not self._input_logprobs_sent
 
-    def give(self, event: Event | TextEvent, line: TokenSink) -> bool:
-        """Give the client this event at once, if it brings what comes next and nothing else. Returns whether it did."""
+    def give(self, event: Event | TextEvent, sink: TokenSink) -> bool:
+        """Fast path: write the event straight to the client if it only adds the next tokens. Returns whether it did."""
         tokens, new = self.tokens, event.output_ids
         if (
-            not self._is_given
+            not self._fast_path
             or event.meta_info.finish_reason is not None
             or (not self._model.whole.issuperset(new) and self._model.may_end_within(new))
-            or not line.write(event.text, new, len(tokens))
+            or not sink.write(event.text, new, len(tokens))
         ):
             return False
         tokens.extend(new)
-        self._at = self._given = len(tokens)
+        self._offset = self._delivered = len(tokens)
         self._characters += len(event.text)
         return True
 
     def read(self, event: Event) -> Row | None:
-        """What is new by this event; None if all of it is there already, or has to wait. Raises DivergedError.
+        """The event's new output, or None if it has none or must be held back. Raises DivergedError.
 
-        What another server could not continue comes as a whole. So until then it can run again.
+        A response that no other worker could resume is returned in one piece, so it can restart until it is complete.
         """
-        self._is_given = False
+        self._fast_path = False
         meta, ids = event.meta_info, event.output_ids
-        known = self.tokens[self._at : self._at + len(ids)]
+        known = self.tokens[self._offset : self._offset + len(ids)]
         if known and known != array("q", ids[: len(known)]):
             raise DivergedError
         self.tokens.extend(ids[len(known) :])
-        self._at += len(ids)
+        self._offset += len(ids)
         reason = meta.finish_reason
         if reason is not None and reason.get("type") == "length":
-            reason = self._of_whole_response(reason) if self._part.last else None
-        if reason is not None and self._at < len(self.tokens):
-            raise DivergedError  # it ended before it came to all that are there
+            reason = self._with_absolute_positions(reason) if self._segment.last else None
+        if reason is not None and self._offset < len(self.tokens):
+            raise DivergedError  # the replay ended before it reproduced all existing tokens
         new = len(ids) - len(known)
-        if self._part.behind and new and (match := self._stop_regexes.match(self.tokens, new, self._part.behind)):
+        if self._segment.behind and new and (match := self._stop_regexes.match(self.tokens, new, self._segment.behind)):
             return self._stopped(meta, *match)
         self._text += self._text_of(event, reason)
         if self._logprobs_wanted:
             self._add_logprobs(meta, new)
-        fresh = self.tokens[self._given :]
-        if reason is None and (not fresh or not self.message.stream or self._waits(fresh)):
+        fresh = self.tokens[self._delivered :]
+        if reason is None and (not fresh or not self.message.stream or self._holds_back(fresh)):
             return None
         return self._row(meta, reason, event.beams)
 
-    def _of_whole_response(self, reason: dict[str, Any]) -> dict[str, Any]:
-        """The finish reason "length" of this part, with positions that count from the response's first token."""
-        whole, params = {**reason, "length": self._at}, self.message.sampling_params
-        if "ignored_stop" in reason and params.ignore_eos and self._part.behind:
+    def _with_absolute_positions(self, reason: dict[str, Any]) -> dict[str, Any]:
+        """This segment's finish reason "length", with positions that count from the response's first token."""
+        whole, params = {**reason, "length": self._offset}, self.message.sampling_params
+        if "ignored_stop" in reason and params.ignore_eos and self._segment.behind:
             stops = self._model.ends.union(params.stop_token_ids or ())
             positions = ({"position": at} for at, token in enumerate(self.tokens, 1) if token in stops)
             whole["ignored_stop"] = next(positions, None)
         return whole
 
     def _text_of(self, event: Event, reason: dict[str, Any] | None) -> str:
-        """The new text: the server's own, but for events that end within a character, and the next one that does not.
+        """The event's new text. It is decoded here from an event that ends inside a character until one that does not.
 
-        SGLang sends a part of such a text, takes it back in its own books, and then sends it again.
+        In that case SGLang sends part of the text, retracts it internally, and then sends it again.
         """
-        ids, here = event.output_ids, self._decoded_here
-        if here is None and self._model.may_end_within(ids):
-            tokens = [*self._context, *self.tokens[: self._at]]
+        ids, decoder = event.output_ids, self._local_decoder
+        if decoder is None and self._model.may_end_within(ids):
+            tokens = [*self._context, *self.tokens[: self._offset]]
             if text.complete(tokens, self._decode) < len(tokens):
-                here = self._decoded_here = text.RestOfText(tokens[: -len(ids)], len(tokens) - len(ids), self._decode)
-        if here is None:
+                decoder = self._local_decoder = text.RestOfText(
+                    tokens[: -len(ids)], len(tokens) - len(ids), self._decode
+                )
+        if decoder is None:
             return event.text
-        new = here.add(ids, reason, self.message.sampling_params.no_stop_trim)
-        if event.text and here.is_over:  # until it sends text, it still decodes from within the character
-            self._decoded_here = None
+        new = decoder.add(ids, reason, self.message.sampling_params.no_stop_trim)
+        if event.text and decoder.is_over:  # until the worker sends text, it still decodes from inside the character
+            self._local_decoder = None
         return new
 
     def _stopped(self, meta: Meta, end: int, pattern: str) -> Row:
-        """The end of an answer whose ``stop_regex`` matches across a move."""
-        late = len(self.tokens) - end
+        """The final row of a response whose ``stop_regex`` matches across a segment boundary."""
+        excess = len(self.tokens) - end
         del self.tokens[end:]
         if self._logprobs_wanted:
-            self._add_logprobs(meta, end - self._given + late)
+            self._add_logprobs(meta, end - self._delivered + excess)
             for entries in self._logprobs.values():
-                del entries[len(entries) - late :]
-        there = self._decode([*self._context, *self.tokens])[len(self._decode(self._context)) :]
-        self._text, self._again = there[self._characters :], 0
+                del entries[len(entries) - excess :]
+        existing = self._decode([*self._context, *self.tokens])[len(self._decode(self._context)) :]
+        self._text, self._repeated_characters = existing[self._characters :], 0
         return self._row(meta, {"type": "stop", "matched": pattern})
 
     def _row(self, meta: Meta, reason: dict[str, Any] | None, beams: list[Beam] | None = None) -> Row:
-        fresh = self.tokens[self._given :]
-        self._text, self._again = self._text[self._again :], 0
-        self._given = len(self.tokens)
+        fresh = self.tokens[self._delivered :]
+        self._text, self._repeated_characters = self._text[self._repeated_characters :], 0
+        self._delivered = len(self.tokens)
         row = Row(
             self.message.rid,
             self._text,
             fresh,
-            self._given,
-            self._part.thought + meta.reasoning_tokens,
-            self._part.behind,
+            self._delivered,
+            self._segment.thought + meta.reasoning_tokens,
+            self._segment.behind,
             meta,
             reason,
             self._logprobs,
@@ -198,17 +201,22 @@ class WorkerResponse:
         )
         self._characters += len(self._text)
         self._text, self._logprobs = "", {}
-        self._is_given = self._is_plain and self._at == self._given and self._decoded_here is None
+        self._fast_path = self._is_text_only and self._offset == self._delivered and self._local_decoder is None
         return row
 
-    def _waits(self, fresh: Sequence[int]) -> bool:
-        """Whether the new tokens end within a character. What is left of a grammar could not begin there."""
-        here = self._decoded_here
-        return self._constrained and here is not None and here.ends_within and len(fresh) < text.MOST_TOKENS
+    def _holds_back(self, fresh: Sequence[int]) -> bool:
+        """Whether to hold back tokens that end inside a character, where a grammar could not resume."""
+        decoder = self._local_decoder
+        return (
+            self._constrained
+            and decoder is not None
+            and decoder.ends_within
+            and len(fresh) < text.MAX_TOKENS_PER_CHARACTER
+        )
 
     def _add_logprobs(self, meta: Meta, new: int) -> None:
         if not self.tokens:
-            new = 1  # An answer of no tokens has those of the first one. Scores are made of them.
+            new = 1  # A response without tokens has the logprobs of the first position, which scoring uses.
         for name in LOGPROBS:
             of_output = getattr(meta, f"output_{name}") or []
             self._logprobs.setdefault(f"output_{name}", []).extend(of_output[-new:] if new else [])

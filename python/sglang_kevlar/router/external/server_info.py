@@ -1,4 +1,4 @@
-"""What a plain SGLang server says of itself."""
+"""The settings and capabilities of an external worker, derived from its ``/server_info``."""
 
 from __future__ import annotations
 
@@ -10,68 +10,68 @@ from typing import Any, TypeAlias, cast
 from sglang_kevlar.core.group_lifecycle import Half
 from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError
 
-#: What servers must have in common to go on with each other's answers, as /server_info names it. Hosts may have a model
-#: in different folders. Then the operator says that it is the same one: by its name for clients.
-_SAME = ("tokenizer_path", "revision", "dtype", "quantization", "kv_cache_dtype", "is_embedding")
+#: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
+#: them, because hosts may store a model in different directories: an equal served model name then identifies it.
+_MUST_MATCH = ("tokenizer_path", "revision", "dtype", "quantization", "kv_cache_dtype", "is_embedding")
 
 
-#: The fields of a request's body, by path. Of a path that is missing nobody knows them.
+#: The fields of the request body, by route. For a route that is missing here they are unknown.
 Fields: TypeAlias = Mapping[str, frozenset[str]]
 
 
 @dataclass(frozen=True)
 class ServerFacts:
     version: str
-    #: how many tokens of KV it can hold
+    #: The size of the KV cache in tokens.
     capacity: int
-    #: the values of `_SAME`
+    #: The values of `_MUST_MATCH`.
     same: Mapping[str, object]
     model_path: str = ""
     served_name: str = ""
-    #: whether it draws by seed and position, so that a seeded answer can be repeated
+    #: Whether sampling depends only on seed and position, so that a seeded response can be replayed.
     obeys_seeds: bool = False
-    #: whether its penalties count a token one step late, and the last token of the prompt as one of the answer
+    #: Whether penalties count each token one step late, and the prompt's last token as output.
     counts_late: bool = True
-    #: whether it keeps the KV of a request for the next one that begins in the same way
+    #: Whether prefix caching is on.
     caches: bool = True
-    #: whether each event of a stream has the whole answer so far
+    #: Whether stream events are cumulative.
     repeats: bool = True
-    #: whether it reads the EBNF of `grammar`
+    #: Whether the grammar backend accepts the EBNF that `grammar` writes.
     reads_ebnf: bool = True
-    #: how it reads JSON schemas, as arguments of xgrammar
+    #: The xgrammar arguments with which JSON schemas are compiled.
     json_flags: Mapping[str, Any] = field(default_factory=dict)
-    #: how many data-parallel ranks have requests of their own
+    #: The number of DP ranks that schedule their own requests.
     ranks: int = 1
-    #: where it publishes what its KV cache holds, if it does
+    #: The KV event publisher; empty if there is none.
     publisher: Mapping[str, Any] = field(default_factory=dict)
     half: Half = ""
-    #: where servers that make answers ask for the KV of this one
+    #: The port at which decode workers request this prefill worker's KV.
     bootstrap_port: int = 0
     fields: Fields = field(default_factory=dict)
-    #: all that it says of itself
+    #: The complete ``/server_info``.
     info: ServerInfo = field(default_factory=dict, repr=False)
 
     @property
     def names_rank(self) -> str:
-        """The field by which a request names its rank."""
+        """The request field that selects a DP rank."""
         known = self.fields.get("/generate", ())
         return "data_parallel_rank" if known and "routed_dp_rank" not in known else "routed_dp_rank"
 
     def difference(self, other: ServerFacts) -> str:
-        """Why it cannot go on with answers of the other one, as half a sentence; empty if it can."""
+        """A clause that says why this worker cannot resume the responses of ``other``; empty if it can."""
         if self.model_path != other.model_path and self.served_name != other.served_name:
             return f"neither --model-path ({self.model_path}, {other.model_path}) nor --served-model-name is the same"
-        differing = [name for name in _SAME if self.same.get(name) != other.same.get(name)]
+        differing = [name for name in _MUST_MATCH if self.same.get(name) != other.same.get(name)]
         return ", ".join(f"{name} is {self.same.get(name)} and not {other.same.get(name)}" for name in differing)
 
 
 def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
-    """``schema``: the answer of /openapi.json, if there is one. Raises UnusableWorkerError."""
+    """``schema``: the worker's ``/openapi.json``, if it has one. Raises UnusableWorkerError."""
     if info.get("skip_tokenizer_init"):
-        raise UnusableWorkerError("was started with --skip-tokenizer-init, and answers without text")
+        raise UnusableWorkerError("was started with --skip-tokenizer-init, so it returns no text")
     mode = info.get("disaggregation_mode") or "null"
     if mode not in ("null", "prefill", "decode"):
-        raise UnusableWorkerError(f"was started with --disaggregation-mode {mode}, which is not known here")
+        raise UnusableWorkerError(f"was started with --disaggregation-mode {mode}, which the router does not support")
     capacity = info.get("max_total_num_tokens")
     ranks = _ranks(info)
     # From 1.0 on, SGLang obeys seeds by default, and counts tokens for penalties when it samples them.
@@ -80,7 +80,7 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
     return ServerFacts(
         version=str(info.get("version", "unknown")),
         capacity=(capacity if isinstance(capacity, int) else 0) * ranks,
-        same={name: "the model's" if info.get(name) == info["model_path"] else info.get(name) for name in _SAME},
+        same={name: "the model's" if info.get(name) == info["model_path"] else info.get(name) for name in _MUST_MATCH},
         model_path=info["model_path"],
         served_name=str(info.get("served_model_name") or info["model_path"]),
         obeys_seeds=bool(
@@ -106,9 +106,9 @@ def _ranks(info: Mapping[str, Any]) -> int:
 
 
 def fields_of(schema: Any) -> Fields:
-    """``schema``: an answer of /openapi.json. Empty if it is something else.
+    """The request fields in ``schema``, a worker's ``/openapi.json``. Empty if ``schema`` is something else.
 
-    FastAPI drops fields that an endpoint does not know, without a word. So one has to look for them beforehand.
+    FastAPI silently drops fields that an endpoint does not know, so they must be checked before sending.
     """
     found = {}
     try:
@@ -117,7 +117,7 @@ def fields_of(schema: Any) -> Fields:
             kinds = [body.get("schema", {}), *body.get("schema", {}).get("anyOf", ())]
             names = [kind["$ref"].rpartition("/")[2] for kind in kinds if "$ref" in kind]
             fields = {name for each in names for name in schema["components"]["schemas"][each].get("properties", ())}
-            if fields:  # an endpoint that reads the body itself says nothing
+            if fields:  # an endpoint that parses the body itself declares no fields
                 found[path] = frozenset(fields)
     except (AttributeError, KeyError, TypeError):
         return {}
@@ -125,7 +125,7 @@ def fields_of(schema: Any) -> Fields:
 
 
 def first_difference(mine: ServerFacts, others: Sequence[tuple[str, ServerFacts]]) -> str:
-    """Why a server cannot serve beside ``others``, which are named by their URLs; empty if it can."""
+    """Why a worker is incompatible with ``others``, which are named by URL; empty if it is compatible."""
     for url, other in others:
         if difference := mine.difference(other):
             return f"{difference} as at {url}"

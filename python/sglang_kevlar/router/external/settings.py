@@ -1,7 +1,7 @@
-"""Which of a worker's settings decide how requests are parsed and responses are written.
+"""Selects the worker settings that affect how requests are parsed and responses are written.
 
-A router takes every setting in these namespaces of SGLang's ``ServerArgs``, except those that concern only the worker's
-own process. So it takes a setting that a later SGLang adds there without anybody listing it.
+The router adopts every setting in certain namespaces of SGLang's ``ServerArgs``, except those that concern only the
+worker's own process. So a setting that a later SGLang adds there is adopted without being listed here.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 
 _NAMESPACES = ("serving", "model", "mm", "lora", "exec.features")
-#: settings of other namespaces
-_ALSO = frozenset(
+#: Settings in other namespaces that are adopted too.
+_EXTRA_SETTINGS = frozenset(
     {
         "enable_deterministic_inference",
         "enable_priority_scheduling",
@@ -25,8 +25,8 @@ _ALSO = frozenset(
         "tokenizer_metrics_custom_labels_header",
     }
 )
-#: patterns of the settings in `_NAMESPACES` that are not taken, by the reason
-_NOT_TAKEN = {
+#: Patterns of the settings in `_NAMESPACES` that are not adopted, grouped by reason.
+_NOT_ADOPTED = {
     "how the worker listens and starts": """
         host port *api_key ssl_* enable_ssl_refresh *http2* *grpc* enable_http_worker_reuseport fastapi_root_path
         sidecar* *warmup* checkpoint_* file_storage_path *tokenizer_worker_num""",
@@ -44,10 +44,10 @@ _NOT_TAKEN = {
         lora_backend lora_use_* lora_strict_* lora_drain_* *lora_eviction_policy *_loras max_loras_per_batch
         max_lora_chunk_size enable_lora_overlap_loading""",
 }
-_PATTERNS = [pattern for patterns in _NOT_TAKEN.values() for pattern in patterns.split()]
+_PATTERNS = [pattern for patterns in _NOT_ADOPTED.values() for pattern in patterns.split()]
 
-#: settings that only chats need, and only chats with tools
-OF_CHAT = frozenset(
+#: Settings that affect only chat requests, and only chat requests with tools.
+CHAT_SETTINGS = frozenset(
     {
         "chat_template",
         "hf_chat_template_name",
@@ -57,8 +57,8 @@ OF_CHAT = frozenset(
         "trust_request_chat_template",
     }
 )
-OF_TOOLS = frozenset({"tool_call_parser"})
-#: An operator who gives one of these to the router wants its refusals to hold, whatever a worker would accept.
+TOOL_SETTINGS = frozenset({"tool_call_parser"})
+#: Limits that an operator sets on the router must hold, whatever a worker would accept.
 LIMITS = frozenset(
     {
         "context_length",
@@ -68,9 +68,9 @@ LIMITS = frozenset(
         "limit_mm_data_per_request",
     }
 )
-#: These may differ between workers of one model. `facts.ServerFacts.difference` compares the model itself.
+#: These may differ between workers of one model. `server_info.ServerFacts.difference` compares the model itself.
 _MAY_DIFFER = frozenset({"model_path", "tokenizer_path", "revision", "weight_version", "lora_paths"})
-#: what ``/server_info`` reports beside settings
+#: The fields of ``/server_info`` that are not settings.
 _NO_SETTINGS = frozenset(
     """
     status version frontend launch_command internal_states kv_events startup_time max_total_num_tokens max_req_len
@@ -80,32 +80,33 @@ _NO_SETTINGS = frozenset(
 
 
 def taken(namespaces: Mapping[str, str]) -> list[str]:
-    """The settings that a router takes from its workers. ``namespaces``: the namespace of each setting."""
+    """The settings that the router adopts from its workers. ``namespaces``: the namespace of each setting."""
     return [
         name
         for name, namespace in namespaces.items()
-        if name in _ALSO or (namespace in _NAMESPACES and not any(fnmatchcase(name, each) for each in _PATTERNS))
+        if name in _EXTRA_SETTINGS
+        or (namespace in _NAMESPACES and not any(fnmatchcase(name, each) for each in _PATTERNS))
     ]
 
 
 def needs_restart(names: Iterable[str], namespaces: Mapping[str, str]) -> list[str]:
-    """Those of ``names`` with which the model's configuration, tokenizer or media processor are loaded at startup."""
+    """The settings in ``names`` that are used at startup to load the model config, tokenizer or media processor."""
     loads = ("tokenizer_mode", "tokenizer_backend", "skip_tokenizer_init")
     return [name for name in names if name in loads or namespaces[name] in ("model", "mm")]
 
 
 def scope_of(name: str) -> str:
     """The field of `Unparsed` for the requests that depend on this setting."""
-    return "tools" if name in OF_TOOLS else "chat" if name in OF_CHAT else "all"
+    return "tools" if name in TOOL_SETTINGS else "chat" if name in CHAT_SETTINGS else "all"
 
 
 def to_compare(info: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-    """A worker's values of those settings in ``names`` in which other workers should agree with it."""
+    """A worker's values for the settings in ``names`` on which all workers should agree."""
     return {name: info[name] for name in names if name in info and name not in _MAY_DIFFER}
 
 
 def changed(used: Mapping[str, Any], info: Mapping[str, Any]) -> list[str]:
-    """The settings in which a worker differs from the ``used`` values. One that its release lacks is no difference."""
+    """The settings in which a worker differs from the ``used`` values. Settings that its release lacks are skipped."""
     names = [name for name, value in used.items() if name in info and info[name] != value]
     # Without the flag the name is the model's path, which may differ between hosts.
     return [name for name in names if name != "served_model_name" or info[name] != info.get("model_path")]

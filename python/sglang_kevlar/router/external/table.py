@@ -1,7 +1,7 @@
-"""The plain SGLang servers that one frontend knows. They come and go while it runs.
+"""The state of the external workers that one frontend knows. Workers may be added and removed at run time.
 
-`core.membership` does the same for groups of this host. The frontend cannot start or end a plain server. When one
-comes back at its address, that is a new epoch.
+`core.membership` does the same for local groups. The frontend cannot start or kill an external worker. A worker that
+comes back at the same address begins a new epoch. This module must stay importable without SGLang and torch.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, Half, KnownGroup
 from sglang_kevlar.core.membership import Event, GroupTable
 
-#: How many there may be. Then the one that has been away for longest makes room.
-MOST_SERVERS = 1024
-#: For so many seconds after a loss new requests leave room for those that moved. By then their prompts are computed.
-SETTLED = 60.0
+#: At this limit, a new worker evicts the one that has been unreachable for longest.
+MAX_WORKERS = 1024
+#: For this long after a worker is lost, new requests leave capacity for the migrated ones. By then those are prefilled.
+FAILOVER_RESERVE_S = 60.0
 
 
 class TooManyWorkersError(Exception):
-    """There are as many servers as there may be, and all of them answer."""
+    """The worker limit is reached, and no worker is unreachable and could be evicted."""
 
 
 class WorkerAddress(msgspec.Struct, frozen=True):
-    """How a server was named, for the next frontend when this one dies."""
+    """How a worker was registered. Saved so that the next frontend finds the worker after a crash."""
 
     url: str
-    #: its API key; None if it gets what the client sent
+    #: The worker's API key. None forwards the client's key.
     key: str | None = None
-    #: the pod that it runs in, if it was found by that
+    #: The worker's pod, if service discovery found it.
     pod: str = ""
-    #: the labels by which that was found
+    #: The label selector that matched that pod.
     labels: str = ""
 
 
 def named_by_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddress]:
-    """The servers of --worker-urls. ``key``: the one of --api-key."""
+    """The workers of --worker-urls. ``key``: the value of --api-key."""
     return [WorkerAddress(url, args.worker_api_key or key) for url in args.worker_urls]
 
 
@@ -50,13 +50,13 @@ class ExternalWorker(KnownGroup):
     def __init__(self, group: int, named: WorkerAddress, args: KevlarArgs) -> None:
         super().__init__(group, "active", args)
         self.named = named
-        #: since when nobody answers there (monotonic time)
+        #: Monotonic time since which the worker has been unreachable; None while it is reachable.
         self.away_since: float | None = None
-        #: why it does not serve, as far as this process has asked it
+        #: Why the worker cannot serve, according to this process's last probe; empty if it can.
         self.unfit = ""
-        #: whether it has to show that it makes tokens before it serves again
+        #: Whether the worker must generate a token before it serves again. Set after a hang.
         self.in_doubt = False
-        #: how long it gets no requests after it was given up
+        #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)
 
     @property
@@ -68,16 +68,16 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
     _args: KevlarArgs
 
     def __init__(self, args: KevlarArgs, first: int) -> None:
-        """``first``: the id of the first server."""
+        """``first``: the group id of the first worker."""
         super().__init__(args)
         self._first = first
-        #: the last epoch of each id that no server has now, so that the next one uses no number again
+        #: The last epoch of each unused id, so that the next worker with this id reuses no epoch number.
         self._epochs: dict[int, int] = {}
 
     def add(self, named: WorkerAddress) -> ExternalWorker:
-        """A server with a new URL has come. Raises TooManyWorkersError."""
-        if len(self.groups) >= MOST_SERVERS:
-            raise TooManyWorkersError(f"there are {MOST_SERVERS} servers already, and all of them answer")
+        """Add a worker with a new URL. Raises TooManyWorkersError."""
+        if len(self.groups) >= MAX_WORKERS:
+            raise TooManyWorkersError(f"the limit of {MAX_WORKERS} workers is reached, and all are reachable")
         group = next(id for id in count(self._first) if id not in self.groups)
         g = self.groups[group] = ExternalWorker(group, named, self._args)
         g.lifecycle.epoch = self._epochs.pop(group, 0)
@@ -88,74 +88,74 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         return self.groups[min(away)[1]] if away else None
 
     def forget(self, g: ExternalWorker, now: float) -> list[Event]:
-        """The server has left. Its id may be used again."""
+        """Remove a worker. Its id may be reused."""
         events = self.ends(g, g.epoch, Loss("left", REMOVED, now), now)
         del self.groups[g.id]
         self._epochs[g.id] = g.epoch
         return events
 
     def answers(self, g: ExternalWorker, capacity: int, now: float, half: Half = "") -> list[Event]:
-        """The server answers and may serve. ``capacity``: how many tokens of KV it can hold."""
+        """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
         g.role, g.away_since, g.unfit, g.in_doubt, g.half = "active", None, "", False, half
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
     def is_away(self, g: ExternalWorker, why: str, now: float) -> None:
-        """Nobody answers there."""
+        """Record that the worker is unreachable."""
         g.away_since = now if g.away_since is None else g.away_since
         g.unfit = g.lifecycle.cause or why
-        if now - g.away_since >= SETTLED:
+        if now - g.away_since >= FAILOVER_RESERVE_S:
             g.role = "standby"
 
     def ends(self, g: ExternalWorker, epoch: int, loss: Loss, now: float) -> list[Event]:
         if events := super().ends(g, epoch, loss, now):
-            g.in_doubt = loss.kind == "hang"  # the process that hangs may still answer
+            g.in_doubt = loss.kind == "hang"  # a hung worker may still respond over HTTP
         return events
 
     def suspect(self, g: ExternalWorker, why: str) -> list[Event]:
-        """``why``: what may be wrong with it; empty if nothing is."""
+        """Mark the worker as suspect for the reason ``why``, or clear the suspicion if ``why`` is empty."""
         g.lifecycle.watch.suspicions = (why,) if why else ()
         return self._tell_suspicion(g)
 
 
-#: after this share of the time a server is suspect, and others are preferred
-SUSPECT_AFTER = 0.25
-#: Only time in which we looked counts as silence: two looks are at most this many seconds apart.
-MOST_BETWEEN = 3.0
+#: After this fraction of the hang timeout a worker is suspect, and routing prefers others.
+SUSPECT_FRACTION = 0.25
+#: The gap between two polls counts as silence only up to this limit, so a stalled frontend raises no false alarm.
+MAX_POLL_GAP_S = 3.0
 
 
 class WorkerPoll(msgspec.Struct, frozen=True):
-    """One look at a server that answers."""
+    """The result of one poll of a responsive worker."""
 
-    #: how many requests it has of ours
+    #: This frontend's requests in flight on the worker.
     requests: int
-    #: how many tokens have come from it
+    #: Tokens received from the worker so far.
     tokens: int
-    #: how many tokens it may have to compute before the next one comes: of our prompts, and of those it tells about
+    #: Tokens that the worker may have to prefill before its next output: our prompts, and those in its load report.
     prompts: int
-    #: what it says of its load. Any change is a sign of progress.
+    #: The worker's load report. Any change counts as progress.
     load: Hashable = None
 
 
 class WorkerSilence:
-    """Whether a plain SGLang server hangs that still answers over HTTP.
+    """Detects an external worker whose scheduler hangs while its HTTP server still responds.
 
-    From outside, a scheduler that hangs looks like one that computes a long prompt: no request of the server gets a
-    token. So the server may be silent for as long as its prompts take, and any sign of progress begins that time anew.
+    From outside, a hung scheduler looks like a long prefill: no request on the worker gets a token. So the timeout
+    grows with the tokens to prefill, and any sign of progress resets it.
     """
 
     def __init__(self, args: KevlarArgs) -> None:
         self._args = args
         self._last: WorkerPoll | None = None
-        self._looked_at = 0.0
-        self._silent = 0.0
+        self._polled_at = 0.0
+        self._silent_s = 0.0
         self.suspicion = ""
 
-    def look(self, look: WorkerPoll, now: float) -> Loss | None:
-        last, self._last = self._last, look
-        passed, self._looked_at = min(now - self._looked_at, MOST_BETWEEN), now
-        quiet = last is not None and (last.tokens, last.load) == (look.tokens, look.load)
-        self._silent = self._silent + passed if quiet and look.requests else 0.0
-        limit = self._args.hang_timeout + self._args.hang_per_ktoken * look.prompts / 1000
-        silence = f"{look.requests} requests have got no token for {self._silent:.0f} s"
-        self.suspicion = silence if self._silent > SUSPECT_AFTER * limit else ""
-        return Loss("hang", silence, now - self._silent) if self._silent > limit else None
+    def look(self, poll: WorkerPoll, now: float) -> Loss | None:
+        last, self._last = self._last, poll
+        elapsed, self._polled_at = min(now - self._polled_at, MAX_POLL_GAP_S), now
+        quiet = last is not None and (last.tokens, last.load) == (poll.tokens, poll.load)
+        self._silent_s = self._silent_s + elapsed if quiet and poll.requests else 0.0
+        limit = self._args.hang_timeout + self._args.hang_per_ktoken * poll.prompts / 1000
+        silence = f"{poll.requests} requests received no token for {self._silent_s:.0f} s"
+        self.suspicion = silence if self._silent_s > SUSPECT_FRACTION * limit else ""
+        return Loss("hang", silence, now - self._silent_s) if self._silent_s > limit else None

@@ -1,4 +1,4 @@
-"""The text of an answer of which a plain server makes only the end."""
+"""Detokenization and stop matching across a segment boundary, where the worker sees only the later output tokens."""
 
 from __future__ import annotations
 
@@ -6,56 +6,62 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-#: Decoders put this for bytes that are no character, and for those of an incomplete one.
-NO_CHARACTER = "\N{REPLACEMENT CHARACTER}"
+#: Decoders emit this for invalid bytes and for an incomplete character.
+REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 #: A character has at most four bytes, and so at most four tokens.
-MOST_TOKENS = 4
-#: As many tokens are decoded again with new ones, because some decoders treat the first one in a special way.
-_BEFORE = 5
-#: a text that has had no complete character for so many tokens is none
-_SEARCHED = 256
+MAX_TOKENS_PER_CHARACTER = 4
+#: Earlier tokens that are decoded again with new ones, because some decoders treat the first token specially.
+_CONTEXT_TOKENS = 5
+#: After this many tokens without a complete character, the bytes are treated as invalid text.
+_MAX_SEARCH_TOKENS = 256
 
 Decode = Callable[[Sequence[int]], str]
 
 
 def complete(tokens: Sequence[int], decode: Decode) -> int:
-    """How many of ``tokens`` end with a complete character. All, if there has been none for long."""
+    """The length of the longest prefix of ``tokens`` that ends with a complete character.
+
+    Returns the full length if the last `_MAX_SEARCH_TOKENS` complete no character.
+    """
     begin = _character_begin(tokens, len(tokens), decode)
     for end in range(len(tokens), begin, -1):
-        if not decode(tokens[begin:end]).endswith(NO_CHARACTER):
+        if not decode(tokens[begin:end]).endswith(REPLACEMENT_CHARACTER):
             return end
-    return begin if len(tokens) - begin < _SEARCHED else len(tokens)
+    return begin if len(tokens) - begin < _MAX_SEARCH_TOKENS else len(tokens)
 
 
 def may_end_within(tokens: Sequence[int], decode: Decode) -> bool:
-    """Whether the last of ``tokens`` is no text by itself, so that a decoder has to know those before it."""
-    return NO_CHARACTER in decode(tokens[-1:])
+    """Whether the last token is not valid text by itself, so that a decoder needs the tokens before it."""
+    return REPLACEMENT_CHARACTER in decode(tokens[-1:])
 
 
 def _character_begin(tokens: Sequence[int], at: int, decode: Decode) -> int:
-    """The last place up to ``at`` where a character begins for certain.
+    """The last position up to ``at`` that is certainly a character boundary.
 
-    Where each byte is a token (Llama 2, Gemma), decoders take all bytes in a row for no characters if one is missing.
+    With byte fallback (Llama 2, Gemma), decoders treat a whole run of byte tokens as invalid if one byte is missing.
     """
     begin = at
-    while begin > max(0, at - _SEARCHED) and NO_CHARACTER in decode(tokens[begin - 1 : begin]):
+    while begin > max(0, at - _MAX_SEARCH_TOKENS) and REPLACEMENT_CHARACTER in decode(tokens[begin - 1 : begin]):
         begin -= 1
     return begin
 
 
 class StopRegexes:
-    """Finds a match of ``stop_regex`` that begins before a move. The server sees only the tokens behind it."""
+    """Finds a ``stop_regex`` match that starts before a segment boundary, which the worker cannot see."""
 
-    #: so many tokens behind a move are looked at, at most
-    MOST = 256
+    #: At most this many tokens after the boundary are checked.
+    MAX_TOKENS = 256
 
     def __init__(self, params: Any, decode: Decode) -> None:
         self._patterns = [re.compile(pattern) for pattern in params.stop_regex_strs or ()]
-        self._length = min(params.stop_regex_max_len, self.MOST)
+        self._length = min(params.stop_regex_max_len, self.MAX_TOKENS)
         self._decode = decode
 
     def match(self, tokens: Sequence[int], new: int, behind: int) -> tuple[int, str] | None:
-        """How many tokens the answer has when it first matches, and what. ``new``: how many have just come."""
+        """The response's length at the first match, and the pattern.
+
+        ``new``: how many tokens have just arrived. ``behind``: the offset of the segment boundary.
+        """
         for end in range(len(tokens) - new + 1, min(len(tokens), behind + self._length) + 1 if self._patterns else 0):
             tail = self._decode(tokens[max(0, end - self._length - 1) : end])
             if found := next((each.pattern for each in self._patterns if each.search(tail)), None):
@@ -64,35 +70,35 @@ class StopRegexes:
 
 
 class RestOfText:
-    """Decodes what comes behind a part of a character. The server's own text begins in the middle of it."""
+    """Decodes the tokens after an incomplete character, where the worker's own text starts mid-character."""
 
     def __init__(self, tokens: Sequence[int], end: int, decode: Decode) -> None:
-        """``tokens``: all that are there. ``end``: how many of them end with a complete character."""
+        """``tokens``: all existing tokens. ``end``: the length of their prefix that ends with a complete character."""
         self._decode = decode
-        begin = _character_begin(tokens, max(0, end - _BEFORE), decode)
+        begin = _character_begin(tokens, max(0, end - _CONTEXT_TOKENS), decode)
         self._tokens = list(tokens[begin:])
         self._decoded = end - begin
 
     @property
     def ends_within(self) -> bool:
-        """Whether the last character is not complete."""
+        """Whether the last character is incomplete."""
         return self._decoded < len(self._tokens)
 
     @property
     def is_over(self) -> bool:
-        """Whether the server's own text is right from here on, if it sends some."""
+        """Whether any text that the worker sends from here on is correct."""
         return not may_end_within(self._tokens, self._decode)
 
     def add(self, tokens: Sequence[int], reason: dict[str, Any] | None, keeps_stop: bool) -> str:
-        """The new text. ``keeps_stop``: what ended the answer stays in its text."""
+        """Decode more tokens, and return the new text. ``keeps_stop``: keep the matched stop token or string."""
         self._tokens += tokens
         matched = None if reason is None or keeps_stop else reason.get("matched")
         if isinstance(matched, int) and self._tokens[-1:] == [matched]:
             self._tokens.pop()
         before = self._decode(self._tokens[: self._decoded])
         new = self._decode(self._tokens)[len(before) :]
-        if reason is None and new.endswith(NO_CHARACTER):
+        if reason is None and new.endswith(REPLACEMENT_CHARACTER):
             return ""
-        del self._tokens[: _character_begin(self._tokens, max(0, self._decoded - _BEFORE), self._decode)]
+        del self._tokens[: _character_begin(self._tokens, max(0, self._decoded - _CONTEXT_TOKENS), self._decode)]
         self._decoded = len(self._tokens)
         return new.partition(matched)[0] if isinstance(matched, str) and matched else new

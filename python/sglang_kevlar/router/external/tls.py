@@ -1,4 +1,4 @@
-"""Whom this host trusts of the plain servers, and who it is to them."""
+"""TLS settings for connections to external workers: trusted CAs and the client certificate."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ _args = KevlarArgs()
 
 
 def use(args: KevlarArgs) -> None:
-    """Take --ca-cert-paths and --client-cert-path of this launch. To be called before the first `context`."""
+    """Use the --ca-cert-paths and --client-cert-path of this launch. Call this before the first `context`."""
     global _args
     _args = args
 
 
 @cache
 def context() -> ssl.SSLContext:
-    """Checks certificates as every program of this host does. SSL_CERT_FILE names a file with others.
+    """The client context. It also trusts the host's CA store, which SSL_CERT_FILE overrides.
 
-    Raises OSError for a file of --ca-cert-paths or --client-cert-path that cannot be used.
+    Raises OSError if a file of --ca-cert-paths or --client-cert-path is unusable.
     """
-    made = ssl.create_default_context()
+    ssl_context = ssl.create_default_context()
     for path in _args.ca_cert_paths:
-        made.load_verify_locations(path)
+        ssl_context.load_verify_locations(path)
     if _args.client_cert_path is not None:
-        made.load_cert_chain(_args.client_cert_path, _args.client_key_path)
-    return made
+        ssl_context.load_cert_chain(_args.client_cert_path, _args.client_key_path)
+    return ssl_context

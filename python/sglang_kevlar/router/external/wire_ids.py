@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import bisect
 
-#: Private ids begin with this, and no client's id that does is used. So aborting a client's id ends no private one.
+#: The prefix of private ids. A client's id with this prefix is never sent, so aborting a client's id cannot abort a
+#: private one.
 PRIVATE = "~"
-#: how long a worker may still abort an id after its request has ended
+#: How long after a request has ended a worker may still apply an abort to its id.
 HOLD_S = 35.0
 
 
@@ -19,13 +20,13 @@ class WireIds:
     """The ids in use at one worker."""
 
     def __init__(self) -> None:
-        #: clients' ids in use, sorted; none is the beginning of another
+        #: Clients' ids in use, sorted. None is a prefix of another.
         self._in_use: list[str] = []
-        #: when each of the clients' ids was released, oldest first
+        #: The release time of each client's id, oldest first.
         self._released: dict[str, float] = {}
 
     def take(self, client_id: str | None, attempt_id: str, part: int, now: float) -> str:
-        """The id for one ``part`` of an attempt. `release` has to follow."""
+        """The id for segment number ``part`` of an attempt. The caller must call `release` afterwards."""
         while self._released and now - self._released[oldest := next(iter(self._released))] > HOLD_S:
             del self._released[oldest]
         if client_id and not client_id.startswith(PRIVATE) and client_id not in self._released:

@@ -1,4 +1,4 @@
-"""Gives clients the fields of ``meta_info`` that only the worker knows, also those of a later SGLang."""
+"""Passes on the ``meta_info`` fields that only the worker knows, including those that a later SGLang adds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ Json: TypeAlias = dict[str, Any]
 
 _VERSIONS = "weight_versions"
 #: A client's usage stays as its first worker reported it.
-_OF_FIRST_WORKER = ("cached_tokens_details",)
+_FIRST_WORKER_FIELDS = ("cached_tokens_details",)
 
 
 class WorkerMeta:
@@ -16,12 +16,12 @@ class WorkerMeta:
 
     def __init__(self) -> None:
         self._fields: Json = {}
-        #: which weights made the tokens so far
+        #: The weight version spans of the tokens so far.
         self._spans: list[Json] = []
 
     def update(self, fields: Json) -> None:
-        """Note the ``fields`` of a worker's newest event."""
-        first = {name: self._fields[name] for name in _OF_FIRST_WORKER if self._spans and name in self._fields}
+        """Record the ``fields`` of a worker's newest event."""
+        first = {name: self._fields[name] for name in _FIRST_WORKER_FIELDS if self._spans and name in self._fields}
         self._fields = {**fields, **first}
 
     def add_to(self, meta_info: Json) -> None:

@@ -1,7 +1,7 @@
-"""Several frontends that share worker groups (``--peers``): when one is lost, the others go on with its kept requests.
+"""Peer frontends that share worker groups (``--peers``): when one is lost, the others adopt its resumable streams.
 
-Each frontend sends the others a record of its kept requests, output by output. Start reading in `kept`, which finds the
-frontend that has a request, and takes requests of a lost one up. `records` has the records, `links` the sessions
-between frontends, and `forward` passes a client's request on to another frontend. `start` puts them together. The
-decisions are in `streams.peers.directory` and `streams.peers.replication`; cluster/README.md explains them.
+Each frontend replicates a record of its streams to its peers, output by output. Start with `takeover`, which finds the
+frontend that has a stream and adopts the streams of a lost one. `records` holds the records, `links` the sessions
+between frontends, and `forward` proxies a client's request to a peer. `startup` wires them together. The decisions are
+made in `directory` and `replication`; cluster/README.md explains them.
 """

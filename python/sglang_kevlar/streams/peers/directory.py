@@ -1,10 +1,10 @@
-"""Finds the frontend that has a kept request: this one, a peer, or a peer that was lost.
+"""Locates a resumable stream: at this frontend, at a peer, or in the records of a lost peer.
 
-All frontends choose the same one to continue a request of a lost frontend (`records.heir`). If that one cannot, they
-choose the next one. Two frontends that have no connection to each other may both continue the request. That costs work
-but no exactness: each event that a client has names the frontend that it came from, and only a frontend with the same
-events continues behind it (`streams.resumable.lineage`). When two frontends that run the same request are connected,
-one of them ends its run, unless a client has read some of that run (`Directory.apply`).
+All frontends choose the same successor for a lost frontend's streams (`record_store.preferred_group`), and the next one
+if that successor cannot resume a stream. Two partitioned frontends may both resume the same stream. That wastes work
+but stays exact: each event id names the frontend that produced it, and only a frontend with the same events resumes
+after it (`streams.resumable.lineage`). When two frontends that run the same request connect, one of them drops its run,
+unless a client has read from that run (`Directory.apply`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ Identity: TypeAlias = tuple[str, str]
 
 @dataclass(eq=False)
 class Run:
-    """A kept request that runs at this frontend."""
+    """A resumable stream that runs at this frontend."""
 
     rid: str
     identity: Identity
     lineage: Lineage
-    #: whether a client may have been given events of this request
+    #: Whether a client may have received events of this run.
     read: bool = False
 
     @property
@@ -43,14 +43,14 @@ class Local:
 
 @dataclass(frozen=True)
 class Remote:
-    """The peer with this ``name`` has the request, and answers for it."""
+    """The peer ``name`` is responsible for the stream."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Adopt:
-    """The request was at a frontend that was lost. This frontend has to continue it."""
+    """The stream's frontend was lost, and this frontend must resume the stream."""
 
     record: StreamRecord
     lineage: Lineage
@@ -58,20 +58,19 @@ class Adopt:
 
 @dataclass(frozen=True)
 class NotFound:
-    """No frontend has the request."""
+    """No frontend has the stream."""
 
 
 @dataclass(frozen=True)
 class Unknown:
-    """No frontend that we have heard from has the request, but those in ``missing`` may.
-    The client should try again."""
+    """No reachable frontend has the stream, but those in ``missing`` may. The client should retry."""
 
     missing: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class NotContinuable:
-    """The request is known but cannot be continued exactly. ``why`` is a text for the client."""
+    """The stream is known but cannot be resumed exactly. ``why`` is returned to the client."""
 
     why: str
 
@@ -80,30 +79,26 @@ Where: TypeAlias = Local | Remote | Adopt | NotFound | Unknown | NotContinuable
 
 
 class Directory:
-    """All kept requests that this frontend knows of, its own and those of its peers."""
+    """All resumable streams that this frontend knows: its own and those of its peers."""
 
     def __init__(self, name: str, tag: str, expected: Iterable[str], now: float, patience: float) -> None:
-        """``tag``: name of this run of the frontend in the ids of its events. ``expected``: names of the other
-        frontends.
-
-        A frontend that has not been heard from for ``patience`` seconds is no longer expected.
-        """
+        """``name``: this frontend's name. ``tag``: identifies this incarnation of the frontend in event ids.
+        ``expected``: the names of its peers. ``patience``: seconds after which a missing peer is no longer expected."""
         self.name = name
         self.tag = tag
-        self._patience = patience
-        #: frontends that are expected but not connected, or have not told all their requests yet;
-        #: with the time since when
+        self._peer_timeout_s = patience
+        #: Expected peers that are disconnected or have not sent all their records yet, and since when.
         self._missing = dict.fromkeys(expected, now)
-        #: frontends that have told all their requests at least once since this one started
-        self._heard: set[str] = set()
+        #: Peers that have sent all their records at least once since this frontend started.
+        self._synced: set[str] = set()
         self._runs: dict[Name, Run] = {}
         self._by_identity: dict[Identity, Run] = {}
-        #: connected peers, by name
+        #: Connected peers, by name.
         self._peers: dict[str, Source] = {}
-        #: runs of frontends that were lost, by tag, with the requests that clients may still ask for
+        #: Lost incarnations of peers, by tag, with the streams that clients may still request.
         self._lost: dict[str, Source] = {}
 
-    # -- this frontend's
+    # -- this frontend's streams
 
     def started(self, rid: str, identity: Identity, lineage: Lineage | None = None) -> Run:
         assert not self.in_the_way(rid, identity), f"request {rid} runs here already"
@@ -113,7 +108,7 @@ class Directory:
         return run
 
     def in_the_way(self, rid: str, identity: Identity) -> list[Run]:
-        """Runs that must be dropped before this one starts, because they have its key or its id."""
+        """The runs with the same key or id, which must be dropped before this one starts."""
         found = (self._runs.get((identity[0], rid)), self._by_identity.get(identity))
         return [run for run in dict.fromkeys(found) if run is not None]
 
@@ -123,54 +118,58 @@ class Directory:
     # -- peers
 
     def joined(self, name: str, tag: str, now: float) -> list[Adopt]:
-        """A peer has connected, and replaces its earlier session.
-        Returns the requests that this frontend has to continue, because an earlier run of that peer was lost."""
+        """A peer has connected, replacing any earlier session.
+
+        Returns the streams to adopt because an earlier incarnation of that peer was lost.
+        """
         assert name != self.name and tag != self.tag
-        taken: list[Adopt] = []
+        adopted: list[Adopt] = []
         known = self._peers.get(name)
         if known is not None and known.incarnation != tag:
-            taken = self.lost(name, now)
+            adopted = self.lost(name, now)
         elif known is not None:
             self._lost[tag] = self._peers.pop(name)
         source = self._lost.pop(tag, None) or Source(name, tag)
         source.begin()
         self._peers[name] = source
         self._missing.setdefault(name, now)
-        return taken
+        return adopted
 
     def lost(self, name: str, now: float) -> list[Adopt]:
-        """The session of a peer has ended. Returns the requests that this frontend has to continue at once."""
+        """A peer's session has ended. Returns the streams that this frontend must adopt immediately."""
         source = self._peers.pop(name)
         source.lost_at = self._missing[name] = now
         self._lost[source.incarnation] = source
         source.witnesses = {self.name: self.tag, **{peer: other.incarnation for peer, other in self._peers.items()}}
-        if self._heir(source) != self.name:
+        if self._successor(source) != self.name:
             return []
         return [
             Adopt(record, self._lineage(record, source))
             for record in source.records.values()
-            if record.ended is None and record.lost is None and self._elsewhere(record) is None
+            if record.ended is None and record.lost is None and self._running_at(record) is None
         ]
 
     def apply(self, name: str, record: Record | CompleteMessage) -> Run | None:
-        """A peer tells something of its requests. Returns a run of ours that has to be dropped, because the peer runs
-        the same request and keeps it. Raises `streams.peers.record_store.ContradictionError`."""
+        """Apply a peer's record. Raises `streams.peers.record_store.ContradictionError`.
+
+        Returns a local run to drop, if the peer runs the same request and takes precedence.
+        """
         self._peers[name].apply(record)
         if isinstance(record, CompleteMessage):
             self._missing.pop(name, None)
-            self._heard.add(name)
+            self._synced.add(name)
         if not isinstance(record, OpenedMessage):
             return None
         ours = self._runs.get(name_of(record)) or self._by_identity.get((record.principal, record.key))
         if ours is None or ours.read:
             return None
         if ours.rid == record.rid:
-            # The frontend that began the request has come back, or another one continues it, too.
+            # The frontend that started the request has come back, or another frontend has adopted it too.
             mine, theirs = len(ours.lineage.before), len(record.before)
             return ours if (theirs, name) < (mine, self.name) else None
         return ours if name < self.name else None
 
-    # -- where
+    # -- lookup
 
     def find(
         self,
@@ -183,13 +182,12 @@ class Directory:
         begun: bool = True,
         passed_on: bool = False,
     ) -> Where:
-        """Find a request of ``principal`` by its identity or its id.
+        """Find a stream of ``principal`` by its identity or request id.
 
-        ``behind``: the last event that the client has. ``refused``: peers that were asked, and cannot continue the
-        request. ``begun``: the client has had an answer. If it has not, a request that only a lost frontend knew may
-        simply begin again.
-
-        ``passed_on``: a peer asks, which has chosen this frontend to continue the request.
+        ``behind``: the last event that the client received.
+        ``refused``: peers that were already asked and cannot resume the stream.
+        ``begun``: the client has received a response. If not, a request that only a lost frontend knew may restart.
+        ``passed_on``: the caller is a peer that has chosen this frontend to resume the stream.
         """
         run = self._runs.get((principal, rid or "")) if identity is None else self._by_identity.get(identity)
         found: Where | None = None
@@ -199,36 +197,37 @@ class Directory:
             if (peer := self._with_tag(behind.tag)) is not None and peer not in refused:
                 return Remote(peer)
             found = NotContinuable(
-                f"request {run.rid}: what you have of it came from a frontend that is gone, and this one went on with "
-                f"it before that was sent"
+                f"request {run.rid}: your last event came from a frontend that is gone, and this frontend "
+                f"resumed the request from an earlier event"
             )
         elif (peer := self._peer_with(identity, rid, principal, behind, refused)) is not None:
             return Remote(peer)
         else:
-            found, source = self._with_a_lost_one(identity, rid, principal, behind)
-            if source is not None and not passed_on and (name := self._heir(source, refused)) != self.name:
+            found, source = self._find_in_lost(identity, rid, principal, behind)
+            if source is not None and not passed_on and (name := self._successor(source, refused)) != self.name:
                 return Remote(name)
         if found is None or (isinstance(found, NotContinuable) and behind is not None):
-            # A frontend that we cannot reach may have more of the request.
+            # An unreachable frontend may have more of the stream.
             missing = [
                 peer
                 for peer, since in self._missing.items()
-                if (begun or peer not in self._heard) and (peer in self._peers or now - since < self._patience)
+                if (begun or peer not in self._synced) and (peer in self._peers or now - since < self._peer_timeout_s)
             ]
             return Unknown(tuple(sorted(missing))) if missing else found or NotFound()
         return found
 
-    def _with_a_lost_one(
+    def _find_in_lost(
         self, identity: Identity | None, rid: str | None, principal: str, behind: EventId | None
     ) -> tuple[Adopt | NotContinuable | None, Source | None]:
-        """Find the request among those of lost frontends. Several may have had it, one after the other.
-        Of those whose events fit to the client's, take the one that got furthest.
+        """Find the stream in the records of lost frontends, several of which may have had it in succession.
 
-        Returns that frontend, too, if its request can be continued."""
+        Picks the longest record that is consistent with the client's events. Also returns that record's frontend, if
+        the stream can be resumed.
+        """
         best: Adopt | NotContinuable | None = None
-        of: Source | None = None
+        best_source: Source | None = None
         for source in self._lost.values():
-            record = _of(source, identity, rid, principal)
+            record = _find_record(source, identity, rid, principal)
             if record is None:
                 continue
             if isinstance(best, Adopt) and best.record.offset >= record.offset:
@@ -239,25 +238,25 @@ class Directory:
             elif behind is not None and not lineage.shares(behind):
                 best = best or NotContinuable(
                     f"request {name}: its frontend was lost, and had sent more of it ({behind.offset} tokens) "
-                    f"than is known here ({record.offset})"
+                    f"than this frontend has recorded ({record.offset})"
                 )
             elif self.in_the_way(name, (principal, record.opened.key)):
                 best = NotContinuable(
-                    f"request {name}: its frontend was lost, and this one has its key, or its id, in use"
+                    f"request {name}: its frontend was lost, and its key or id is already in use on this frontend"
                 )
             else:
-                best, of = Adopt(record, lineage), source
-        return best, of if isinstance(best, Adopt) else None
+                best, best_source = Adopt(record, lineage), source
+        return best, best_source if isinstance(best, Adopt) else None
 
     def may_be_taken_up(self, found: Adopt) -> bool:
-        """Whether ``found`` is still true. The frontend that was lost may have come back since."""
+        """Whether ``found`` is still valid. The lost frontend may have come back in the meantime."""
         name = name_of(found.record.opened)
         return any(source.records.get(name) is found.record for source in self._lost.values()) and not (
-            self._elsewhere(found.record)
+            self._running_at(found.record)
         )
 
     def taken_up(self, name: Name) -> None:
-        """This frontend continues the request now, so forget what lost frontends had of it."""
+        """This frontend has adopted the stream, so drop the lost frontends' records of it."""
         for source in list(self._lost.values()):
             if name in source.records:
                 source.drop(name)
@@ -265,13 +264,13 @@ class Directory:
                 del self._lost[source.incarnation]
 
     def expire(self, until: float) -> None:
-        """Forget the requests of frontends that were lost before ``until``: no client asks for them any more."""
+        """Drop the records of frontends that were lost by ``until``, which clients no longer request."""
         for source in list(self._lost.values()):
             if source.lost_at <= until:
                 del self._lost[source.incarnation]
 
     def make_room(self, limit: int) -> None:
-        """Keep the records of other frontends' requests within ``limit`` bytes."""
+        """Keep the records of peers' streams within ``limit`` bytes."""
         make_room((*self._peers.values(), *self._lost.values()), limit)
 
     @property
@@ -282,16 +281,20 @@ class Directory:
         before = tuple((tag, base) for tag, base in record.opened.before)
         return Lineage(source.incarnation, before).taken_up(self.tag, record.offset)
 
-    def _heir(self, source: Source, refused: Collection[str] = ()) -> str:
-        """Name of the frontend that continues the requests of a lost one, or a request that others have ``refused``.
-        It is among those that had its records then."""
-        here = {self.name: self.tag, **{peer: other.incarnation for peer, other in self._peers.items()}}
-        able = [name for name, tag in source.witnesses.items() if here.get(name) == tag and name not in refused]
-        found = preferred_group(source.name, able)
+    def _successor(self, source: Source, refused: Collection[str] = ()) -> str:
+        """The frontend that adopts a lost frontend's streams, skipping those that have ``refused``.
+
+        Only frontends that had its records when it was lost are candidates.
+        """
+        connected = {self.name: self.tag, **{peer: other.incarnation for peer, other in self._peers.items()}}
+        candidates = [
+            name for name, tag in source.witnesses.items() if connected.get(name) == tag and name not in refused
+        ]
+        found = preferred_group(source.name, candidates)
         assert found is not None
         return found
 
-    def _elsewhere(self, record: StreamRecord) -> str | None:
+    def _running_at(self, record: StreamRecord) -> str | None:
         opened = record.opened
         if self.in_the_way(opened.rid, (opened.principal, opened.key)):
             return self.name
@@ -306,7 +309,7 @@ class Directory:
         refused: Collection[str] = (),
     ) -> str | None:
         for name, source in self._peers.items():
-            record = _of(source, identity, rid, principal)
+            record = _find_record(source, identity, rid, principal)
             if record is None or name in refused:
                 continue
             lineage = Lineage(source.incarnation, tuple((tag, base) for tag, base in record.opened.before))
@@ -318,6 +321,6 @@ class Directory:
         return next((name for name, source in self._peers.items() if source.incarnation == tag), None)
 
 
-def _of(source: Source, identity: Identity | None, rid: str | None, principal: str) -> StreamRecord | None:
+def _find_record(source: Source, identity: Identity | None, rid: str | None, principal: str) -> StreamRecord | None:
     name = (principal, rid or "") if identity is None else source.by_key.get(identity)
     return None if name is None else source.records.get(name)

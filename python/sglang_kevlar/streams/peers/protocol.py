@@ -1,8 +1,8 @@
-"""What frontends tell each other about kept requests, so that another one can continue them after a loss.
+"""The messages by which frontends replicate resumable streams, so that a peer can resume them after a crash.
 
-The record of a request has all that its endpoint saw: the HTTP request and, in order, each output that the endpoint was
-given. An endpoint makes the same events of the same outputs wherever it runs. So a frontend that has the record can
-make these events again, and continue behind the last one.
+A stream's record holds all inputs of its endpoint: the HTTP request and each output, in order. An endpoint produces the
+same events from the same outputs wherever it runs. So a frontend with the record can reproduce the events, and resume
+after the last one.
 """
 
 from __future__ import annotations
@@ -13,55 +13,57 @@ import msgspec
 from msgspec import Meta
 
 Rid: TypeAlias = Annotated[str, Meta(max_length=256)]
-#: digest of the API key that came with the request
+#: Digest of the request's API key.
 Principal: TypeAlias = Annotated[str, Meta(max_length=128)]
-#: principal and request id, because two clients may choose the same id
+#: Principal and request id, because two clients may choose the same id.
 Name: TypeAlias = tuple[str, str]
 
 MAX_PATH, MAX_QUERY, MAX_HEADERS = 4096, 65_536, 256
-#: Most bytes of one record. A record travels whole, and a frame takes a little more than this.
+#: Size limit of one record. A record is never split, and the frame limit is somewhat higher.
 MAX_RECORD = 32 << 20
 
 
 class HttpRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An HTTP request, with all that is needed to run its endpoint again."""
+    """An HTTP request, with everything needed to rerun its endpoint."""
 
     method: Annotated[str, Meta(max_length=16)]
     path: Annotated[str, Meta(max_length=MAX_PATH)]
     query: Annotated[bytes, Meta(max_length=MAX_QUERY)]
     headers: Annotated[list[tuple[bytes, bytes]], Meta(max_length=MAX_HEADERS)]
     body: bytes
-    #: where the application is mounted; ``path`` may begin with this
+    #: Where the application is mounted. ``path`` may start with this.
     root_path: Annotated[str, Meta(max_length=MAX_PATH)] = ""
 
 
 class OpenedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="opened"):
     rid: Rid
     principal: Principal
-    #: the Idempotency-Key of the request
+    #: The request's Idempotency-Key.
     key: Annotated[str, Meta(max_length=255)]
-    #: for each frontend that had the request before:
-    #: its tag, and up to how many tokens its events count (`streams.resumable.lineage`)
+    #: For each earlier frontend of the stream: its tag, and the token count up to which its events are shared
+    #: (`streams.resumable.lineage`).
     before: Annotated[list[tuple[str, int]], Meta(max_length=1024)] = []
     request: HttpRequest
 
 
 class YieldedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="yielded"):
-    """One output, which the endpoint will be given next."""
+    """The next output for the endpoint."""
 
     rid: Rid
     principal: Principal
-    #: number of this output, counted from 0 for each request
+    #: Sequence number of this output, from 0 for each request.
     number: Annotated[int, Meta(ge=0)]
-    #: how many output tokens the request has with this output
+    #: The request's output token count, including this output.
     offset: Annotated[int, Meta(ge=0)]
-    #: upstream's messages (msgpack) that make up this output; each is about this request only
+    #: The SGLang messages (msgpack) that make up this output. Each concerns only this request.
     messages: list[bytes]
 
 
 class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="ended"):
     """The request has no more outputs.
-    ``failure``: status, message, kind and "retry after" if the endpoint got an error."""
+
+    ``failure``: status, message, kind and Retry-After, if the endpoint received an error.
+    """
 
     rid: Rid
     principal: Principal
@@ -69,8 +71,7 @@ class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class UnrecordedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="alone"):
-    """From now on the outputs of this request are not recorded, so no other frontend can continue it.
-    ``why`` is half a sentence."""
+    """This request's outputs are no longer recorded, so no peer can resume it. ``why`` is a clause."""
 
     rid: Rid
     principal: Principal
@@ -78,7 +79,7 @@ class UnrecordedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 
 
 class DroppedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="dropped"):
-    """No client will ask for this request any more. ``why`` is half a sentence."""
+    """No client will request this stream again. ``why`` is a clause."""
 
     rid: Rid
     principal: Principal
@@ -90,17 +91,17 @@ class CompleteMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class TakenMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="taken"):
-    """The first ``count`` messages of the session have arrived; messages of this kind are not counted.
+    """Acknowledges the first ``count`` messages of the session. Acknowledgements themselves are not counted.
 
-    The sender publishes its own earlier records first. So each side knows of a request that both have begun before that
-    request counts as safe.
+    The sender publishes its own earlier records first. So if both sides start the same request, each learns of the
+    duplicate before the request is committed.
     """
 
     count: Annotated[int, Meta(ge=0)]
 
 
 Record: TypeAlias = OpenedMessage | YieldedMessage | EndedMessage | UnrecordedMessage | DroppedMessage
-#: a payload between frontends is a list of these messages
+#: A payload between frontends is a list of these messages.
 PeerMessage: TypeAlias = Record | CompleteMessage | TakenMessage
 
 decoder: msgspec.msgpack.Decoder[list[PeerMessage]] = msgspec.msgpack.Decoder(list[PeerMessage])
@@ -112,15 +113,14 @@ def name_of(record: Record) -> Name:
 
 
 def without_content(opened: OpenedMessage) -> OpenedMessage:
-    """The record with only the name of the request, for one that no other frontend can continue."""
+    """The record reduced to the request's name, for a stream that no peer can resume."""
     return msgspec.structs.replace(
         opened, request=HttpRequest(method=opened.request.method, path="", query=b"", headers=[], body=b"")
     )
 
 
 def why_not_recorded(request: HttpRequest, size: int) -> str | None:
-    """Why peers would not accept the record of this request, as half a sentence;
-    None if they would. ``size``: bytes of the record."""
+    """A clause that says why peers would reject this request's record, or None. ``size``: the record's bytes."""
     if len(request.path) > MAX_PATH or len(request.root_path) > MAX_PATH or len(request.query) > MAX_QUERY:
         return f"its path is longer than {MAX_PATH} characters, or its query than {MAX_QUERY} bytes"
     if len(request.headers) > MAX_HEADERS:
@@ -129,7 +129,7 @@ def why_not_recorded(request: HttpRequest, size: int) -> str | None:
 
 
 def size_of(record: Record) -> int:
-    """About how many bytes of memory a record takes."""
+    """The approximate memory use of a record in bytes."""
     if isinstance(record, OpenedMessage):
         request = record.request
         headers = sum(len(name) + len(value) for name, value in request.headers)

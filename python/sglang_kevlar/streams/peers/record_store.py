@@ -1,4 +1,4 @@
-"""The records of other frontends' requests, from which this frontend continues a request when its own one is lost."""
+"""The records of peers' streams, from which this frontend resumes a stream when its frontend is lost."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ class ContradictionError(Exception):
 
 @dataclass
 class StreamRecord:
-    """One request of another frontend."""
+    """The record of one stream of a peer."""
 
     opened: OpenedMessage
     yields: list[YieldedMessage] = field(default_factory=list)
     ended: EndedMessage | None = None
-    #: why this request cannot be continued here, as half a sentence; for instance, that its memory was needed
+    #: A clause that says why the stream cannot be resumed here, such as eviction; None if it can.
     lost: str | None = None
     bytes: int = 0
 
     def give_up(self, why: str) -> int:
-        """Keep only the name of the request. Returns how many bytes that frees."""
+        """Discard everything but the stream's name. Returns the bytes freed."""
         before = self.bytes
         self.lost = why
         self.yields.clear()
@@ -51,31 +51,31 @@ class StreamRecord:
 
 
 class Source:
-    """What this frontend knows of one run of another frontend: the records that came in its present session."""
+    """The records that one incarnation of a peer has sent in its current session."""
 
     def __init__(self, name: str, incarnation: str) -> None:
         self.name = name
         self.incarnation = incarnation
         self.records: dict[Name, StreamRecord] = {}
-        #: those that can be continued here
+        #: The records that are complete, so that their streams can be resumed here.
         self.whole: dict[Name, StreamRecord] = {}
-        #: names of the requests by principal and key
+        #: Stream names by (principal, key).
         self.by_key: dict[tuple[str, str], Name] = {}
         self.bytes = 0
-        #: when the frontend was lost
+        #: When the peer was lost.
         self.lost_at = 0.0
-        #: the frontends that had its records at that time, by name, with the tag of their run
+        #: The frontends that had the peer's records at that time: the incarnation tag of each, by name.
         self.witnesses: dict[str, str] = {}
 
     def begin(self) -> None:
-        """A session begins, in which the peer sends all its records again."""
+        """Reset for a new session, in which the peer resends all its records."""
         self.records.clear()
         self.whole.clear()
         self.by_key.clear()
         self.bytes = 0
 
     def apply(self, record: Record | CompleteMessage) -> None:
-        """Take a record in. Raises ContradictionError."""
+        """Apply a record. Raises ContradictionError."""
         if isinstance(record, CompleteMessage):
             return
         rid, name = record.rid, name_of(record)
@@ -87,54 +87,60 @@ class Source:
             self.by_key[identity] = name
             self.bytes += size_of(record)
             return
-        kept = self.records.get(name)
-        if kept is None:
+        stream = self.records.get(name)
+        if stream is None:
             raise ContradictionError(f"request {rid} was not opened")
         if isinstance(record, DroppedMessage):
             self.drop(name)
             return
         if isinstance(record, UnrecordedMessage):
-            self.give_up(kept, record.why)
+            self.give_up(stream, record.why)
             return
-        if kept.ended is not None:
+        if stream.ended is not None:
             raise ContradictionError(f"request {rid} has ended")
         if isinstance(record, EndedMessage):
-            kept.ended = record
+            stream.ended = record
             return
-        if kept.lost is None and record.number != len(kept.yields):
-            raise ContradictionError(f"output {record.number} of request {rid} came where {len(kept.yields)} was due")
-        if record.offset < kept.offset:
-            raise ContradictionError(f"request {rid} goes back from {kept.offset} tokens to {record.offset}")
-        if kept.lost is None:
+        if stream.lost is None and record.number != len(stream.yields):
+            raise ContradictionError(
+                f"output {record.number} of request {rid} arrived, but expected {len(stream.yields)}"
+            )
+        if record.offset < stream.offset:
+            raise ContradictionError(f"request {rid} goes back from {stream.offset} tokens to {record.offset}")
+        if stream.lost is None:
             size = size_of(record)
-            kept.yields.append(record)
-            kept.bytes += size
+            stream.yields.append(record)
+            stream.bytes += size
             self.bytes += size
 
     def drop(self, name: Name) -> None:
-        kept = self.records.pop(name)
+        stream = self.records.pop(name)
         self.whole.pop(name, None)
-        self.bytes -= kept.bytes
-        del self.by_key[kept.opened.principal, kept.opened.key]
+        self.bytes -= stream.bytes
+        del self.by_key[stream.opened.principal, stream.opened.key]
 
-    def give_up(self, kept: StreamRecord, why: str) -> None:
-        self.whole.pop(name_of(kept.opened), None)
-        self.bytes -= kept.give_up(why)
+    def give_up(self, stream: StreamRecord, why: str) -> None:
+        self.whole.pop(name_of(stream.opened), None)
+        self.bytes -= stream.give_up(why)
 
 
 def preferred_group(lost: str, alive: Iterable[str]) -> str | None:
-    """Which of the frontends ``alive`` continues the requests of ``lost``: the next one by name, or else the first."""
+    """The frontend in ``alive`` that adopts the streams of ``lost``: the next by name, wrapping around."""
     others = sorted(name for name in alive if name != lost)
     return next((name for name in others if name > lost), others[0] if others else None)
 
 
 def make_room(sources: Iterable[Source], limit: int) -> None:
     """Keep the records of all sources within ``limit`` bytes.
-    The largest requests go first, and cannot be continued here after that."""
+
+    The largest streams are evicted first, and can then no longer be resumed here.
+    """
     sources = list(sources)
     while sum(source.bytes for source in sources) > limit:
-        # Each request is given up once, so nothing is searched for when none is left.
-        whole = [(kept.bytes, number, name) for number, each in enumerate(sources) for name, kept in each.whole.items()]
+        # An evicted stream leaves ``whole``, so this scan is empty once all are evicted.
+        whole = [
+            (stream.bytes, number, name) for number, each in enumerate(sources) for name, stream in each.whole.items()
+        ]
         if not whole:
             return
         _, number, name = max(whole)

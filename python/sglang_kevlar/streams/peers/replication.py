@@ -1,9 +1,9 @@
-"""Copies the records of this frontend's requests to its peers.
+"""Replicates the records of this frontend's streams to its peers.
 
-An endpoint, and so its client, gets an output only when all peers have it. So every peer knows at least what a client
-was told, and any of them can continue a request exactly. This frontend does not wait for a peer that was lost or is too
-slow. Then a peer may know less than a client, and it refuses to continue such a request (`streams.resumable.lineage`)
-instead of making up the rest anew.
+An endpoint, and so its client, receives an output only after all peers have acknowledged it. So every peer has at least
+what the client received, and any peer can resume the stream exactly. This frontend does not wait for a lost or slow
+peer. Such a peer may have less than the client, and then refuses to resume the stream (`streams.resumable.lineage`)
+instead of generating a different continuation.
 """
 
 from __future__ import annotations
@@ -23,50 +23,50 @@ from sglang_kevlar.streams.peers.protocol import (
     without_content,
 )
 
-#: A peer is too slow when it has so many bytes unacknowledged, of those published since it joined.
-MAX_BEHIND = 64 << 20
-#: Most bytes of all records. A peer that joins gets all of them at once, and has to take them, and what is published
-#: meanwhile, within the limit of a session (`cluster.sessions.link.MAX_UNSEEN_BYTES`).
+#: A peer is too slow when more than this, of the bytes published since it joined, is unacknowledged.
+MAX_LAG_BYTES = 64 << 20
+#: Size limit of all records. A joining peer receives them all at once, and they must fit, with whatever is published
+#: meanwhile, into a session's backlog (`cluster.sessions.link.MAX_UNACKED_BYTES`).
 MAX_RECORDS = 128 << 20
 
 
 class _Peer:
     def __init__(self, position: int) -> None:
-        #: position and size of each record that the peer has not acknowledged
+        #: Position and size of each record that the peer has not acknowledged.
         self.unacknowledged: deque[tuple[int, int]] = deque()
-        #: sum of these sizes
+        #: The sum of those sizes.
         self.behind = 0
         self.sent = 0
-        #: position of the last record that the peer has
+        #: Position of the last record that the peer has acknowledged.
         self.has = -2
-        #: Outputs wait for this peer only once it has everything that was there when it joined.
-        #: Before that it would delay all.
+        #: Outputs wait for this peer only once it has acknowledged its initial snapshot. Waiting earlier would delay
+        #: all streams.
         self.waited_from = position - 1
         self.waited = False
 
 
 class Replication:
-    """Positions count the records of this frontend from 0. All peers get the records in this order."""
+    """Positions number this frontend's records from 0. All peers receive the records in this order."""
 
-    def __init__(self, max_behind: int = MAX_BEHIND) -> None:
+    def __init__(self, max_behind: int = MAX_LAG_BYTES) -> None:
         self._max_behind = max_behind
-        #: records of each request, in order
+        #: The records of each stream, in order.
         self._records: dict[Name, list[Record]] = {}
-        #: bytes of these records, of each request whose outputs are copied
+        #: The size of those records, for each stream whose outputs are still replicated.
         self._copied: dict[Name, int] = {}
         self._next = 0
         self._peers: dict[str, _Peer] = {}
         self.bytes = 0
-        #: Clients may be told everything before this position: all peers for which outputs wait have it.
+        #: The commit position: every peer that outputs wait for has all earlier records, so clients may receive them.
         self.safe = 0
 
     @property
     def current(self) -> list[str]:
-        """Names of the peers that have everything that clients were told."""
+        """The names of the peers that have everything that clients have received."""
         return [name for name, peer in self._peers.items() if peer.waited and peer.has + 1 >= self.safe]
 
     def publish(self, record: Record) -> int:
-        """Send ``record`` to every peer. Returns its position; clients may be told of it once `safe` is larger."""
+        """Queue ``record`` for every peer. Returns its position; clients may receive it once `safe` is larger."""
         name = name_of(record)
         if isinstance(record, OpenedMessage):
             assert name not in self._records, f"request {name} is recorded already"
@@ -83,10 +83,10 @@ class Replication:
         elif isinstance(record, UnrecordedMessage):
             before = self._records[name]
             assert isinstance(before[0], OpenedMessage)
-            kept: list[Record] = [without_content(before[0]), record]
-            self._records[name] = kept
+            remaining: list[Record] = [without_content(before[0]), record]
+            self._records[name] = remaining
             del self._copied[name]
-            self.bytes += _bytes(kept) - _bytes(before)
+            self.bytes += _bytes(remaining) - _bytes(before)
         else:
             self._records[name].append(record)
             self.bytes += size
@@ -98,28 +98,28 @@ class Replication:
         return position
 
     def largest(self, limit: int) -> Name | None:
-        """Name of the request whose records should no longer be copied, because all take more than ``limit`` bytes."""
+        """The largest replicated stream, if all records exceed ``limit`` bytes. Its replication should stop."""
         if self.bytes <= limit:
             return None
         return max(self._copied, key=self._copied.__getitem__, default=None)
 
     def joined(self, name: str) -> list[Record | CompleteMessage]:
-        """A peer has connected, and replaces its earlier session. Returns the records to send before any newer one."""
+        """A peer has connected, replacing any earlier session. Returns the snapshot to send before any newer record."""
         peer = self._peers[name] = _Peer(self._next)
         snapshot = [record for records in self._records.values() for record in records]
         for _ in snapshot:
             self._sent(peer, -1, 0)
-        # The peer has everything that was there only when it has acknowledged this message, too.
+        # The snapshot is complete only when the peer has also acknowledged the `CompleteMessage`.
         self._sent(peer, self._next - 1, 0)
         return [*snapshot, CompleteMessage()]
 
     def left(self, name: str) -> None:
-        """The session of a peer has ended, so nothing waits for it any more."""
+        """A peer's session has ended, so outputs no longer wait for that peer."""
         self._peers.pop(name, None)
         self._update_safe()
 
     def acknowledged(self, name: str, count: int) -> None:
-        """The peer has the first ``count`` messages of its session. Raises ValueError if it was not sent so many."""
+        """The peer acknowledges the first ``count`` messages of its session. Raises ValueError if fewer were sent."""
         peer = self._peers[name]
         if count > peer.sent:
             raise ValueError(f"frontend {name} acknowledges {count} records of {peer.sent}")
@@ -140,9 +140,9 @@ class Replication:
         peer.sent += 1
 
     def _update_safe(self) -> None:
-        # This never goes back: a peer that has just joined may know less than clients were told before.
-        everywhere = min((peer.has + 1 for peer in self._peers.values() if peer.waited), default=self._next)
-        self.safe = max(self.safe, everywhere)
+        # Never decrease: a peer that has just joined may have less than clients have already received.
+        committed = min((peer.has + 1 for peer in self._peers.values() if peer.waited), default=self._next)
+        self.safe = max(self.safe, committed)
 
 
 def _bytes(records: list[Record]) -> int:

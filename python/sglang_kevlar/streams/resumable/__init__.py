@@ -1,7 +1,6 @@
-"""Kept requests: those with an ``Idempotency-Key``, which go on when their client loses its connection.
+"""Resumable streams: a request with an ``Idempotency-Key`` keeps running when its client disconnects.
 
-Start reading in `middleware`, which answers such requests. `run` runs an endpoint apart from any connection, `registry`
-finds its run again, and `events` gives ids to the events, by which a client says where to go on. `progress` and
-`messages` record outputs for other frontends (`streams.peers`). How long a request is kept, and in how much memory, is
-decided in `streams.resumable.retention`.
+Start with `middleware`, which handles such requests. `run` runs an endpoint independently of any connection, `registry`
+finds that run again, and `sse` gives each event the id from which a client resumes. `progress` and `messages` record
+outputs for peer frontends (`streams.peers`). `retention` decides how long a stream is retained, and in how much memory.
 """

@@ -1,4 +1,4 @@
-"""The response that one endpoint sent, event by event, for clients that each read at their own pace."""
+"""The events of one response, stored for clients that each read at their own pace."""
 
 from __future__ import annotations
 
@@ -7,37 +7,37 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import NamedTuple
 
-#: Events longer than this are stored as the difference from an earlier one, see `_before`.
-_LONG = 1024
-#: bytes that a list entry, a bytes object and a position need beside the bytes of the event
-EVENT_OVERHEAD = 160
-#: Two events are taken to agree again where this many bytes are equal, within the next _REACH bytes and as many as the
-#: new one is longer.
-_ANCHOR = 12
-_REACH = 8192
+#: Longer events are stored as a delta against an earlier event, see `_base_index`.
+_DELTA_THRESHOLD_BYTES = 1024
+#: Memory per event besides its content: a list entry, a bytes object and a position.
+EVENT_OVERHEAD_BYTES = 160
+#: After a difference, two events count as realigned where this many bytes match. The search covers `_SEARCH_BYTES`,
+#: plus the number of bytes by which the new event is longer.
+_ANCHOR_BYTES = 12
+_SEARCH_BYTES = 8192
 _SKIPS = (0, 4, 8, 16, 32, 64, 128)
-#: start of the common part in the old event, its length, and the length of the new bytes behind it
-_PART = struct.Struct("<III")
+#: One delta instruction: offset and length of a span to copy from the old event, and length of the literal after it.
+_DELTA_HEADER = struct.Struct("<III")
 
 
 class Delta(bytes):
-    """A long event, stored as its difference from an earlier one.
+    """A long event, stored as a delta against an earlier event.
 
-    SGLang's native streams repeat all text, token ids and log-probabilities in each event. Stored whole, such a stream
-    would need memory that grows with the square of its length.
+    SGLang's native streams repeat all text, token ids and logprobs in each event. Stored in full, such a stream would
+    need memory quadratic in its length.
     """
 
     __slots__ = ()
 
 
 def encode(old: bytes, new: bytes) -> Delta | None:
-    """The difference, or None if it would not be much shorter than the event."""
+    """The delta from ``old`` to ``new``, or None if it would not be much shorter than ``new``."""
     parts = bytearray()
     at_old = at_new = 0
     while at_new < len(new):
-        common = _common(old, at_old, new, at_new)
-        next_old, next_new = _meet(old, at_old + common, new, at_new + common)
-        parts += _PART.pack(at_old, common, next_new - at_new - common)
+        common = _common_length(old, at_old, new, at_new)
+        next_old, next_new = _realign(old, at_old + common, new, at_new + common)
+        parts += _DELTA_HEADER.pack(at_old, common, next_new - at_new - common)
         parts += new[at_new + common : next_new]
         if 2 * len(parts) > len(new):
             return None
@@ -49,16 +49,16 @@ def decode(old: bytes, delta: Delta) -> bytes:
     pieces = []
     at = 0
     while at < len(delta):
-        start, common, added = _PART.unpack_from(delta, at)
-        at += _PART.size
+        start, common, added = _DELTA_HEADER.unpack_from(delta, at)
+        at += _DELTA_HEADER.size
         pieces.append(old[start : start + common])
         pieces.append(delta[at : at + added])
         at += added
     return b"".join(pieces)
 
 
-def _common(old: bytes, at_old: int, new: bytes, at_new: int) -> int:
-    """How many bytes are equal from here on."""
+def _common_length(old: bytes, at_old: int, new: bytes, at_new: int) -> int:
+    """The length of the common prefix at these offsets."""
     low, high = 0, min(len(old) - at_old, len(new) - at_new)
     while low < high:
         middle = (low + high + 1) // 2
@@ -69,12 +69,12 @@ def _common(old: bytes, at_old: int, new: bytes, at_new: int) -> int:
     return low
 
 
-def _meet(old: bytes, at_old: int, new: bytes, at_new: int) -> tuple[int, int]:
-    """Positions at which both events agree again behind a difference, or their ends if there are none."""
-    reach = _REACH + max(0, len(new) - len(old))
+def _realign(old: bytes, at_old: int, new: bytes, at_new: int) -> tuple[int, int]:
+    """The offsets at which the events realign after a difference, or their ends if they never do."""
+    reach = _SEARCH_BYTES + max(0, len(new) - len(old))
     for skip in _SKIPS:
-        anchor = old[at_old + skip : at_old + skip + _ANCHOR]
-        if len(anchor) < _ANCHOR:
+        anchor = old[at_old + skip : at_old + skip + _ANCHOR_BYTES]
+        if len(anchor) < _ANCHOR_BYTES:
             break
         found = new.find(anchor, at_new, at_new + reach)
         if found >= 0:
@@ -83,7 +83,7 @@ def _meet(old: bytes, at_old: int, new: bytes, at_new: int) -> tuple[int, int]:
 
 
 class Position(NamedTuple):
-    """The place of an event in its stream: how many tokens the endpoint had seen, and how many events it sent since."""
+    """An event's position: the tokens that the endpoint had received, and the events that it had sent since then."""
 
     tokens: int
     number: int
@@ -93,35 +93,36 @@ class DiscardedError(Exception):
     """The events at this index are no longer stored."""
 
 
-def _before(index: int) -> int:
-    """The index of the event from which the one at ``index`` is stored as a difference.
+def _base_index(index: int) -> int:
+    """The index of the event against which the event at ``index`` is delta-encoded.
 
-    It is ``index`` without its last binary digit that is set. So there are at most as many events to go through as an
-    index has digits, and the differences together grow little faster than the response, whose events repeat all before.
+    This is ``index`` with its lowest set bit cleared. So decoding an event takes at most as many steps as its index has
+    bits, and with cumulative events the deltas together grow only slightly faster than the response.
     """
     return index & (index - 1)
 
 
 class EventLog:
-    """Events have indices from 0 on, and positions that only grow. Events before ``start`` are no longer stored."""
+    """Events are indexed from 0, and their positions only increase. Events before ``start`` have been discarded."""
 
-    __slots__ = ("_events", "_last", "_positions", "complete", "size", "start")
+    __slots__ = ("_bases", "_events", "_positions", "complete", "size", "start")
 
     def __init__(self) -> None:
         self._events: list[bytes] = []
-        #: the last event, and those behind which it and the next ones are stored, with their indices; only long ones
-        self._last: list[tuple[int, bytes]] = []
+        #: The last event and the delta bases of it and of future events, in full and with their indices. Long events
+        #: only.
+        self._bases: list[tuple[int, bytes]] = []
         self._positions: list[Position] = []
-        #: index of the oldest event that is still stored
+        #: Index of the oldest stored event.
         self.start = 0
-        #: bytes of memory that the log uses
+        #: The log's memory use in bytes.
         self.size = 0
-        #: whether the response has ended, so that no event follows
+        #: Whether the response has ended, so that no more events follow.
         self.complete = False
 
     @property
     def end(self) -> int:
-        """Index behind the last event."""
+        """The index after the last event."""
         return self.start + len(self._events)
 
     @property
@@ -131,13 +132,13 @@ class EventLog:
     def append(self, event: bytes, position: Position) -> int:
         """Add an event. Returns by how many bytes the log grew, which may be negative."""
         index, stored = self.end, event
-        grown = EVENT_OVERHEAD
-        while self._last and self._last[-1][0] > _before(index):
-            grown -= len(self._last.pop()[1])
-        if len(event) > _LONG:
-            if self._last and self._last[-1][0] == _before(index):
-                stored = encode(self._last[-1][1], event) or event
-            self._last.append((index, event))
+        grown = EVENT_OVERHEAD_BYTES
+        while self._bases and self._bases[-1][0] > _base_index(index):
+            grown -= len(self._bases.pop()[1])
+        if len(event) > _DELTA_THRESHOLD_BYTES:
+            if self._bases and self._bases[-1][0] == _base_index(index):
+                stored = encode(self._bases[-1][1], event) or event
+            self._bases.append((index, event))
             grown += len(event)
         self._events.append(stored)
         self._positions.append(position)
@@ -145,32 +146,31 @@ class EventLog:
         self.size += grown
         return grown
 
-    def read(self, index: int, most: int) -> tuple[bytes, int]:
-        """Join events from ``index`` on, about ``most`` bytes of them but at least one. Returns them with the next
-        index.
+    def read(self, index: int, max_bytes: int) -> tuple[bytes, int]:
+        """Concatenate events from ``index`` on, up to ``max_bytes`` but at least one. Returns them and the next index.
 
-        The bytes are empty when no such event exists yet. Raises DiscardedError.
+        The bytes are empty if that event does not exist yet. Raises DiscardedError.
         """
         if index < self.start:
             raise DiscardedError
         events: list[bytes] = []
         size = 0
-        for event in self._whole(index):
-            if events and size + len(event) > most:
+        for event in self._decoded_from(index):
+            if events and size + len(event) > max_bytes:
                 break
             events.append(event)
             size += len(event)
         return b"".join(events), index + len(events)
 
-    def _whole(self, first: int) -> Iterator[bytes]:
+    def _decoded_from(self, first: int) -> Iterator[bytes]:
         """The events from index ``first`` on."""
-        known = [each for each in self._last if each[0] <= first]
+        known = [each for each in self._bases if each[0] <= first]
         for index in range(first, self.end):
             yield self._event(index, known)
 
     def _event(self, index: int, known: list[tuple[int, bytes]]) -> bytes:
-        """The event at ``index``. ``known`` has earlier ones with their indices, and gets this one."""
-        before = _before(index)
+        """Decode the event at ``index``. ``known`` caches earlier decoded events with their indices, and is updated."""
+        before = _base_index(index)
         while known and known[-1][0] > before:
             last, event = known.pop()
             if last == index:
@@ -185,11 +185,11 @@ class EventLog:
         return event
 
     def from_position(self, position: Position) -> int:
-        """Index of the first event at this position or behind it."""
+        """The index of the first event at or after this position."""
         return self.start + bisect_left(self._positions, position)
 
     def behind(self, position: Position) -> int | None:
-        """Index behind the event at exactly this position; None when there is no such event."""
+        """The index after the event at exactly this position, or None if there is no such event."""
         index = bisect_left(self._positions, position)
         if index == len(self._positions) or self._positions[index] != position:
             return None
@@ -201,23 +201,23 @@ class EventLog:
         if count <= 0:
             return 0
         before = self.size
-        # What is left must not need what goes.
+        # No remaining event may be a delta against a discarded one.
         for later in [
             later for later in _following(index, self.end) if isinstance(self._events[later - self.start], Delta)
         ]:
             whole = self._event(later, [])
             self.size += len(whole) - len(self._events[later - self.start])
             self._events[later - self.start] = whole
-        gone = [event for number, event in self._last if number < index]
-        self._last = self._last[len(gone) :]
-        self.size -= sum(map(len, gone)) + sum(len(event) + EVENT_OVERHEAD for event in self._events[:count])
+        discarded = [event for number, event in self._bases if number < index]
+        self._bases = self._bases[len(discarded) :]
+        self.size -= sum(map(len, discarded)) + sum(len(event) + EVENT_OVERHEAD_BYTES for event in self._events[:count])
         del self._events[:count], self._positions[:count]
         self.start = index
         return before - self.size
 
 
 def _following(index: int, end: int) -> Iterator[int]:
-    """The indices from ``index`` to ``end`` whose events may be stored as differences from ones before ``index``."""
+    """The indices from ``index`` to ``end`` whose events may be deltas against events before ``index``."""
     while index < end:
         yield index
         index += index & -index or end

@@ -1,8 +1,8 @@
-"""Names the events of a kept request, and says which frontend may continue behind which event.
+"""Tracks which frontend produced each event of a resumable stream, and so which frontend may resume after it.
 
-An event is called ``RID:OFFSET.K~TAG``. The frontend with the tag TAG got an output that brought the request to OFFSET
-tokens, and made this event of it as the K-th one. A frontend that continues a request makes the same events of the
-outputs that it took over, and gives them the same names. What it adds gets its own tag.
+An event id is ``RID:OFFSET.K~TAG``: the frontend tagged TAG received an output that brought the request to OFFSET
+tokens, and this is the K-th event made from that output. A frontend that adopts a request reproduces the same events,
+with the same ids, from the recorded outputs. Later events carry its own tag.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class EventId:
-    """What the name of an event says to frontends: who made it, and to how many tokens it brought the request."""
+    """The parts of an event id that matter to frontends: the producer's tag, and the request's token count."""
 
     tag: str
     offset: int
@@ -20,14 +20,16 @@ class EventId:
 
 @dataclass(frozen=True)
 class Lineage:
-    """Which frontends had a request, one after the other. ``before`` has for each earlier one its tag, and the number
-    of tokens up to which its events are also those of the present one."""
+    """The successive frontends of a request.
+
+    ``before`` has each earlier frontend's tag, and the token count up to which the current frontend shares its events.
+    """
 
     tag: str
     before: tuple[tuple[str, int], ...] = ()
 
     def taken_up(self, tag: str, base: int) -> Lineage:
-        """The lineage at the frontend ``tag``, which continues the request behind the first ``base`` tokens."""
+        """The lineage after the frontend ``tag`` adopts the request at ``base`` tokens."""
         earlier = tuple((old, min(offset, base)) for old, offset in self.before)
         return Lineage(tag, (*earlier, (self.tag, base)))
 
@@ -36,5 +38,5 @@ class Lineage:
         return next((tag for tag, base in self.before if offset <= base), self.tag)
 
     def shares(self, event: EventId) -> bool:
-        """Whether the events that its frontend sent up to this one are also the first events here."""
+        """Whether the producer's events up to and including ``event`` are a prefix of this frontend's events."""
         return event.tag == self.tag or any(event.tag == old and event.offset <= base for old, base in self.before)

@@ -1,4 +1,4 @@
-"""Encodes the outputs of a kept request, so that another frontend can decode them and go on with the request."""
+"""Encodes the outputs of a resumable stream, so that a peer frontend can decode them and resume the request."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from sglang_kevlar.server.response_sink import BatchOutput
 from sglang_kevlar.streams.resumable.progress import Progress
 
 
-def write(batch: BatchOutput, kept: Mapping[int, Progress]) -> None:
-    """Record the outputs of kept requests. ``kept`` has the progress of each, by its row in ``batch``."""
-    owners = [row if row in kept else None for row in range(len(batch.rids))]
+def write(batch: BatchOutput, streams: Mapping[int, Progress]) -> None:
+    """Record the outputs of resumable streams. ``streams`` maps a row of ``batch`` to that stream's progress."""
+    owners = [row if row in streams else None for row in range(len(batch.rids))]
     try:
-        parts = cut(batch, owners)
+        by_row = cut(batch, owners)
     except UnknownShapeError as problem:
-        for progress in kept.values():
+        for progress in streams.values():
             progress.unrecordable = f"its output cannot be recorded: {problem}"
         return
-    for row, message in parts.items():
+    for row, message in by_row.items():
         try:
-            kept[row].messages.append(wire.encode(message))
+            streams[row].messages.append(wire.encode(message))
         except wire.NotEncodableError as problem:
-            kept[row].unrecordable = f"its output cannot be recorded: {problem}"
+            streams[row].unrecordable = f"its output cannot be recorded: {problem}"
 
 
 def read(message: bytes) -> BatchStrOutput | BatchTokenIDOutput:

@@ -1,9 +1,9 @@
-"""Splits the stream of a kept request into server-sent events, and gives each of them an id.
+"""Splits a resumable stream into server-sent events (SSE), and gives each event an id.
 
-An id is ``RID:TOKENS.NUMBER``. TOKENS is how many tokens the endpoint had got when it sent the event. NUMBER counts the
-events that it sent since it got the last of them. An endpoint makes the same events of the same outputs. So an event
-has the same id whenever it is sent, and whichever frontend sends it. With several frontends, ids end with ``~TAG``,
-which names the frontend that got the output from a group (`streams.resumable.lineage`).
+An id is ``RID:TOKENS.NUMBER``. TOKENS is how many tokens the endpoint had received when it sent the event. NUMBER
+counts the events sent since the last of those tokens. An endpoint produces the same events from the same outputs, so an
+event has the same id whenever and by whichever frontend it is sent. With several frontends, ids end with ``~TAG``,
+which names the frontend that received the output from a group (`streams.resumable.lineage`).
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from typing import Any
 
 from sglang_kevlar.streams.resumable.event_log import Position
 
-#: The most bytes of an event. A longer one ends the response with an error.
-MAX_EVENT = 64 << 20
+#: Size limit of an event. A longer one ends the response with an error.
+MAX_EVENT_BYTES = 64 << 20
 
-#: The characters allowed in a kept request's id, since the id appears in a header, in event ids and in a path.
+#: Valid request ids of resumable streams. The id appears in a header, in event ids and in a URL path.
 RID = re.compile(r"[A-Za-z0-9._:~@+=-]{1,128}")
 _TAG = re.compile(r"[0-9a-z]{1,16}")
 _POSITION = re.compile(r"([0-9]{1,15})(?:\.([0-9]{1,15}))?")
 
 
 class BadEventIdError(Exception):
-    """A client sent an event's id or position that cannot be read. The message goes to the client."""
+    """A client sent a malformed event id or position. The message is returned to the client."""
 
 
 class Splitter:
@@ -35,8 +35,8 @@ class Splitter:
 
     def feed(self, chunk: bytes) -> list[bytes]:
         *events, self._rest = (self._rest + chunk).split(b"\n\n")
-        if len(self._rest) > MAX_EVENT:
-            raise RuntimeError(f"an event is longer than {MAX_EVENT >> 20} MiB")
+        if len(self._rest) > MAX_EVENT_BYTES:
+            raise RuntimeError(f"an event is longer than {MAX_EVENT_BYTES >> 20} MiB")
         return [event + b"\n\n" for event in events]
 
     def rest(self) -> bytes:
@@ -54,7 +54,7 @@ def with_id(event: bytes, name: str) -> bytes:
 
 
 def request_digest(path: str, query: bytes, body: bytes) -> bytes:
-    """A digest of a request, by which a second request with the same Idempotency-Key is compared with the first."""
+    """A digest that shows whether two requests with the same Idempotency-Key are identical."""
     digest = digest_of(path, query)
     digest.update(body)
     return digest.digest()
@@ -75,7 +75,7 @@ def parse_position(text: str) -> Position:
     """``TOKENS`` or ``TOKENS.NUMBER``. Raises BadEventIdError."""
     match = _POSITION.fullmatch(text)
     if match is None:
-        raise BadEventIdError(f"{text[:64]!r} is no position in a stream: TOKENS or TOKENS.NUMBER")
+        raise BadEventIdError(f"{text[:64]!r} is not a stream position: use TOKENS or TOKENS.NUMBER")
     return Position(int(match[1]), int(match[2] or 0))
 
 
@@ -83,5 +83,5 @@ def parse_id(text: str, rid: str) -> Position:
     """The position in the id of an event of ``rid``. Raises BadEventIdError."""
     named, _, position = tag_of(text)[0].rpartition(":")
     if named != rid:
-        raise BadEventIdError(f"{text[:200]!r} is no event of request {rid}")
+        raise BadEventIdError(f"{text[:200]!r} is not an event of request {rid}")
     return parse_position(position)
