@@ -1,15 +1,15 @@
-"""Processes under test, forked of a process that has done the slow imports once for all of them.
+"""Forks the processes under test from an *origin*: a process that has done the slow imports once for all of them.
 
-A server of two groups imports SGLang four times, which takes far longer than the rest of its start. `popen` starts the
-same modules with the same arguments, environment and descriptors as a new interpreter would, and what they start in
-turn is forked, too. Each is a process of its own, which can be killed and is seen in /proc as if it had been executed.
+A server of two groups imports SGLang four times, which takes far longer than the rest of its startup. `popen` starts
+the same modules with the same arguments, environment and descriptors as a new interpreter would, and their children are
+forked too. Each is a real process, which can be killed and looks in /proc as if it had been executed.
 
-`program` does the same with a program that uses `sglang_kevlar.Engine`.
+`program` does the same for a program that uses `sglang_kevlar.Engine`.
 
 `fork_server` starts functions in processes, as `multiprocessing` does.
 
 `python` runs a program for tests of what an import changes. Its process has imported the libraries that SGLang uses,
-and nothing of SGLang or SGLang-Kevlar.
+but nothing of SGLang or SGLang-Kevlar.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from typing import Any, NoReturn
 
 import setproctitle
 
-#: what is forked when a server starts it; everything else is executed as always
+#: the modules that are forked when a server starts them; all others are executed normally
 MODULES = {
     "sglang_kevlar.entrypoints.launcher",
     "sglang_kevlar.cluster.join",
@@ -52,14 +52,14 @@ MODULES = {
     "sglang_kevlar.cluster.gateway.main",
     "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
-    # What is started cold, because a start from the template failed, has no time for the imports either.
+    # A cold start after a failed warm start has no time for the imports either.
     "sglang_kevlar.entrypoints.rank",
     "sglang_kevlar.entrypoints.detokenizer",
 }
-#: Room for the command line and the environment that /proc shows of a fork.
+#: Bytes reserved for the command line and the environment that /proc shows for a fork.
 _ROOM = 16384
 _PYTHON = [sys.executable, "-m"]
-#: Of the time that the import of SGLang takes, these have most.
+#: The libraries that take most of SGLang's import time.
 _LIBRARIES = (
     "torch._dynamo",
     "torch.distributed.tensor",
@@ -73,7 +73,7 @@ _LIBRARIES = (
     "triton",
     "xgrammar",
 )
-#: What supervisors, launchers and templates import. Forks of a process with as little take milliseconds.
+#: What supervisors, launchers and fork servers import. Such a small process forks in milliseconds.
 _SUPERVISION = (
     "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
@@ -88,11 +88,11 @@ _MESSAGE = 1 << 17
 _IMPORTS = 300.0
 _CLONE_NEWNET = 0x40000000
 _CLONE_NEWNS, _MS_REC, _MS_PRIVATE = 0x00020000, 0x4000, 1 << 18
-#: in front of a command: in a /dev/shm that no other process has
+#: a command prefix that gives the command a private /dev/shm
 _APART = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
-#: Where one of them is, imports may initialise it, and a driver does not survive a fork.
+#: If one of these exists, imports may initialize the driver, which does not survive a fork.
 _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd")
-#: A variable of a server: the function of `broken_ranks` that is called before its processes are forked.
+#: The environment variable that names a function of `broken_ranks` to call before a server's processes are forked.
 BROKEN = "KEVLAR_TEST_BROKEN"
 #: variables that are read when a server runs, and not when SGLang is imported
 _READ_LATER = {
@@ -108,13 +108,13 @@ _READ_LATER = {
 }
 #: variables that no library reads before SGLang is imported
 _READ_WITH_SGLANG = ("SGLANG_", "KEVLAR_")
-#: What a fork of the process with the libraries runs to import the rest. Its standard output is the channel.
+#: What a fork of the `Imported.LIBRARIES` origin runs to import the rest. Its standard output is the channel.
 _BECOME_ORIGIN = [sys.executable, str(Path(__file__).with_name("programs") / "become_origin.py")]
 _FORK_SERVER = Path(__file__).with_name("programs") / "fork_server.py"
 
 
 class Imported(enum.IntEnum):
-    """What the process has imported that a program is forked of."""
+    """What an origin has imported."""
 
     #: SGLang and SGLang-Kevlar
     ALL = 0
@@ -124,7 +124,7 @@ class Imported(enum.IntEnum):
     SUPERVISION = 2
 
 
-#: of pytest, before a test enters one of its hosts
+#: pytest's network namespace, before a test enters one of its hosts
 _network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
@@ -235,10 +235,10 @@ class _Popen(abc.ABC):
 
 
 class Process(_Popen):
-    """For tests."""
+    """A forked process, as a test sees it."""
 
     def __init__(self, origin: _Origin, args: Sequence[str], pid: int, ended: int) -> None:
-        self._origin = origin  # which tells its end, and so has to outlive it
+        self._origin = origin  # the origin reports the exit status, so it has to outlive the process
         self.args = args
         self.pid = pid
         self.returncode: int | None = None
@@ -248,14 +248,14 @@ class Process(_Popen):
         if self.returncode is None:
             if not select.select([self._ended], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
-            # Nothing is told where its origin was killed, too.
+            # No status arrives if the origin was killed too.
             self.returncode = int(os.read(self._ended, 16) or -signal.SIGKILL)
             os.close(self._ended)
         return self.returncode
 
 
 class _Origin:
-    """The process that all with these variables are forked of. It ends when nobody needs it, or this process ends."""
+    """The origin for one set of environment variables. It exits when it is no longer referenced, or with pytest."""
 
     def __init__(self, variables: Mapping[str, str], imported: Imported) -> None:
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
@@ -270,7 +270,7 @@ class _Origin:
             **variables,
             **template.ARROW,
             **template.TORCH,
-            # Read when upstream and prometheus_client are imported.
+            # Read when SGLang and prometheus_client are imported.
             "SGLANG_KEVLAR": "1",
             "SGLANG_FORCE_STREAM_INTERVAL": str(bootstrap._NEVER),
             "PROMETHEUS_MULTIPROC_DIR": self._prometheus.name,
@@ -306,7 +306,7 @@ class _Origin:
         apart: bool = False,
         network: int | None = None,
     ) -> Process:
-        """``network``: another than that of this thread."""
+        """``network``: a network namespace other than that of this thread."""
         ended, ending = os.pipe()
         request = json.dumps([list(command), dict(environment), apart]).encode()
         with self._lock, open("/proc/thread-self/ns/net") as here:
@@ -324,7 +324,7 @@ class _Origin:
 
 def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Origin:
     if not _origin(variables, imported).lives():
-        # SGLang's engine, where a test has one in this process, ends with all processes below it.
+        # An SGLang engine in the test's process kills all descendants at shutdown, including the origins.
         _origin.cache_clear()
     return _origin(variables, imported)
 
@@ -335,7 +335,7 @@ def _origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Orig
     return _Origin(dict(variables), imported)
 
 
-# ---- in the process that imports, and in its forks
+# ---- in an origin, and in its forks
 
 
 def _import_all() -> None:
@@ -363,7 +363,7 @@ def _import_all() -> None:
 
 
 def _serve(channel: socket.socket) -> None:
-    """Fork what is asked for, and tell how each ended, until the other end is closed."""
+    """Fork the requested processes and report each exit status, until the channel is closed."""
     ends: dict[int, Callable[[], None]] = {}
 
     def watch(pid: int, ending: int) -> None:
@@ -398,7 +398,7 @@ def _serve(channel: socket.socket) -> None:
 
 
 class _Forked(_Popen):
-    """For our modules."""
+    """A forked process, as the package's own modules see it."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -485,7 +485,7 @@ def _take_own_shared_memory() -> None:
 
 
 def _look_like(command: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Have this environment, and show it and the command in /proc."""
+    """Adopt this environment, and show it and the command in /proc."""
     os.environ.clear()  # until now the C library may look at it where it is overwritten
     os.environ.update(environment)
     with open("/proc/self/stat", "rb") as file:
@@ -584,7 +584,7 @@ def main() -> None:
 
     torchvision_shim.install_on_import()  # as a file beside torchvision does, where it was installed for SGLang
     _leave_host(int(sys.argv[3]))
-    # By its first call it looks for the place of the command line, which a fork has written over.
+    # Its first call locates the command line, which a fork overwrites.
     setproctitle.getproctitle()
     channel = socket.socket(fileno=int(sys.argv[1]))
     channel.set_inheritable(False)
@@ -601,7 +601,7 @@ def main() -> None:
         from sglang_kevlar.runtime.processes import process
 
         assert "torch" not in sys.modules
-        # What tests start in place of ours.
+        # The fakes that tests start in place of the real modules.
         MODULES.update(("fake_template", "fake_member", "fake_launcher_child"))
         process.subprocess = started.subprocess = _Subprocess  # type: ignore[assignment]
     gc.collect()

@@ -1,4 +1,4 @@
-"""A group supervisor with light members, which run what a test says; cold, or forked of a light template.
+"""A group supervisor with light members, which run what a test says; cold, or forked from a fake fork server.
 
 The supervisor itself is forked of a process that has its imports.
 """

@@ -411,7 +411,7 @@ def test_a_leaving_group_stays_while_a_frontend_needs_it(play) -> None:
             await w.until(lambda frontend=frontend: bool(frontend.of(GroupSuspect)), "it is told")
             assert frontend.of(GroupSuspect)[0].held_up
             assert w.shared.is_needed
-            frontend.sessions.let_go(0)
+            frontend.sessions.release(0)
             await w.until(lambda frontend=frontend: not frontend.sessions.table.groups, "it has left")
             assert frontend.of(GroupLost)[0].kind == "left"
         await w.until(lambda: not w.shared.is_needed, "nobody needs it")
@@ -427,7 +427,7 @@ def test_a_leaving_group_does_not_wait_for_a_frontend_that_cannot_use_it(play) -
         w.shared.leave("a test")
         await w.until(lambda: bool(w.first.of(GroupSuspect)), "the first is told")
         assert w.shared.is_needed
-        w.first.sessions.let_go(0)
+        w.first.sessions.release(0)
         await w.until(lambda: not w.shared.is_needed, "nobody needs it")
 
     play(script)

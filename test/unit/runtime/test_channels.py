@@ -1,4 +1,4 @@
-"""The sockets of one incarnation: order of what arrives, waiting for a connection, the end of both."""
+"""The sockets of one epoch: the order of messages, waiting for a connection, and closing."""
 
 from __future__ import annotations
 

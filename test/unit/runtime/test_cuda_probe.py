@@ -1,4 +1,4 @@
-"""The template on a GPU: the imports ask what the devices are, and nothing begins to use them."""
+"""The fork server on a GPU: imports query the devices without initializing CUDA."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Descriptors that outlive the processes which made what is behind them (`runtime.processes.persistent_memory`)."""
+"""Descriptors that outlive the processes that created them (`runtime.processes.persistent_memory`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that are forked of a template: what that changes, and what becomes of it when it goes wrong."""
+"""Warm starts through the fork server, and the fallback to cold starts."""
 
 from __future__ import annotations
 

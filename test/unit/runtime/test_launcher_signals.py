@@ -1,4 +1,4 @@
-"""SIGHUP is sent by habit, and also tells that a terminal was closed."""
+"""SIGHUP is ignored as a reload signal, unless it means that the terminal was closed."""
 
 from __future__ import annotations
 

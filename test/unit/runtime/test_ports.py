@@ -1,4 +1,4 @@
-"""The ports of a server are its own from its start on, and who waits for a server does not take its port."""
+"""A server's ports are reserved from its start, and probing a port does not occupy it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a KV pool on a GPU leaves room for the next epoch."""
+"""How a KV pool on a GPU leaves capacity for a warm standby, and when the standby may adopt it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The next frontend waits only where there is room, and is tried again less and less often when it ends by itself."""
+"""A standby frontend starts only with enough free memory, and is restarted with exponential backoff."""
 
 from __future__ import annotations
 

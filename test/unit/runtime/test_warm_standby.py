@@ -1,4 +1,4 @@
-"""Groups whose next epoch is made while the present one serves: a real supervisor with light members."""
+"""Groups with a warm standby: a real supervisor with fake members."""
 
 from __future__ import annotations
 
