@@ -1,7 +1,7 @@
-"""Makes a rank fail on purpose, for tests with ``--allow-chaos``. Without that flag, this module is not imported.
+"""Injects faults into a rank, for tests with ``--allow-chaos``. Without that flag, this module is not imported.
 
-The program `sglang_kevlar.chaos` sends orders. They can make the scheduler's loop raise an error or sleep, and can
-damage the rank's KV, or what the rank sends to the shadow.
+The program `sglang_kevlar.chaos` sends commands. They make the scheduler's loop raise an error or hang, corrupt the
+rank's KV, or damage the frames that the rank sends to the shadow.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from sglang_kevlar.worker.kv_pools import is_plain_pool
 logger = logging.getLogger(__name__)
 
 MAX_ORDER_BYTES = 1 << 16
-#: While no order comes, the thread checks after each of these milliseconds whether it should stop.
-STOP_POLL = 100
-#: how many earlier messages are kept, so that they can be sent again
-REMEMBERED = 16
-_OF_THE_FIRST = ("truncate", "drop", "double", "swap")
-_OF_FRAMES = (*_OF_THE_FIRST, "replay")
-_OF_WINDOWS = ("flip",)
+#: the interval at which the idle thread checks whether it should stop
+STOP_POLL_INTERVAL_MS = 100
+#: how many earlier messages are kept for replays
+REPLAY_HISTORY = 16
+_FIRST_FRAME_FAULTS = ("truncate", "drop", "double", "swap")
+_FRAME_FAULTS = (*_FIRST_FRAME_FAULTS, "replay")
+_PAYLOAD_FAULTS = ("flip",)
 
 
 class InjectedError(Exception):
-    """The scheduler's loop raises this when it is ordered to."""
+    """The scheduler's loop raises this on command."""
 
 
 def _corrupt(allocator: Any) -> None:
@@ -65,12 +65,12 @@ def _corrupt(allocator: Any) -> None:
 
 
 class FaultInjectionServer:
-    """Receives orders in a thread of its own. The scheduler's thread and the shadow's thread then carry them out."""
+    """Receives commands in its own thread. The scheduler's thread and the shadow's sender thread execute them."""
 
     def __init__(self, endpoint: str) -> None:
         self.frames = FrameFaults()
         self._decoder = msgspec.json.Decoder(Order)
-        #: The newest order for the scheduler's loop. It replaces an earlier one that was not carried out yet.
+        #: The newest command for the scheduler's loop. It replaces an earlier one that was not executed yet.
         self._waiting: RaiseOrder | SleepOrder | CorruptOrder | None = None
         self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
@@ -85,7 +85,7 @@ class FaultInjectionServer:
         self._thread.join()
 
     def obey(self, allocator: Any = None) -> None:
-        """Carry out the order for the scheduler's loop, which calls this in each turn with its KV allocator."""
+        """Execute the pending command. The scheduler's loop calls this in each iteration, with its KV allocator."""
         order, self._waiting = self._waiting, None
         if isinstance(order, RaiseOrder):
             raise InjectedError("the scheduler's loop was ordered to raise (--allow-chaos)")
@@ -96,7 +96,7 @@ class FaultInjectionServer:
 
     def _run(self) -> None:
         while not self._stopping:
-            if not self._socket.poll(STOP_POLL):
+            if not self._socket.poll(STOP_POLL_INTERVAL_MS):
                 continue
             message = b"".join(self._socket.recv_multipart())
             try:
@@ -119,7 +119,7 @@ class FaultInjectionServer:
 
 
 class FaultInjectionPlugin(RankPlugin):
-    """Lets the scheduler's loop carry out the orders that a `FaultInjectionServer` has received."""
+    """Lets the scheduler's loop execute the commands that a `FaultInjectionServer` has received."""
 
     def __init__(self, server: FaultInjectionServer) -> None:
         self._server = server
@@ -136,39 +136,39 @@ class FaultInjectionPlugin(RankPlugin):
 
 
 class FrameFaults:
-    """Damages what a rank sends to the shadow, as long as it is ordered to. Otherwise it passes everything on.
+    """Damages as many of the frames that a rank sends to the shadow as a command asks for, and passes on the rest.
 
-    The shadow's thread calls `flip` and `frames`, and the thread of `FaultInjectionServer` calls the other methods.
+    The sender's thread calls `flip` and `frames`; the thread of `FaultInjectionServer` calls the other methods.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._left = 0
         self._harm = "any"
-        self._chance = random.Random(0)
+        self._random = random.Random(0)
         self._harmed: Counter[str] = Counter()
-        #: the last messages that were sent, also in earlier sessions, to be sent again
-        self._sent: deque[list[bytes]] = deque(maxlen=REMEMBERED)
-        #: one that is to be sent behind the next one
+        #: the last messages sent, including those of earlier sessions, for replays
+        self._sent: deque[list[bytes]] = deque(maxlen=REPLAY_HISTORY)
+        #: a message that is held back until the next one is sent
         self._held: list[bytes] | None = None
 
     def begin(self, order: HarmFramesOrder) -> None:
         with self._lock:
-            self._left, self._harm, self._chance = order.count, order.harm, random.Random(order.seed)
+            self._left, self._harm, self._random = order.count, order.harm, random.Random(order.seed)
 
     def account(self) -> tuple[dict[str, int], int]:
         with self._lock:
             return dict(self._harmed), self._left
 
     def flip(self, data: np.ndarray) -> None:
-        """Change a bit of KV. Its checksums are computed already, so the receiver can notice that."""
-        harm, where = self._draw(_OF_WINDOWS)
+        """Flip one bit of KV. The checksums are computed already, so the receiver can detect it."""
+        harm, where = self._draw(_PAYLOAD_FAULTS)
         if harm:
             bit = int(where * data.size * 8)
             data.reshape(-1)[bit // 8] ^= 1 << bit % 8
 
     def frames(self, parts: Sequence[bytes | memoryview]) -> list[list[bytes]]:
-        """The messages to send in place of this one: damaged, none, or with others."""
+        """The messages to send instead of this one: it may be truncated, dropped, duplicated or reordered."""
         message = [bytes(part) for part in parts]
         sent = self._in_place_of(message)
         self._sent.append(message)
@@ -178,7 +178,7 @@ class FrameFaults:
         if self._held is not None:
             held, self._held = self._held, None
             return [message, held]
-        harm, where = self._draw(_OF_FRAMES if self._sent else _OF_THE_FIRST)
+        harm, where = self._draw(_FRAME_FAULTS if self._sent else _FIRST_FRAME_FAULTS)
         if harm == "truncate":
             return [[message[0][: int(where * len(message[0]))], *message[1:]]]
         if harm == "drop":
@@ -193,15 +193,15 @@ class FrameFaults:
         return [message]
 
     def _draw(self, possible: tuple[str, ...]) -> tuple[str, float]:
-        """Which damage to do to this message, and at which place in it (0 to 1). The damage is "" if there is none."""
+        """The fault to inject into this message ("" for none), and its relative position in the message (0 to 1)."""
         with self._lock:
             if not self._left:
                 return "", 0.0
-            harm = self._chance.choice(HARMS) if self._harm == "any" else self._harm
+            harm = self._random.choice(HARMS) if self._harm == "any" else self._harm
             if harm not in possible:
-                return "", 0.0  # another kind of message has to come for this damage
+                return "", 0.0  # this fault applies to another type of message
             self._left -= 1
             self._harmed[harm] += 1
-            where = self._chance.random()
-        logger.warning("CHAOS: harm to a frame of the shadow: %s", harm)
+            where = self._random.random()
+        logger.warning("CHAOS: injected a fault into a shadow frame: %s", harm)
         return harm, where

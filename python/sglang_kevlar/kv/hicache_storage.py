@@ -1,11 +1,11 @@
-"""Keeps KV of other weights apart in HiCache's storage (``--hicache-storage-backend``).
+"""Keeps the KV of different weights apart in HiCache's storage (``--hicache-storage-backend``).
 
-SGLang's keys there are hashes of tokens, of the LoRA adapter and of the salt. The storage outlives an update of the
-weights and the server, and other servers may use it. So each key gets the name of the weights, too, which is a digest
-of what the ranks have in memory: equal weights have one name, however they came.
+SGLang's storage keys hash the tokens, the LoRA adapter and the salt. But the storage outlives weight updates and the
+server, and other servers may share it. So each key also hashes a name for the weights: a digest of the tensors in the
+ranks' memory. Equal weights have the same name, however they were loaded.
 
-While weights change, and while the cache may still have KV of earlier ones, the name is a random one, under which
-nobody finds anything.
+While the weights change, and while the cache may still hold KV of earlier weights, the name is random, so that no
+lookup matches.
 """
 
 from __future__ import annotations
@@ -40,29 +40,29 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: SGLang's keys begin with so many hexadecimal digits. Some backends read them as a number, or what is behind them.
+#: SGLang's keys begin with this many hex digits. Some backends parse them as a number, or parse the suffix.
 _DIGITS = 64
-#: Each rank has a number of so many bits for its weights. `_UNKNOWN`: they have none, or the cache has KV of others.
+#: Each rank's digest has `_BITS` bits. `_UNKNOWN`: there is no digest, or the cache holds KV of other weights.
 _BITS, _UNKNOWN = 62, -1
 _NAME_BYTES = 16
-#: how often, and after how many seconds each, a flush looks for KV that is on its way
-_ARRIVAL_STEPS, _ARRIVAL_STEP = 1000, 0.01
+#: how often, and at which interval, a flush polls for KV that is still being written or loaded
+_FLUSH_POLLS, _FLUSH_POLL_INTERVAL_S = 1000, 0.01
 
 
 class NamedStorage:
-    """SGLang's backend, with the name of the weights in each key."""
+    """Wraps SGLang's storage backend, and hashes the name of the weights into each key."""
 
     def __init__(self, backend: Any) -> None:
         self.backend = backend
         self.name = os.urandom(_NAME_BYTES)
 
     @property  # type: ignore[misc]
-    def __class__(self) -> Any:  # SGLang asks whether it is one of Mooncake's
+    def __class__(self) -> Any:  # SGLang checks whether the backend is Mooncake's
         return type(self.backend)
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self.backend, name)
-        # Upstream's controllers use only these with keys. They call each other by way of the backend itself.
+        # SGLang's controllers pass keys only to these methods. Their calls to each other bypass this wrapper.
         return partial(self._call, value) if name.startswith("batch_") else value
 
     def _call(self, method: Any, *args: Any, **kwargs: Any) -> Any:
@@ -71,7 +71,7 @@ class NamedStorage:
 
 
 def _named(name: bytes, value: Any) -> Any:
-    """The argument of a backend with other keys, if it has some."""
+    """``value``, an argument of a backend method, with ``name`` hashed into any keys that it has."""
     if isinstance(value, str):
         return blake2b(value[:_DIGITS].encode(), digest_size=_DIGITS // 2, key=name).hexdigest() + value[_DIGITS:]
     if isinstance(value, list):
@@ -118,7 +118,9 @@ class HiCacheStorageConnector(KVConnector):
             try:
                 self._adapters = _weights_of_adapters(self._scheduler.tp_worker.model_runner.lora_manager)
             except Exception as error:
-                logger.warning("KV in the storage of HiCache is for this rank alone: %r", error)
+                logger.warning(
+                    "Cannot hash the LoRA adapters, so this rank shares no KV through HiCache storage: %r", error
+                )
                 self._adapters = os.urandom(_NAME_BYTES).hex()
         self._storage()
         return True
@@ -145,20 +147,20 @@ class HiCacheStorageConnector(KVConnector):
             self._forget_name(messages)
 
     def after_messages(self) -> None:
-        if self._may_rename and self._storage() is not None and not self._is_named and not self._writes_go_on():
+        if self._may_rename and self._storage() is not None and not self._is_named and not self._weights_are_changing():
             self._name_storage()
 
-    def _forget_name(self, recv_reqs: Sequence[Any]) -> None:
-        for recv_req in recv_reqs:
-            if isinstance(recv_req, ShadowPlanReq):
-                self._fetching &= not recv_req.content
-            elif isinstance(recv_req, self._weight_writers):
+    def _forget_name(self, messages: Sequence[Any]) -> None:
+        for message in messages:
+            if isinstance(message, ShadowPlanReq):
+                self._fetching &= not message.content
+            elif isinstance(message, self._weight_writers):
                 self._is_named, self._changing = False, True
-                self._fetching |= isinstance(recv_req, self._weight_fetches)
+                self._fetching |= isinstance(message, self._weight_fetches)
                 if (storage := self._storage()) is not None:
                     storage.name = os.urandom(_NAME_BYTES)
 
-    def _writes_go_on(self) -> bool:
+    def _weights_are_changing(self) -> bool:
         updater = self._scheduler.weight_updater
         return self._fetching or updater._session is not None or GPU_MEMORY_TYPE_WEIGHTS in updater.offload_tags
 
@@ -171,27 +173,27 @@ class HiCacheStorageConnector(KVConnector):
             self._cached_of = None
 
     def before_flush(self) -> None:
-        """Upstream does not flush while KV of ended requests is on its way to the host's memory or the storage.
+        """Wait until the KV of finished requests has reached host memory or the storage.
 
-        An update of weights that comes then would fail.
+        SGLang refuses to flush before that, and so a weight update would fail.
         """
         if not self._scheduler.enable_hierarchical_cache or get_parallel().pp_size > 1:
             return
         tree: Any = self._scheduler.tree_cache
-        # All ranks count the same steps, because each step has them agree on what has arrived.
-        for _ in range(_ARRIVAL_STEPS):
-            ways = [tree.ongoing_write_through, tree.ongoing_load_back]
+        # All ranks make the same number of polls, because each poll is a collective.
+        for _ in range(_FLUSH_POLLS):
+            pending = [tree.ongoing_write_through, tree.ongoing_load_back]
             if tree.enable_storage:
-                ways.append(tree.ongoing_backup)
+                pending.append(tree.ongoing_backup)
             paused = scheduler_api.is_paused(self._scheduler)
-            if not any(ways) or not self._scheduler.is_fully_idle(for_health_check=True, ignore_waiting=paused):
+            if not any(pending) or not self._scheduler.is_fully_idle(for_health_check=True, ignore_waiting=paused):
                 return
-            time.sleep(_ARRIVAL_STEP)
+            time.sleep(_FLUSH_POLL_INTERVAL_S)
             tree.check_hicache_events()
 
     def _name_storage(self) -> None:
         parallel = get_parallel()
-        number = self._number()
+        number = self._digest_of_weights()
         if self._cached_of in (None, number):
             self._cached_of, self._changing = number, False
         else:
@@ -204,8 +206,8 @@ class HiCacheStorageConnector(KVConnector):
             storage.name = blake2b(numbers.tobytes(), digest_size=_NAME_BYTES).digest()
             self._is_named = True
 
-    def _number(self) -> int:
-        """Equal for equal weights with an equal configuration."""
+    def _digest_of_weights(self) -> int:
+        """This rank's digest, which is equal for equal weights with an equal configuration."""
         try:
             digest = blake2b(_configuration(self._scheduler.model_config.hf_config.to_dict()).encode())
             digest.update(str(self._scheduler.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
@@ -214,15 +216,15 @@ class HiCacheStorageConnector(KVConnector):
                 for name, tensor in runner.model.state_dict().items():
                     digest.update(f"{role} {name} {tensor.dtype} {[*tensor.shape]} {tensor_hash(tensor)}\n".encode())
         except Exception as error:
-            logger.warning("KV in the storage of HiCache is not used, because its weights have no name: %r", error)
+            logger.warning("Cannot hash the weights, so KV in HiCache storage is not reused: %r", error)
             return _UNKNOWN
         return int.from_bytes(digest.digest()[:8], "little") >> (64 - _BITS)
 
 
 def _weights_of_adapters(manager: Any) -> str:
-    """A digest. In the keys of its KV, SGLang names an adapter of ``--lora-paths`` after its name and path alone.
+    """A digest of the ``--lora-paths`` adapters, which SGLang's KV keys identify only by name and path.
 
-    An adapter that is loaded later has an id that never comes again.
+    An adapter that is loaded later has an id that is never reused.
     """
     digest = blake2b()
     for lora_id, adapter in sorted(manager.loras.items()) if manager is not None else ():
@@ -234,9 +236,9 @@ def _weights_of_adapters(manager: Any) -> str:
 
 
 def _configuration(config: Any) -> str:
-    """What changes KV beside the weights, such as the scaling of positions."""
-    said = json.loads(json.dumps(config, default=str), object_hook=_without_origin)
-    return json.dumps(said, sort_keys=True)
+    """The model's configuration in a canonical form. Settings such as RoPE scaling change the KV, too."""
+    canonical = json.loads(json.dumps(config, default=str), object_hook=_without_origin)
+    return json.dumps(canonical, sort_keys=True)
 
 
 def _without_origin(config: dict[str, Any]) -> dict[str, Any]:

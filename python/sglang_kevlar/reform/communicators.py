@@ -1,10 +1,9 @@
 """Gives a rank new communicators in each epoch, while its model stays loaded.
 
-Communicators are upstream's process groups, through which ranks exchange tensors. Upstream creates them once in a
-process, before the model, because layers ask them which shard of the weights they hold. That depends only on the rank's
-number. So we load the weights with stand-ins, which know their members but cannot send anything (`unbound`). In each
-epoch, upstream's own code creates real communicators, and `rebind` puts them into the model in place of the earlier
-ones.
+Communicators are SGLang's process groups. SGLang creates them once per process, before the model, because layers ask
+them which shard of the weights to hold. That depends only on the rank's number. So the weights are loaded with
+placeholder groups, which know their members but cannot communicate (`unbound`). In each epoch, SGLang's own code
+creates real communicators, and `rebind` puts them into the model in place of the previous ones.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from sglang.srt.runtime_context import reset_context
 
 from sglang_kevlar.reform.device_aborts import DeviceAborts, Group
 
-#: seconds that NCCL has to give up its communicators, after all CUDA graphs that contain them are gone
-ABORT_WITHIN = 8.0
+#: how long NCCL has to abort its communicators, once all CUDA graphs that contain them are freed
+ABORT_TIMEOUT_S = 8.0
 _BACKEND = "kevlar_unbound"
 
 
@@ -31,14 +30,14 @@ _aborts = DeviceAborts()
 
 
 class _Silent(dist.ProcessGroup):
-    """A process group of torch that cannot reach its members. Every collective operation raises an error."""
+    """A torch process group that cannot reach its members. Every collective raises an error."""
 
     def getBackendName(self) -> str:
         return _BACKEND
 
 
 class _UnboundCoordinator(GroupCoordinator):  # type: ignore[misc]
-    """Upstream's process group with silent groups of torch."""
+    """SGLang's group coordinator, backed by `_Silent` process groups."""
 
     def __init__(
         self, group_ranks: list[list[int]], local_rank: int, *_: Any, group_name: str | None = None, **__: Any
@@ -52,12 +51,12 @@ class _UnboundCoordinator(GroupCoordinator):  # type: ignore[misc]
         self.device = torch.device("cuda", local_rank) if torch.cuda.is_available() else torch.device("cpu")
         self.device_module = torch.get_device_module(self.device)
         self._fi_workspace_hint: str | None = None
-        # Ranks share the work of --weight-loader-prefetch-checkpoints by this. 0: torchrun has not started them.
+        # Ranks divide the work of --weight-loader-prefetch-checkpoints by this. It is 0 without torchrun.
         self.local_size = int(os.environ.get("LOCAL_SIZE") or 0)
         self.pynccl_comm = self.ca_comm = self.pymscclpp_comm = self.mq_broadcaster = None
         self.qr_comm = self.pcie_ipc_comm = self.torch_symm_mem_comm = None
-        # Each is an object of its own, so that `rebind` can tell by what to replace it. The world's is torch's real
-        # object, because upstream asks for its backend.
+        # Each group is a distinct object, so that `rebind` can tell what to replace it with. The world group is torch's
+        # real object, because SGLang asks for its backend.
         world = group_name == "world"
         self.device_group: Any = dist.group.WORLD if world else _Silent(self.rank_in_group, self.world_size)
         self.cpu_group: Any = _Silent(self.rank_in_group, self.world_size)
@@ -68,7 +67,7 @@ class _UnboundCoordinator(GroupCoordinator):  # type: ignore[misc]
 
 @contextmanager
 def unbound(rank: int, ranks: int) -> Iterator[None]:
-    """Inside this context, upstream creates process groups that know their members but cannot send anything."""
+    """Inside this context, SGLang creates process groups that know their members but cannot send anything."""
     if _BACKEND not in dist.Backend.backend_list:
         dist.Backend.register_backend(
             _BACKEND, lambda _store, rank, size, _timeout: _Silent(rank, size), devices=["cpu", "cuda"]
@@ -76,7 +75,7 @@ def unbound(rank: int, ranks: int) -> Iterator[None]:
     dist.init_process_group(_BACKEND, store=dist.HashStore(), rank=rank, world_size=ranks)
     coordinator, measure = parallel_state.GroupCoordinator, bootstrap.measure_pre_model_load_memory
     parallel_state.GroupCoordinator = _UnboundCoordinator
-    # This measures the free memory of all ranks, which are not there yet. It is measured again when they are.
+    # This measures the free memory of all ranks, which have not joined yet. Each epoch measures it again.
     bootstrap.measure_pre_model_load_memory = lambda **_: 0.0
     try:
         yield
@@ -85,18 +84,18 @@ def unbound(rank: int, ranks: int) -> Iterator[None]:
 
 
 def groups() -> dict[str, Group]:
-    """Upstream's groups by the names of their variables."""
+    """SGLang's groups by the names of their variables."""
     found = {name: each for name, each in vars(parallel_state).items() if isinstance(each, GroupCoordinator)}
     return {name: Group(each, each.device_group, each.cpu_group) for name, each in found.items()}
 
 
 def give_up() -> None:
-    """End all waiting on the device for other ranks. Any thread may call this, and `release` has to follow."""
+    """Abort all collectives that wait on the device. Any thread may call this, and `release` must follow."""
     _aborts.begin(groups().values())
 
 
 def release() -> None:
-    """Leave all process groups, and clear upstream's global state: settings, buffers, expert locations.
+    """Leave all process groups, and clear SGLang's global state: settings, buffers, expert locations.
 
     The other ranks notice that this one has left when gloo closes its connections, which happens when the last
     reference to a group is gone. This must not wait until `finish`, which waits for NCCL, which may wait for those
@@ -117,8 +116,8 @@ def release() -> None:
 
 def finish() -> None:
     """Complete `release`, after all CUDA graphs that contain the communicators are gone. Raises RuntimeError."""
-    _aborts.finish(ABORT_WITHIN)
-    parallel_state.abort_distributed_environment()  # NCCL's part is aborted already; this is for torch's own state
+    _aborts.finish(ABORT_TIMEOUT_S)
+    parallel_state.abort_distributed_environment()  # NCCL is aborted already; this resets torch's own state
     parallel_state.destroy_distributed_environment()
     # Free the memory of the last epoch's pools, or it would count as used when the next ones are sized.
     torch.cuda.empty_cache()
@@ -129,10 +128,10 @@ def unbind(model: torch.nn.Module, former: dict[str, Group]) -> dict[str, Group]
 
     Returns the placeholders that the model has instead, which are the ``former`` of the next `rebind`.
     """
-    stand_ins = {id(each): object() for group in former.values() for each in group}
-    nothing = {name: Group(*(stand_ins[id(each)] for each in group)) for name, group in former.items()}
-    rebind(model, former, nothing)
-    return nothing
+    placeholders = {id(each): object() for group in former.values() for each in group}
+    unbound_groups = {name: Group(*(placeholders[id(each)] for each in group)) for name, group in former.items()}
+    rebind(model, former, unbound_groups)
+    return unbound_groups
 
 
 def rebind(model: torch.nn.Module, former: dict[str, Group], now: dict[str, Group]) -> None:
@@ -149,15 +148,15 @@ def rebind(model: torch.nn.Module, former: dict[str, Group], now: dict[str, Grou
         if old is not None
     }
     seen: set[int] = set()
-    left: list[Any] = [model]
-    while left:
-        holder = left.pop()
+    to_visit: list[Any] = [model]
+    while to_visit:
+        holder = to_visit.pop()
         if id(holder) in seen:
             continue
         seen.add(id(holder))
         items = holder.items() if isinstance(holder, dict) else enumerate(holder) if isinstance(holder, list) else None
         if items is None:
-            left.append(vars(holder))
+            to_visit.append(vars(holder))
             continue
         for key, value in list(items):
             if id(value) in replacement:
@@ -165,7 +164,7 @@ def rebind(model: torch.nn.Module, former: dict[str, Group], now: dict[str, Grou
             elif isinstance(value, tuple) and any(id(each) in replacement for each in value):
                 holder[key] = tuple(replacement.get(id(each), each) for each in value)
             elif isinstance(value, (dict, list)) or _may_hold(value):
-                left.append(value)
+                to_visit.append(value)
 
 
 def _may_hold(value: object) -> bool:

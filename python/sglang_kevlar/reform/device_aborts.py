@@ -1,11 +1,11 @@
-"""Frees a rank that waits on its GPU for a dead rank, so that it can leave its epoch.
+"""Unblocks a rank whose GPU waits for a crashed rank, so that it can leave its epoch.
 
-On a CPU, a collective operation fails when the connection to another rank ends. On a GPU, a kernel of NCCL waits for
-ever. The scheduler's loop then waits inside a CUDA call for that kernel, and does not react to signals.
+On a CPU, a collective fails when the connection to another rank closes. On a GPU, an NCCL kernel waits forever. The
+scheduler's loop then waits for that kernel inside a CUDA call, and does not react to signals.
 
-NCCL can abort a communicator: it sets a flag that its kernels read. After that, the call itself waits until the last
-CUDA graph that contains the communicator is gone. So we abort each communicator in a thread of its own, and wait for
-these threads only after the graphs were freed.
+NCCL can abort a communicator by setting a flag that its kernels read. The abort call then blocks until the last CUDA
+graph that contains the communicator is freed. So each communicator is aborted in its own thread, and these threads are
+joined only after the graphs are freed.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: seconds that a scheduler's loop has to leave after the signal, before communicators are aborted
-BY_ITSELF = 0.1
+#: how long a scheduler's loop has to leave after the signal, before its communicators are aborted
+LEAVE_TIMEOUT_S = 0.1
 #: These variables turn off torch's own reaction to a lost rank. Its watchdog would hold the lock that every collective
 #: needs, write traces for a minute, and then end the process. DESYNC_DEBUG has to be off because it would turn that
 #: error handling on again.
-_NOT_BY_TORCH = {
+_NO_TORCH_WATCHDOG = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
@@ -45,7 +45,7 @@ _NOT_BY_TORCH = {
 
 
 class Group(NamedTuple):
-    """A process group of upstream, with its two groups of torch. They are noted here because `destroy` clears them."""
+    """One of SGLang's group coordinators, with its two torch process groups, which its `destroy` clears."""
 
     coordinator: GroupCoordinator
     device_group: Any
@@ -53,14 +53,14 @@ class Group(NamedTuple):
 
 
 def prepare() -> None:
-    """To be called once, in a process that may outlive other ranks, before it creates communicators.
+    """Call this once, before a process that may outlive other ranks creates its communicators.
 
-    After a collective was aborted, the kernels behind it run with whatever data is there. Nobody uses their results,
-    and most do no harm. But an index out of range is a fault that ends every use of CUDA in the process. The token ids
-    that ranks send each other can be such an index, so they are made valid here. Sampling from probabilities that are
-    not numbers can make one, too, which `upstream.sampling_guard` prevents.
+    After a collective is aborted, the kernels queued behind it run on arbitrary data. Their results are discarded, and
+    most do no harm. But an index out of range is a fault that breaks CUDA for the whole process. The token ids that
+    ranks exchange can be such an index, so they are clamped here. Sampling from NaN probabilities can produce one too,
+    which `upstream.sampling_guard` prevents.
     """
-    os.environ.update(_NOT_BY_TORCH)
+    os.environ.update(_NO_TORCH_WATCHDOG)
     agree = Sampler._sync_token_ids_across_tp
 
     def agree_on_tokens(sampler: Sampler, tokens: torch.Tensor, sampling: Any) -> None:
@@ -78,15 +78,12 @@ class DeviceAborts:
         self._threads: list[threading.Thread] | None = None
 
     def begin(self, groups: Iterable[Group]) -> None:
-        """Abort these groups on the device.
-
-        Whatever waits there for other ranks goes on. The groups are unusable then.
-        """
+        """Abort these groups on the device. Kernels that wait for other ranks return, and the groups are unusable."""
         with self._lock:
             if self._threads is not None:
                 return
             held = list(groups)
-            # Keyed by identity, because some of upstream's groups are the same object.
+            # Keyed by identity, because some of SGLang's groups are the same object.
             of_torch = {id(each): each for each in (torch.distributed.group.WORLD, *(g.device_group for g in held))}
             coordinators = {id(group.coordinator): group.coordinator for group in held}
             calls = [
@@ -124,9 +121,9 @@ def _abort_of_torch(group: Any) -> Callable[[], None] | None:
 
 
 def _abort_of_pynccl(coordinator: Any) -> Callable[[], None] | None:
-    """Returns the call that aborts upstream's own NCCL communicator, or None if there is none.
+    """Returns the call that aborts SGLang's own NCCL communicator, or None if there is none.
 
-    Upstream has it beside torch's, uses it in CUDA graphs, and never destroys it.
+    SGLang has it beside torch's, uses it in CUDA graphs, and never destroys it.
     """
     communicator = coordinator.pynccl_comm
     if communicator is None or not communicator.available:
@@ -134,7 +131,7 @@ def _abort_of_pynccl(coordinator: Any) -> Callable[[], None] | None:
     # The function below must not refer to `communicator` itself. That object holds the gloo group, and other ranks see
     # that this one has left only when that group is freed.
     handle, nccl = communicator.comm, communicator.nccl
-    # Upstream's table of NCCL functions lacks this one. Indexing the library makes a new function object, so the types
+    # SGLang's table of NCCL functions lacks this one. Indexing the library makes a new function object, so the types
     # set here affect no other user.
     function = nccl.lib["ncclCommAbort"]
     function.argtypes, function.restype = [ctypes.c_void_p], ctypes.c_int
@@ -150,7 +147,7 @@ def _run(call: Callable[[], None]) -> None:
         call()
     except Exception as error:
         # The communicator is not used again in any case. If the rank still waits for it, the supervisor will notice.
-        logger.warning("aborting a communicator failed: %s", error)
+        logger.warning("Aborting a communicator failed: %s", error)
 
 
 class Rescue:
@@ -159,10 +156,11 @@ class Rescue:
     The main thread has to create it.
     """
 
-    def __init__(self, asked_by: int, loop: Callable[[], object | None], give_up: Callable[[], None]) -> None:
-        """``asked_by`` is the signal, for which Python must have a handler. ``loop`` returns an object that stands for
-        the loop that runs now, or None. ``give_up`` aborts the communicators."""
-        self._asked_by = asked_by
+    def __init__(self, leave_signal: int, loop: Callable[[], object | None], give_up: Callable[[], None]) -> None:
+        """``leave_signal`` must have a Python handler. ``loop`` returns a token that identifies the running loop, or
+        None. ``give_up`` aborts the communicators.
+        """
+        self._leave_signal = leave_signal
         self._loop = loop
         self._give_up = give_up
         # Python's C code writes a byte here for each signal, even while the main thread is inside a CUDA call.
@@ -174,9 +172,9 @@ class Rescue:
     def _run(self) -> None:
         while numbers := self._signals.recv(64):
             loop = self._loop()
-            if self._asked_by not in numbers or loop is None:
+            if self._leave_signal not in numbers or loop is None:
                 continue
-            time.sleep(BY_ITSELF)
+            time.sleep(LEAVE_TIMEOUT_S)
             if self._loop() is loop:
                 logger.info("The scheduler's loop does not react to the signal to leave: aborting its communicators.")
                 try:

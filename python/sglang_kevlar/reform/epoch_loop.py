@@ -1,8 +1,8 @@
-"""Runs a scheduler's loop so that a signal can end it, but never within a forward pass.
+"""Runs a scheduler's loop so that a signal can end it, but never during a forward pass.
 
-An exception that a signal raises may come between any two instructions, also between a change and the ``try`` that
-would undo it. During a forward pass, upstream changes global state in that way. If a change stayed, all later epochs of
-the process would compute attention with the KV slots of an earlier one.
+A signal handler's exception may be raised between any two instructions, even between a change and the ``try`` that
+would undo it. During a forward pass, SGLang changes global state in that way. If such a change remained, all later
+epochs of the process would compute attention with the KV slots of an earlier epoch.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LOGGING = logging.getLogger.__code__.co_filename
 class EpochOver(BaseException):
     """Ends the scheduler's loop when its rank is asked to leave the epoch.
 
-    It is no `Exception`, because upstream's code would catch that.
+    It is no `Exception`, because SGLang's code would catch that.
     """
 
 
@@ -28,20 +28,20 @@ class EpochLoop:
     """One for each process. The main thread calls all methods."""
 
     def __init__(self) -> None:
-        #: an object that stands for the loop that runs now. Only then may it be interrupted.
+        #: A token that identifies the running loop, or None. The loop may be interrupted only while this is set.
         self.running: object | None = None
         self._in_pass = False
         self._asked = False
 
     def run(self, loop: Callable[[], None]) -> str | None:
-        """Returns why the loop was left: "" if the rank was asked to, or an error. None if it has ended by itself."""
+        """Returns why the loop was left: "" if the rank was asked to leave, or an error. None if the loop returned."""
         self._in_pass = self._asked = False
         try:
             self.running = object()
             loop()
             self.running = None
         except EpochOver:
-            self.running = None  # first of all, because the signal may come once more
+            self.running = None  # first, because the signal may come again
             return ""
         except Exception as error:
             self.running = None
@@ -56,10 +56,10 @@ class EpochLoop:
             raise EpochOver
 
     def forward_pass(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Call this part of the loop, and do not interrupt it.
+        """Call ``run`` without interruption.
 
-        Nobody sees its result if the rank was asked to leave meanwhile. On a GPU, that may be computed from the
-        data of operations that were aborted.
+        If the rank was asked to leave meanwhile, the result is discarded: on a GPU, it may be computed from the data of
+        aborted collectives.
         """
         self._in_pass = True
         try:
@@ -72,10 +72,10 @@ class EpochLoop:
 
 
 def _is_logging(frame: FrameType | None) -> bool:
-    """Whether the main thread writes to the log.
+    """Whether the main thread is inside the logging module.
 
-    If it were interrupted there, it might keep the log's lock, for which other threads would wait for ever. The
-    supervisor sends the signal again.
+    An interruption there might leave the log's lock held, and other threads would wait for it forever. The supervisor
+    sends the signal again.
     """
     while frame is not None:
         if frame.f_code.co_filename == _LOGGING:

@@ -36,9 +36,13 @@ def serve(rank: Rank, make_features: MakeFeatures) -> bool:
 
     Returns whether the exit is clean.
     """
-    sends = "SGLang's transfer of KV ends only with its process" if rank.membership.plan.transfers_kv else None
+    sends = (
+        "SGLang's KV transfer cannot be stopped without ending the process"
+        if rank.membership.plan.transfers_kv
+        else None
+    )
     if (reason := sends or why_not(rank.server_args)) is not None:
-        logger.info("When one rank dies, all ranks of the group start again: %s", reason)
+        logger.info("Re-forming is off, so all ranks of the group restart when one crashes: %s", reason)
         return rank.serve(make_features)
     return SurvivingRank(rank, make_features).serve()
 

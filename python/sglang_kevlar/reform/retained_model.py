@@ -1,9 +1,8 @@
-"""Keeps the weights of a rank in memory from one epoch to the next, so that a restart need not load them again.
+"""Keeps a rank's weights in memory from one epoch to the next, so that a restart need not load them again.
 
-The weights are loaded before the rank belongs to an epoch. For that, upstream's own constructor of a scheduler runs
-until it has loaded the weights, with communicators that cannot send anything (`communicators.unbound`). Later, when the
-scheduler of an epoch wants to load a model, it gets the one that is there. KV pools are not kept: they are freed, and
-each epoch makes new ones, whose size upstream computes.
+The weights are loaded before the rank belongs to an epoch: SGLang's scheduler constructor runs until it has loaded
+them, with communicators that cannot communicate (`communicators.unbound`). When an epoch's scheduler later loads a
+model, it gets the retained one. KV pools are not retained: each epoch allocates new ones, which SGLang sizes.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ _GB = 1 << 30
 
 
 class _Loaded(Exception):
-    """Ends upstream's constructor once the weights are there."""
+    """Ends SGLang's constructor once the weights are there."""
 
 
 class _AsFarAsWeights(upstream.Scheduler):  # type: ignore[misc]
-    """Upstream's scheduler, without the steps of its constructor that belong to an epoch."""
+    """SGLang's scheduler, without the steps of its constructor that belong to an epoch."""
 
     def init_soft_watchdog(self) -> None: ...
 
@@ -56,15 +55,15 @@ class _NoPorts:
 
 
 class RetainedModel:
-    """Stands in for the function by which upstream's model runner loads a model."""
+    """Replaces the function with which SGLang's model runner loads a model."""
 
     def __init__(self) -> None:
         self._load = model_runner.load_model_with_memory_saver
         self._kept: Any = None
-        #: the communicators that the kept model refers to
+        #: the communicators that the retained model refers to
         self._groups: dict[str, Group] = {}
         self._preloading = False
-        #: seconds that the weights took, until the next epoch has reported them
+        #: the loading time in seconds; 0 once an epoch has reported it
         self._loaded_in = 0.0
         self._free = bootstrap.get_available_gpu_memory
         model_runner.load_model_with_memory_saver = self._take
@@ -92,7 +91,7 @@ class RetainedModel:
         logger.info("Weights are loaded, %.2f s; waiting for the other ranks.", self._loaded_in)
 
     def seconds_for(self, startup_time: dict[str, Any]) -> dict[str, Any]:
-        """Upstream's account of the start of an epoch, with the weights that were loaded for it before."""
+        """SGLang's startup timings of an epoch, plus the time that loading the weights took before the epoch."""
         before, self._loaded_in = self._loaded_in, 0.0
         return {**startup_time, "load_weight": startup_time.get("load_weight", 0.0) + before}
 
@@ -102,7 +101,7 @@ class RetainedModel:
             self._groups = communicators.unbind(self._kept.model, self._groups)
 
     def observe(self, messages: list[Any]) -> None:
-        """Called with everything that the scheduler receives, before it acts on it."""
+        """Called with all messages that the scheduler receives, before it dispatches them."""
         if self._kept is not None and any(isinstance(message, MAY_CHANGE_WEIGHTS) for message in messages):
             logger.info("The weights may change now, so the next epoch loads them again.")
             self._kept = None
@@ -112,9 +111,9 @@ class RetainedModel:
     ) -> float:
         """How many GB would be free if the weights were not loaded yet.
 
-        Upstream measures this before it loads a model, and computes the size of the KV pool from it. So the kept
-        weights have to count as free. (Upstream itself adds the weights of a weight cache daemon.) With
-        ``distributed``, the result is the least of all ranks, some of which may have kept no weights.
+        SGLang measures this before it loads a model, and sizes the KV pool from it. So the retained weights must count
+        as free. (SGLang itself adds the weights of a weight cache daemon.) With ``distributed``, the result is the
+        minimum over all ranks, some of which may have retained no weights.
         """
         own = self._kept is not None and not cache_daemon.holds(self._kept)
         kept = size(self._kept.model) if own else 0
@@ -123,12 +122,12 @@ class RetainedModel:
             torch.distributed.all_reduce(here, op=torch.distributed.ReduceOp.MIN, group=cpu_group)
         return here.item() / _GB
 
-    def _take(self, **how: Any) -> Any:
-        """Stands in for upstream's function that loads a model. It loads only if no model was kept."""
-        if how["is_draft_worker"]:
-            return self._load(**how)
+    def _take(self, **options: Any) -> Any:
+        """Returns the retained model, and loads one only if there is none."""
+        if options["is_draft_worker"]:
+            return self._load(**options)
         if self._kept is None:
-            self._kept = self._load(**how)
+            self._kept = self._load(**options)
         else:
             communicators.rebind(self._kept.model, self._groups, communicators.groups())
         self._groups = communicators.groups()
@@ -144,7 +143,7 @@ def size(model: torch.nn.Module) -> int:
 
 
 def why_not(server_args: ServerArgs) -> str | None:
-    """Why ranks with these arguments cannot go on from one epoch to the next, or None if they can."""
+    """Why ranks with these arguments cannot outlive an epoch, or None if they can."""
     from sglang.srt.arg_groups.overrides import resolving_view
 
     args = resolving_view(server_args)
@@ -190,7 +189,7 @@ def _why_not_with_nccl(args: Any) -> dict[str, bool]:
         "with TORCH_DISTRIBUTED_DEBUG=DETAIL, torch ends a process that has lost another rank": (
             os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
         ),
-        "with SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM, nobody knows when a forward pass has ended": (
+        "with SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM, the end of a forward pass cannot be detected": (
             envs.SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM.get()
         ),
         "--enable-tp-lm-head-all-to-all": args.enable_tp_lm_head_all_to_all,

@@ -1,4 +1,4 @@
-"""Ends a scheduler whose process goes on: stops its threads, and closes its sockets and communicators."""
+"""Tears down a scheduler whose process survives: stops its threads, and closes its sockets and communicators."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class _Watched:
-    """Gives upstream's watchdog thread access to a scheduler, without a reference that would keep it in memory."""
+    """Gives SGLang's watchdog thread access to a scheduler, without a reference that would keep it in memory."""
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = weakref.ref(scheduler)
@@ -38,11 +38,11 @@ class _Watched:
 def prepare() -> None:
     """To be called once, before the first scheduler is created."""
     create = upstream.create_scheduler_watchdog
-    upstream.create_scheduler_watchdog = lambda scheduler, **how: create(_Watched(scheduler), **how)
+    upstream.create_scheduler_watchdog = lambda scheduler, **options: create(_Watched(scheduler), **options)
 
 
 class Names:
-    """Remembers which metrics existed before a scheduler, so that its own can be removed.
+    """Remembers which metrics existed before a scheduler, so that the scheduler's own can be unregistered.
 
     The next scheduler registers metrics with the same names, which would fail otherwise.
     """

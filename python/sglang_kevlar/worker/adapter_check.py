@@ -1,7 +1,7 @@
-"""Refuses a LoRA adapter that does not fit the model when the adapter is loaded.
+"""Rejects a LoRA adapter that does not fit the model, at the time when the adapter is loaded.
 
-SGLang compares only the adapter's configuration. If the weights have other shapes, the scheduler crashes when a request
-first needs them, and they are copied into the pool from which batches read adapters.
+SGLang checks only the adapter's configuration. If the weights have other shapes, the scheduler crashes later, when the
+first request for the adapter copies them into the LoRA memory pool.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ class CheckedLoRAManager(LoRAManager):  # type: ignore[misc]
     def load_lora_weights(self, lora_ref: LoRARef) -> None:
         with self._refusing(lora_ref):
             super().load_lora_weights(lora_ref)
-            self._try(lora_ref)
+            self._dry_run(lora_ref)
 
     def load_lora_weights_from_tensors(self, lora_ref: LoRARef, tensors: dict[str, torch.Tensor]) -> None:
         with self._refusing(lora_ref):
             super().load_lora_weights_from_tensors(lora_ref, tensors)
-            self._try(lora_ref)
+            self._dry_run(lora_ref)
 
     def init_memory_pool(self) -> None:
         super().init_memory_pool()
         self._has_pool = True
-        for lora_ref in self.lora_refs.values():  # those of --lora-paths, which were loaded before there was a pool
+        for lora_ref in self.lora_refs.values():  # from --lora-paths, loaded before the pool existed
             with self._refusing(lora_ref):
-                self._try(lora_ref)
+                self._dry_run(lora_ref)
 
-    def _try(self, lora_ref: LoRARef) -> None:
-        """Copy the adapter into a pool that has shapes and no memory."""
+    def _dry_run(self, lora_ref: LoRARef) -> None:
+        """Dry run: copy the adapter into a pool of meta tensors, which have shapes but no memory."""
         if not self._has_pool:
             return
         pool = self.memory_pool
         trial = copy.copy(pool)
-        vars(trial).update({name: _without_memory(value) for name, value in vars(pool).items()})
+        vars(trial).update({name: _on_meta_device(value) for name, value in vars(pool).items()})
         trial.pin_memory_available = False
         modules = self.lora_modules, self.embed_tokens_module, self.lm_head_module
-        with suppress(NotImplementedError):  # this kind of adapter cannot be copied without memory
+        with suppress(NotImplementedError):  # this type of adapter cannot be copied to meta tensors
             trial.load_lora_weight_to_buffer(lora_ref.lora_id, 0, self.loras[lora_ref.lora_id], *modules)
 
     @contextmanager
     def _refusing(self, lora_ref: LoRARef) -> Iterator[None]:
-        """Forget the adapter if it cannot be loaded, and say which one it was and why."""
+        """If loading fails, unregister the adapter, and raise ValueError with its name and the reason."""
         try:
             yield
         except Exception as error:
@@ -66,9 +66,9 @@ class CheckedLoRAManager(LoRAManager):  # type: ignore[misc]
             raise ValueError(f"LoRA adapter {lora_ref.lora_name} {why}") from error
 
 
-def _without_memory(value: Any) -> Any:
+def _on_meta_device(value: Any) -> Any:
     if isinstance(value, torch.Tensor):
         return torch.empty_like(value, device="meta")
     if isinstance(value, dict):
-        return {key: _without_memory(each) for key, each in value.items()}
-    return [_without_memory(each) for each in value] if isinstance(value, list) else value
+        return {key: _on_meta_device(each) for key, each in value.items()}
+    return [_on_meta_device(each) for each in value] if isinstance(value, list) else value

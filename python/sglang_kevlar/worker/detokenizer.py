@@ -19,24 +19,24 @@ if TYPE_CHECKING:
 MakeOutputRouter = Callable[[Incarnation, zmq.Socket[bytes]], Callable[[Any], None] | None]
 
 
-class TurningSocket(zmq.Socket[bytes]):
-    """Calls a function before each message that it receives, and every `TURN` until one comes."""
+class HeartbeatSocket(zmq.Socket[bytes]):
+    """Calls a function before each receive, and every `TURN` seconds while no message arrives."""
 
     # Declared here, because ZMQ would take an unknown attribute for a socket option.
-    _on_turn: Callable[[], None]
+    _on_poll: Callable[[], None]
     _socket: zmq.Socket[bytes]
 
     @classmethod
-    def of(cls, socket: zmq.Socket[bytes], on_turn: Callable[[], None]) -> TurningSocket:
-        """The same socket, which this object keeps open."""
-        turning = cls(shadow=socket.underlying)
-        turning._on_turn, turning._socket = on_turn, socket
-        turning.setsockopt(zmq.RCVTIMEO, int(TURN * 1000))
-        return turning
+    def of(cls, socket: zmq.Socket[bytes], on_poll: Callable[[], None]) -> HeartbeatSocket:
+        """Wrap ``socket``, which stays open as long as the wrapper exists."""
+        wrapper = cls(shadow=socket.underlying)
+        wrapper._on_poll, wrapper._socket = on_poll, socket
+        wrapper.setsockopt(zmq.RCVTIMEO, int(TURN * 1000))
+        return wrapper
 
     def recv(self, *args: Any, **kwargs: Any) -> Any:
         while True:
-            self._on_turn()
+            self._on_poll()
             with suppress(zmq.Again):
                 return super().recv(*args, **kwargs)
 
@@ -63,12 +63,12 @@ def _manager_class(incarnation: Incarnation, make_router: MakeOutputRouter | Non
                 if output is None or route is None:
                     return output
                 route(output)
-                return None  # upstream would send it to the first frontend
+                return None  # otherwise SGLang would send it to the first frontend
 
             self._request_dispatcher: Any = watched
 
         def event_loop(self) -> None:
-            self.recv_from_scheduler = TurningSocket.of(self.recv_from_scheduler, heartbeat.listen)
+            self.recv_from_scheduler = HeartbeatSocket.of(self.recv_from_scheduler, heartbeat.listen)
             heartbeat.listen()
             incarnation.send({"status": "ready"})
             super().event_loop()
@@ -89,7 +89,7 @@ def _run(membership: GroupMember, wire_types: Callable[[], list[type]], make_rou
     if incarnation is None:
         return True
     upstream.run_detokenizer_process(server_args, incarnation.port_args(), _manager_class(incarnation, make_router))
-    return False  # upstream's function returns only after an exception, which it has logged
+    return False  # SGLang's function returns only after an exception, which it has logged
 
 
 def main(wire_types: Callable[[], list[type]], make_router: MakeOutputRouter) -> None:

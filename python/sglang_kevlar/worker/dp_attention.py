@@ -1,8 +1,8 @@
-"""Gives requests to the parts of a group, where attention is data-parallel (``--attn-dp-size``).
+"""Routes requests to the DP ranks of a group that uses DP attention (``--attn-dp-size``).
 
-Each part has requests and KV of its own, and all parts compute the rest of the model together. SGLang has a process
-that sends each request to a part. Here the first rank does that with its broadcast of requests: all ranks get all
-messages in one order, and each rank leaves out the requests of other parts.
+Each DP rank has its own requests and KV, and all DP ranks compute the rest of the model together. SGLang routes in a
+separate controller process. Here the first rank routes as part of its broadcast: all ranks get all messages in one
+order, and each rank drops the requests of other DP ranks.
 """
 
 from __future__ import annotations
@@ -25,49 +25,49 @@ logger = logging.getLogger(__name__)
 
 
 class DpAttentionRouter:
-    """This rank's view of them."""
+    """Every rank has one; only the first rank's makes routing decisions."""
 
     def __init__(self, instance_id: str) -> None:
-        """``instance_id``: upstream's name for the group, under which schedulers publish their loads."""
+        """``instance_id``: SGLang's name for the group, under which schedulers publish their loads."""
         parallel = get_parallel()
-        self._parts = int(parallel.attn_dp_size)
-        self._choice = DpRankChoice(self._parts, KevlarArgs())
+        self._dp_size = int(parallel.attn_dp_size)
+        self._choice = DpRankChoice(self._dp_size, KevlarArgs())
         self._loads_file = shm_path_for(instance_id)
         self._loads: ShmLoadSnapshotReader | None = None
 
     def broadcast(
-        self, messages: list[Any] | None, own: list[Any], complete: Callable[[list[Any]], list[Any]]
+        self, messages: list[Any] | None, local: list[Any], rewrite: Callable[[list[Any]], list[Any]]
     ) -> list[Any]:
-        """Messages for this rank. The first rank has received ``messages`` for all.
+        """This rank's messages for the step. ``messages`` are those that the first rank has received for all.
 
-        The first rank of a part has ``own`` messages for that part alone, and may insert more with ``complete``.
+        The first rank of each DP rank adds its ``local`` messages, and may change the others with ``rewrite``.
         """
         parallel = get_parallel()
         group = parallel.tp_group
         first = group.rank == group.ranks[0]
-        given = [] if not first or messages is None else [*self._given(messages)]
-        given = broadcast_pyobj(given, group.rank, group.cpu_group, src=group.ranks[0])
-        ours = [message for part, message in given if part is None or part == parallel.attn_dp_rank]
+        routed = [] if not first or messages is None else [*self._route(messages)]
+        routed = broadcast_pyobj(routed, group.rank, group.cpu_group, src=group.ranks[0])
+        ours = [message for dp_rank, message in routed if dp_rank is None or dp_rank == parallel.attn_dp_rank]
         if parallel.attn_tp_rank == 0 and parallel.attn_cp_rank == 0:
-            ours = complete(ours) + own
+            ours = rewrite(ours) + local
         return attn_cp_tp_broadcast_pyobj(ours)
 
-    def _given(self, messages: Sequence[Any]) -> Iterator[tuple[int | None, Any]]:
-        """Each message with the part that it is for, or None if it is for all."""
+    def _route(self, messages: Sequence[Any]) -> Iterator[tuple[int | None, Any]]:
+        """Each message with the DP rank that it is for, or with None if it is for all."""
         if any(isinstance(message, REQUESTS) for message in messages):
-            self._choice.observe(self._published())
+            self._choice.observe(self._published_loads())
         for message in messages:
-            yield self._part_of(message) if isinstance(message, REQUESTS) else None, message
+            yield self._choose_dp_rank(message) if isinstance(message, REQUESTS) else None, message
 
-    def _part_of(self, request: Any) -> int:
+    def _choose_dp_rank(self, request: Any) -> int:
         tokens = len(request.input_ids or ())
         try:
             return self._choice.choose(tokens, request.routed_dp_rank)
         except ValueError as error:
-            logger.warning("Request %r: %s. The least busy one gets the request.", request.rid, error)
+            logger.warning("Request %r: %s. Routing it to the least loaded DP rank.", request.rid, error)
             return self._choice.choose(tokens)
 
-    def _published(self) -> Iterator[DpRankLoad]:
+    def _published_loads(self) -> Iterator[DpRankLoad]:
         if self._loads is None:
-            self._loads = ShmLoadSnapshotReader(self._loads_file, self._parts)
+            self._loads = ShmLoadSnapshotReader(self._loads_file, self._dp_size)
         return of_parts(self._loads.read_all())

@@ -1,12 +1,12 @@
-"""Computes the KV of the last delivered tokens by decoding, when the shadow does not have it.
+"""Forced decode: recomputes the KV of the last delivered tokens by decoding them again.
 
-After a failover, the shadow has the KV of all but the last few tokens of a request. Those could be computed by a
-prefill. But prefill and decode round differently: in bf16, about every tenth stream would then go on with other tokens
-than before (benchmark/shadow_rounding.py). So the request goes on from where its KV ends, and decodes the missing
-tokens again as ordinary steps of the batch. In each step, the sampled token is replaced on the device by the one that
-the client has already, before anything reads it. The client does not get these tokens a second time.
+After a failover, the new group usually has the KV of all but the last few tokens of a request. A prefill could compute
+the rest, but prefill and decode round differently: in bf16, about one stream in ten would then diverge from the
+failure-free output (benchmark/shadow_rounding.py). So the request resumes where its KV ends, and decodes the missing
+tokens as ordinary steps of the batch. In each step, the sampled token is replaced on the device by the delivered token,
+before anything reads it. The client does not get these tokens a second time.
 
-Which token belongs into a step depends only on the position, so retractions and chunked prefills need no special care.
+The token to force depends only on the position, so retractions and chunked prefills need no special care.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
     from sglang.srt.managers.scheduler import Scheduler
 
-#: If more tokens are missing, they are computed by a prefill, since a step for each would take too long for the client.
+#: If more tokens lack KV, they are prefilled: one decode step for each would stall the stream for too long.
 MAX_FORCED_TOKENS = 32
 
 
@@ -47,38 +47,36 @@ def tokens_to_keep(req: Req, scheduler: Scheduler) -> int | None:
 
 
 def first_forced(req: Req, with_kv: int) -> int | None:
-    """How many delivered tokens ``req`` may keep, so that it decodes the others again. None if a prefill is better.
+    """The position in the output of the first token to force, or None if a prefill is better.
 
-    ``with_kv`` is for how many tokens of the request's context, counted from its beginning, the tree has KV.
+    ``with_kv``: the length of the prefix of prompt and output that the radix tree has KV for.
     """
-    kept = with_kv + 1 - len(req.origin_input_ids)
-    return kept if 0 < kept < len(req.output_ids) <= kept + MAX_FORCED_TOKENS else None
+    keep = with_kv + 1 - len(req.origin_input_ids)
+    return keep if 0 < keep < len(req.output_ids) <= keep + MAX_FORCED_TOKENS else None
 
 
 class ForcedDecode:
-    """Replaces sampled tokens on one rank.
-
-    All ranks of a group replace the same, because they have the same requests.
-    """
+    """Replaces sampled tokens on one rank. All ranks of a group have the same requests, and so force the same
+    tokens."""
 
     def __init__(self, model_worker: Any) -> None:
         self._forced: weakref.WeakSet[Req] = weakref.WeakSet()
-        #: Rows of the current batch, and the tokens to put there: a tensor (2, n) on the host. It is copied to the
-        #: device when it is used, by the stream that uses it.
+        #: The rows of the current batch to force, and their tokens: a host tensor of shape (2, n). The CUDA stream that
+        #: uses the tensor copies it to the device. None outside `in_step`.
         self._pending: torch.Tensor | None = None
         self._forward: Callable[..., Any] = model_worker.forward_batch_generation
         model_worker.forward_batch_generation = self._forward_and_force
-        scheduler_api.before_tokens_are_counted(model_worker, lambda tokens: _put(tokens, self._pending))
+        scheduler_api.before_tokens_are_counted(model_worker, lambda tokens: _force_tokens(tokens, self._pending))
 
-    def begin(self, req: Req, kept: int) -> None:
-        """Let ``req`` keep only the first ``kept`` delivered tokens. To be called before it is queued."""
+    def begin(self, req: Req, keep: int) -> None:
+        """Truncate the output of ``req`` to ``keep`` tokens, and force the others. Call this before it is queued."""
         req.kevlar_delivered = req.output_ids
-        req.output_ids = req.output_ids[:kept]
+        req.output_ids = req.output_ids[:keep]
         self._forced.add(req)
 
     @contextmanager
     def in_step(self, batch: ScheduleBatch) -> Iterator[None]:
-        """Put this around a forward pass of ``batch``. Known tokens then replace the sampled ones."""
+        """Wraps a forward pass of ``batch``, in which delivered tokens replace the sampled ones."""
         self._pending = self._known_tokens(batch) if self._forced else None
         try:
             yield
@@ -90,7 +88,7 @@ class ForcedDecode:
         for row, req in enumerate(batch.reqs):
             delivered = req.__dict__.get("kevlar_delivered")
             if delivered is not None:
-                # The context has `seq_lens` tokens in this step, so the sampled token gets this place in the output.
+                # The context has `seq_lens` tokens in this step, which gives the sampled token's position.
                 position = int(batch.seq_lens_cpu[row]) - len(req.origin_input_ids)
                 if 0 <= position < len(delivered):
                     rows.append(row)
@@ -102,14 +100,11 @@ class ForcedDecode:
     def _forward_and_force(self, *args: Any, **kwargs: Any) -> Any:
         result = self._forward(*args, **kwargs)
         if (known := self._pending) is not None:
-            scheduler_api.when_sampled(result, lambda sampled: _put(sampled.next_token_ids, known))
+            scheduler_api.when_sampled(result, lambda sampled: _force_tokens(sampled.next_token_ids, known))
         return result
 
     def check(self, batch: ScheduleBatch) -> None:
-        """To be called when the result of ``batch`` was processed.
-
-        Raises AssertionError if a token was not replaced.
-        """
+        """Call this after the result of ``batch`` is processed. Raises AssertionError if a token was not forced."""
         if not self._forced:
             return
         for req in batch.reqs:
@@ -129,8 +124,8 @@ class ForcedDecode:
         self._forced.discard(req)
 
 
-def _put(sampled: torch.Tensor | None, known: torch.Tensor | None) -> None:
-    """Replace tokens. To be called on the CUDA stream that samples them. Only the last stage of a pipeline samples."""
+def _force_tokens(sampled: torch.Tensor | None, known: torch.Tensor | None) -> None:
+    """Replace tokens, on the CUDA stream that samples them. ``sampled`` is None before the last pipeline stage."""
     if sampled is None or known is None:
         return
     rows, tokens = known.to(sampled.device, non_blocking=True)
@@ -138,22 +133,22 @@ def _put(sampled: torch.Tensor | None, known: torch.Tensor | None) -> None:
 
 
 class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
-    """Upstream's output streamer. It sends nothing for requests that decode known tokens again."""
+    """SGLang's output streamer, which sends nothing for a request while its delivered tokens are decoded again."""
 
     def stream_output(self, reqs: list[Req], return_logprob: bool, skip_req: Req | None = None) -> None:
-        shown = [req for req in reqs if not _hidden(req)]
+        shown = [req for req in reqs if not _is_replaying(req)]
         if shown or not reqs:
             super().stream_output(shown, return_logprob, skip_req)
 
 
-def _hidden(req: Req) -> bool:
+def _is_replaying(req: Req) -> bool:
     delivered: array[int] | None = req.__dict__.get("kevlar_delivered")
     if delivered is None or len(req.output_ids) > len(delivered):
         return False
     if req.return_sampling_mask:
-        req.sampling_mask_rows.take()  # or they would be sent with the next visible token
+        req.sampling_mask_rows.take()  # otherwise they would be sent with the next new token
     if req.finished():
-        # The request was aborted meanwhile. Its usage must count all tokens that the client has.
+        # The request was aborted during forced decode. Its usage must count all delivered tokens.
         req.output_ids = delivered
         req.finished_len = len(delivered)
         return False

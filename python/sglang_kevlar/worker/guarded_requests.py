@@ -1,8 +1,8 @@
-"""Takes in what upstream's scheduler would end of later: it refuses that, or makes it what the scheduler can serve.
+"""Guards against input that SGLang's scheduler accepts and later crashes on: it is rejected, or converted.
 
-* **Prompts as embeddings** (``input_embeds``). Upstream rounds them to bfloat16, so that models of another type fail at
-  them. It also mixes up the prompts of a batch if one of them has embeddings and another has tokens. It serves
-  embeddings in place of single tokens well. So here each token of such a prompt gets one.
+* **Prompts as embeddings** (``input_embeds``). SGLang rounds them to bfloat16, which fails in models of another dtype.
+  It also mixes up the prompts of a batch if one has embeddings and another has tokens. Overrides for single tokens work
+  well, so here each token of such a prompt gets an override.
 * **LoRA adapters** (`worker.adapter_check`), and **client sessions** on SGLang 0.5.
 """
 
@@ -23,7 +23,7 @@ from sglang_kevlar.upstream.adapter import scheduler_api
 
 
 def install() -> None:
-    """To be called before the model is loaded."""
+    """Call this before the model is loaded."""
     scheduler_api.guard_sessions()
     if contract.holds("adapter-check"):
         from sglang_kevlar.worker.adapter_check import CheckedLoRAManager
@@ -31,14 +31,14 @@ def install() -> None:
         model_runner.LoRAManager = CheckedLoRAManager
 
 
-#: the token that stands in for an embedding, as upstream has it
+#: the token id that SGLang uses in place of an embedding
 _PLACEHOLDER = 1
 
 
 def place_embeddings(message: TokenizedGenerateReqInput, model: Any, first_stage: bool) -> None:
-    """Replace ``input_embeds`` of a message. Raises ValueError if the model takes none.
+    """Convert a message's ``input_embeds`` to per-token overrides. Raises ValueError if the model accepts none.
 
-    ``first_stage``: whether this rank computes the first layers. The others get the result of those.
+    ``first_stage``: whether this rank is in the first pipeline stage. Later stages get hidden states instead.
     """
     parameters = inspect.signature(model.forward).parameters.values()
     if not any(parameter.name == "input_embeds" or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
@@ -56,9 +56,9 @@ def place_embeddings(message: TokenizedGenerateReqInput, model: Any, first_stage
 
 
 def _input_layer(model: torch.nn.Module) -> torch.nn.Module:
-    """The layer that makes embeddings of tokens. Not every model of upstream says which it is."""
+    """The token embedding layer. Not every SGLang model has ``get_input_embeddings``."""
     layers = (VocabParallelEmbedding, torch.nn.Embedding)
     for module in model.modules():
         if isinstance(module, layers) and not isinstance(module, ParallelLMHead):
             return module
-    raise ValueError(f"{type(model).__name__} has no layer that makes embeddings of tokens")
+    raise ValueError(f"{type(model).__name__} has no token embedding layer")

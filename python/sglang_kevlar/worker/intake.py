@@ -1,9 +1,9 @@
-"""Refuses a message that raises an exception, where upstream's scheduler would end with all its requests.
+"""Rejects a message whose handler raises an exception, instead of crashing the scheduler with all its requests.
 
-Such an exception, raised while the scheduler takes a message in, has not affected other requests. And if the scheduler
-ended, the frontend would send the same request to the next group, which would end, too.
+An exception at that point has not affected other requests. And if the scheduler crashed, the frontend would send the
+same request to the next group, which would crash too.
 
-Only a change of the model that fails in the middle ends the scheduler. It says why before.
+Only a change to the model that fails halfway still ends the scheduler, which first tells the frontend why.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: If one of these requests fails in the middle, the state of the model is unknown. So the scheduler has to end.
-_CHANGES_OF_THE_MODEL = (
+#: If one of these requests fails halfway, the state of the model is unknown, so the scheduler must exit.
+_MODEL_CHANGES = (
     *WEIGHT_UPDATES,
     *MEMORY_REQUESTS,
     LoadLoRAAdapterFromTensorsReqInput,
     LoadLoRAAdapterReqInput,
     UnloadLoRAAdapterReqInput,
 )
-#: These errors come from the message itself, so all ranks of a group raise the same one. With any other error, one rank
-#: might refuse a request that another takes, and the ranks would compute different batches.
-_CAUSED_BY_THE_MESSAGE = (
+#: These errors are caused by the message itself, so all ranks of a group raise the same one. After any other error, one
+#: rank might reject a request that another accepts, and the ranks would compute different batches.
+_DETERMINISTIC_ERRORS = (
     ArithmeticError,
     AssertionError,
     AttributeError,
@@ -56,27 +56,27 @@ _CAUSED_BY_THE_MESSAGE = (
     TypeError,
     ValueError,
 )
-#: After so many refusals in a row, the scheduler itself may be broken. Then it has to end.
-REFUSALS_IN_A_ROW = 100
-#: the most characters of an error's cause that a client is told
-_CAUSE_LENGTH = 300
-#: The frontend restarts a group whose answer has these words (`server.control_requests`).
-_HALF_DONE = "the model may be partially updated"
-#: seconds that the frontend has to do that, before the scheduler ends by itself
-TOLD = 1.0
+#: After this many rejections in a row, a harmless request tests whether the scheduler itself is broken.
+MAX_REJECTIONS_IN_A_ROW = 100
+#: how much of an error's text the client gets
+_MAX_CAUSE_CHARS = 300
+#: The frontend restarts a group whose reply contains these words (`server.control_requests`).
+_PARTIALLY_UPDATED = "the model may be partially updated"
+#: how long the frontend has to do that, before the scheduler exits by itself
+EXIT_DELAY_S = 1.0
 
 
 class NotStartedError(ValueError):
-    """A control request cannot be followed, and has changed nothing yet. The text says why."""
+    """A control request was rejected before it changed anything. The text says why."""
 
 
 def guard_payloads(worker: Any, ranks: Any) -> None:
-    """Let a payload of tensors that one rank cannot read fail in all ranks, before any of them has changed its model.
+    """If one rank cannot deserialize its tensors, fail the update on all ranks before any has changed its model.
 
-    One that read its own would otherwise load it, and then wait for the others. ``worker`` is upstream's worker of this
-    rank, and ``ranks`` the process group of those that read a payload each.
+    Otherwise the ranks that could read their payloads would load them, and then wait for the failed rank. ``worker`` is
+    SGLang's TP worker of this rank, and ``ranks`` the process group whose members each read a payload.
     """
-    read = type(worker).deserialize_own_rank  # the worker may have served another epoch, with another process group
+    read = type(worker).deserialize_own_rank  # the instance may hold a wrapper from an earlier epoch
 
     def read_together(payloads: Any) -> Any:
         tensors, reason = None, None
@@ -96,105 +96,107 @@ def guard_payloads(worker: Any, ranks: Any) -> None:
 
 
 class GuardedIntake:
-    """Stands in for upstream's dispatcher of arriving messages, and answers those that raise an exception."""
+    """Wraps SGLang's request dispatcher, and replies with an error to a message whose handler raises."""
 
     def __init__(
-        self, take_in: Callable[[Any], Any], scheduler: Scheduler, ranks: int, changes_model: tuple[type, ...] = ()
+        self, dispatch: Callable[[Any], Any], scheduler: Scheduler, ranks: int, changes_model: tuple[type, ...] = ()
     ) -> None:
         """``ranks``: the size of the group. ``changes_model``: features' message types that write to the model."""
-        self._changes_model = (*_CHANGES_OF_THE_MODEL, *changes_model)
-        self._take_in = take_in
+        self._changes_model = (*_MODEL_CHANGES, *changes_model)
+        self._dispatch = dispatch
         self._scheduler = scheduler
-        self._caught = Exception if ranks == 1 else _CAUSED_BY_THE_MESSAGE
-        self._refused_in_a_row = 0
+        self._caught = Exception if ranks == 1 else _DETERMINISTIC_ERRORS
+        self._rejected_in_a_row = 0
 
     def __call__(self, message: Any) -> Any:
-        answer = self._answer(message)
-        if isinstance(message, WEIGHT_UPDATES) and not messages_api.succeeded(answer):
+        reply = self._handle(message)
+        if isinstance(message, WEIGHT_UPDATES) and not messages_api.succeeded(reply):
             self._scheduler.on_weights_update_failed()
-        return answer
+        return reply
 
-    def _answer(self, message: Any) -> Any:
+    def _handle(self, message: Any) -> Any:
         try:
             self._check_memory(message)
-            answer = self._take_in(message)
+            reply = self._dispatch(message)
         except NotStartedError as reason:
-            return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_CAUSE_LENGTH])
+            return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_MAX_CAUSE_CHARS])
         except self._caught as error:
-            self._refused_in_a_row += 1
+            self._rejected_in_a_row += 1
             if isinstance(message, self._changes_model):
-                self._tell(message, error)
+                self._report_partial_update(message, error)
                 raise
-            if self._refused_in_a_row >= REFUSALS_IN_A_ROW and isinstance(message, REQUESTS):
-                self._take_in_harmless(message)
-            return self._refusal(message, error)
-        self._refused_in_a_row = 0
-        return answer
+            if self._rejected_in_a_row >= MAX_REJECTIONS_IN_A_ROW and isinstance(message, REQUESTS):
+                self._probe_with_harmless(message)
+            return self._rejection(message, error)
+        self._rejected_in_a_row = 0
+        return reply
 
-    def _take_in_harmless(self, message: Any) -> None:
-        """Raise an exception if the scheduler takes in no request any more, whatever is in it."""
+    def _probe_with_harmless(self, message: Any) -> None:
+        """Raises if the scheduler cannot queue even a harmless request."""
         other = harmless(message)
-        self._take_in(other)
-        self._forget(other.rid)
-        self._refused_in_a_row = 0
+        self._dispatch(other)
+        self._dequeue(other.rid)
+        self._rejected_in_a_row = 0
 
     def _check_memory(self, message: Any) -> None:
-        """Raise NotStartedError where upstream's scheduler would end although it has changed nothing."""
+        """Raise NotStartedError where SGLang's scheduler would crash although it has changed nothing."""
         scheduler: Any = self._scheduler
         if isinstance(message, ReleaseMemoryOccupationReqInput):
             if not scheduler.is_fully_idle(ignore_waiting=scheduler_api.is_paused(scheduler)):
-                raise NotStartedError("requests still run")
+                raise NotStartedError("requests are still running")
         elif isinstance(message, ResumeMemoryOccupationReqInput):
             released = scheduler.weight_updater.offload_tags
             if missing := set(message.tags or GPU_MEMORY_ALL_TYPES) - released:
                 raise NotStartedError(f"{', '.join(sorted(missing))}: not released")
 
-    def _tell(self, message: Any, error: Exception) -> None:
-        """Answer a request that has changed a part of the model. Its sender cannot know otherwise why this ends."""
+    def _report_partial_update(self, message: Any, error: Exception) -> None:
+        """Tell the frontend that a request has changed only part of the model, which is why this group restarts."""
         kind = tag_of(type(message))
-        logger.error("%s failed in the middle, so this group starts again", kind, exc_info=error)
-        cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
-        answer = RefusedReqOutput(request=kind, message=f"{cause} ({_HALF_DONE})")
-        self._scheduler.ipc_channels.send_to_tokenizer.send_output(answer, message)
-        time.sleep(TOLD)
+        logger.error(
+            "%s failed halfway through changing the model; restarting this worker group.", kind, exc_info=error
+        )
+        cause = f"{type(error).__name__}: {error}"[:_MAX_CAUSE_CHARS]
+        reply = RefusedReqOutput(request=kind, message=f"{cause} ({_PARTIALLY_UPDATED})")
+        self._scheduler.ipc_channels.send_to_tokenizer.send_output(reply, message)
+        time.sleep(EXIT_DELAY_S)
 
-    def _refusal(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
+    def _rejection(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
         kind = tag_of(type(message))
         rid = message.rid if isinstance(message, BaseReq) else ""
-        logger.error("%s %r cannot be taken in, and is refused", kind, rid, exc_info=error)
-        cause = f"{type(error).__name__}: {error}"[:_CAUSE_LENGTH]
+        logger.error("Rejected %s %r: its handler raised an exception.", kind, rid, exc_info=error)
+        cause = f"{type(error).__name__}: {error}"[:_MAX_CAUSE_CHARS]
         if not isinstance(message, REQUESTS):
             return RefusedReqOutput(request=kind, message=cause)
-        self._forget(message.rid)
-        said = f"Request {message.rid} cannot be taken in by the scheduler: {cause}"
-        reason = {"type": "abort", "status_code": HTTPStatus.BAD_REQUEST, "message": said, "err_type": "invalid"}
+        self._dequeue(message.rid)
+        text = f"Request {message.rid} was rejected by the scheduler: {cause}"
+        reason = {"type": "abort", "status_code": HTTPStatus.BAD_REQUEST, "message": text, "err_type": "invalid"}
         return AbortReq(rid=message.rid, finished_reason=reason)
 
-    def _forget(self, rid: str | None) -> None:
-        """Take the request out of the queues, in case the exception came after it was put there."""
+    def _dequeue(self, rid: str | None) -> None:
+        """Remove the request from the queues, in case the exception came after it was queued."""
         for queue in (self._scheduler.waiting_queue, self._scheduler.grammar_manager.grammar_queue):
             scheduler_api.set_queue(queue, [req for req in queue if req.rid != rid])
 
 
 def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> None:
-    """Let ``make_profiler`` give the scheduler a profiler, now and after each profile that failed.
+    """Call ``make_profiler`` to give the scheduler a profiler, now and after each failed profile.
 
-    Upstream's profiler runs before each batch. If it cannot do what a client asked for earlier, for example write into
-    a folder, it raises an error there. Here, only the profile ends then.
+    SGLang's profiler runs before each batch. If it cannot do what a client asked for earlier, for example write to a
+    directory, it raises there and crashes the scheduler. With this guard, only the profile ends.
     """
     make_profiler()
-    take_in, before_batch = scheduler.profiler_manager._profile, scheduler.profiler_manager._profile_batch_predicate
+    dispatch, before_batch = scheduler.profiler_manager._profile, scheduler.profiler_manager._profile_batch_predicate
 
     def checked(request: ProfileReq) -> Any:
         if request.profile_by_stage and not request.num_steps:
             raise ValueError("profile_by_stage needs num_steps")
-        return take_in(request)
+        return dispatch(request)
 
     def guarded(batch: Any) -> None:
         try:
             before_batch(batch)
         except Exception:
-            logger.exception("The profile failed, and ends here")
+            logger.exception("Profiling failed; the profile is stopped.")
             # The old profiler may be in the middle of a profile, so the next one starts with a new profiler.
             guard_profiler(scheduler, make_profiler)
 

@@ -9,8 +9,8 @@ from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, T
 
 from sglang_kevlar.core.resume_state import ResumeState
 
-#: A scheduler queues these requests, and answers them by forward passes. It answers all others at once. A frontend
-#: sends those of a batch one by one.
+#: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
+#: sends the requests of a batch one by one.
 REQUESTS = (TokenizedGenerateReqInput, TokenizedEmbeddingReqInput)
 #: SGLang's requests that update the weights
 WEIGHT_UPDATES = (
@@ -27,24 +27,24 @@ MEMORY_REQUESTS = (io_struct.ReleaseMemoryOccupationReqInput, io_struct.ResumeMe
 WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqInput)
 
 _FIELDS = TokenizedGenerateReqInput.__struct_fields__
-#: gets all fields with one call, because this runs for every request of a lost group
+#: reads all fields in one call, because this runs for every request of a failed group
 _values = attrgetter(*_FIELDS)
 
 
 class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True, tag="ResumedGenerateReqInput"):  # type: ignore[call-arg, misc]
-    """A tokenized request together with what its client was already given of the answer."""
+    """A tokenized request, with the part of the response that was already delivered to its client."""
 
-    # This must be the last field: upstream encodes a message by the positions of its fields.
+    # This must be the last field: SGLang encodes a message by the positions of its fields.
     resume: ResumeState | None = None
 
 
 class StartedReqOutput(BaseReq, kw_only=True, tag="StartedReqOutput"):  # type: ignore[call-arg, misc]
-    """Scheduler to frontend: the request ``rid`` begins to run here.
+    """Scheduler to frontend: the request ``rid`` is about to run here.
 
-    Before that the request only waits, and is not suspected when the group dies.
+    Until then the request is only queued, and is not a suspect if the group crashes.
     """
 
-    #: how many tokens of prompt and delivered output have to be computed again; 0 for a new request
+    #: how many tokens of prompt and delivered output are recomputed; 0 for a new request
     recomputed_tokens: int
 
 
@@ -62,22 +62,21 @@ class CloseSessionsReq(BaseReq, kw_only=True, tag="CloseSessionsReq"):  # type: 
 
 
 def register_wire_types(*feature_types: type) -> None:
-    """Make SGLang's sockets carry the messages above, and those of features. Both ends call this; it may be
-    repeated."""
+    """Let SGLang's sockets carry the messages above and ``feature_types``. Both ends call this; calls add up."""
     base = (ResumedGenerateReqInput, StartedReqOutput, RefusedReqOutput, CloseSessionsReq)
     io_struct.hook_custom_types(*base, *feature_types)
 
 
 def resume_of(message: object) -> ResumeState | None:
-    """What the client has already of the response to this request; None for a new request."""
+    """What was already delivered of this request's response; None for a new request."""
     return message.resume if isinstance(message, ResumedGenerateReqInput) else None
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:
-    """Combine ``tokenized`` and ``resume`` in a copy. The input stays unchanged, because the request may move again."""
+    """Combine ``tokenized`` and ``resume`` in a copy. The input is unchanged: the request may migrate again."""
     return ResumedGenerateReqInput(**dict(zip(_FIELDS, _values(tokenized), strict=True)), resume=resume)
 
 
 def tag_of(kind: type) -> str:
-    """The name of a type of message on the wire. Ours keep their tags when their classes are renamed."""
+    """A message type's name on the wire. The tags of our types stay the same when their classes are renamed."""
     return str(kind.__struct_config__.tag) if issubclass(kind, BaseReq) else kind.__name__  # type: ignore[attr-defined]

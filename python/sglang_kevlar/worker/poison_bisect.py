@@ -1,9 +1,9 @@
-"""Finds the request of which a scheduler ends, so that it ends no other group.
+"""Identifies the poison request that has crashed the scheduler, so that it cannot crash the next group too.
 
-After an exception, nobody knows what the scheduler's state is worth. So the group ends, and its requests go on in
-others. But if one of them is the cause, the next group would end of it, too. Before this process ends, it therefore
-computes the requests again that may be the cause, and halves them until one is left. Nobody gets what comes of that.
-The request for which the scheduler raises an exception again is the culprit, if a harmless one passes behind it.
+After an exception the scheduler's state cannot be trusted, so the group restarts and its requests resume on other
+groups. If one of them is the cause, the next group would crash as well. So before the process exits, it replays the
+suspects and bisects them; their outputs are discarded. A request is the poison if it raises an exception again when it
+runs alone, and a harmless request passes afterwards.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: For how many seconds trials may last, because the other requests of the group wait. A forward pass is not cut.
-LONGEST_SEARCH = 3.0
-#: A request is computed again from two tokens before its last one on, because that one may be the cause, and for this
-#: many tokens.
+#: The time limit of all trials together, because the group's other requests wait. A forward pass is never interrupted.
+SEARCH_TIMEOUT_S = 3.0
+#: A request is replayed without its last `_TOKENS_BACK` tokens, because the last token may be the cause, and passes
+#: once it has generated `_TRIAL_TOKENS` tokens.
 _TOKENS_BACK = 2
-_TOKENS = 4
-#: With so many tokens of output, a request is not tried: it would take too long to compute them again.
-_LONGEST_OUTPUT = 1024
-#: seconds within which all ranks of a group raise an exception that comes from a request
-_MEET_WITHIN = 0.2
-#: seconds for which the verdict is on its way at most: ZMQ sends it in a thread of its own
-_SENT_WITHIN = 0.02
+_TRIAL_TOKENS = 4
+#: A request with a longer output is not replayed: recomputing it would take too long.
+_MAX_OUTPUT_TOKENS = 1024
+#: the time within which all ranks of a group raise an exception that a request has caused
+_BARRIER_TIMEOUT_S = 0.2
+#: how long to wait for ZMQ's I/O thread to send the verdict before the process exits
+_SEND_DELAY_S = 0.02
 
 
 def suspects_of(error: BaseException) -> list[Req]:
@@ -58,7 +58,7 @@ def suspects_of(error: BaseException) -> list[Req]:
         frames.append(trace.tb_frame)
         trace = trace.tb_next
     for frame in reversed(frames):
-        # Not all variables: behind a loop over requests, the last one is still there.
+        # Arguments only: after a loop over requests, a local variable still holds the last request.
         code = frame.f_code
         for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
             value = frame.f_locals.get(name)
@@ -74,13 +74,13 @@ class TrialOverError(Exception):
 
 
 class Trial:
-    """Requests that run alone. `step` is called in each turn of the scheduler's loop, in place of new messages."""
+    """Requests that run in isolation. The scheduler calls `step` in each loop iteration, instead of receiving."""
 
     def __init__(self, messages: Sequence[Any], deadline: float) -> None:
         self._messages = messages
         self._deadline = deadline
         self._count = len(messages)
-        #: how many tokens each request has had at first, by what the scheduler has made of the message
+        #: each request's output length when it was queued
         self._begun: dict[Req, int] = {}
         self.passed = False
 
@@ -89,9 +89,9 @@ class Trial:
         self._begun.setdefault(req, len(req.output_ids))
 
     def step(self) -> list[Any]:
-        """Raises TrialOverError."""
-        ended = sum(req.finished() or len(req.output_ids) >= had + _TOKENS for req, had in self._begun.items())
-        # The clocks of the ranks differ, and all have to leave their loops in the same turn.
+        """The messages to dispatch in this iteration. Raises TrialOverError."""
+        ended = sum(req.finished() or len(req.output_ids) >= had + _TRIAL_TOKENS for req, had in self._begun.items())
+        # The ranks' clocks differ, and all ranks must leave their loops in the same iteration.
         states = np.array([time.monotonic() <= self._deadline, ended == self._count], np.int64)
         in_time, self.passed = map(bool, min_over_ranks(states))
         if self.passed or not in_time:
@@ -101,42 +101,42 @@ class Trial:
 
 
 class PoisonBisect:
-    """One for the end of a scheduler."""
+    """One search, after a scheduler's loop has raised an exception."""
 
     def __init__(self, scheduler: Scheduler, loop: Callable[[], None]) -> None:
-        """``loop``: upstream's, which calls `KevlarScheduler.ingest_requests` in each turn."""
+        """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration."""
         self._scheduler = scheduler
         self._loop = loop
-        self._deadline = time.monotonic() + LONGEST_SEARCH
+        self._deadline = time.monotonic() + SEARCH_TIMEOUT_S
 
     def run(self, error: Exception) -> None:
         """The scheduler has raised ``error``. If a request is the cause, tell its frontend."""
-        # What came last has not shown yet that it can be computed.
+        # Shortest output first: the newest requests have not yet shown that they can be computed.
         suspects = sorted(suspects_of(error), key=lambda req: len(req.output_ids))
-        messages = [message for req in suspects if (message := _again(req)) is not None]
-        if not messages or not _all_ranks_are_here():
+        messages = [message for req in suspects if (message := _replay_message(req)) is not None]
+        if not messages or not _all_ranks_raised():
             return
-        with in_silence(self._scheduler):
-            # Some faults show only in a batch with requests of another kind, and some only without.
-            found = self._search(messages) or self._search(messages, in_company=True)
+        with outputs_discarded(self._scheduler):
+            # Some faults appear only in a batch with requests of another type, and some only without them.
+            found = self._search(messages) or self._search(messages, with_neighbor=True)
         if found is None:
             return
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
-        took = LONGEST_SEARCH - self._deadline + time.monotonic()
-        logger.error("the scheduler ends of request %r, as was found out in %.2f s: %s", message.rid, took, cause)
-        said = f"Request {message.rid} ends the scheduler that computes it: {cause}"
+        took = SEARCH_TIMEOUT_S - self._deadline + time.monotonic()
+        logger.error("Request %r crashed the scheduler (identified in %.2f s): %s", message.rid, took, cause)
+        text = f"Request {message.rid} crashes the scheduler that runs it: {cause}"
         status = HTTPStatus.INTERNAL_SERVER_ERROR
-        reason = {"type": "abort", "status_code": status, "message": said, "err_type": POISON_ERR_TYPE}
+        reason = {"type": "abort", "status_code": status, "message": text, "err_type": POISON_ERR_TYPE}
         abort = AbortReq(rid=message.rid, finished_reason=reason)
         self._scheduler.ipc_channels.send_to_tokenizer.send_output(abort, message)
-        time.sleep(_SENT_WITHIN)
+        time.sleep(_SEND_DELAY_S)
 
-    def _search(self, suspects: list[Any], in_company: bool = False) -> tuple[Any, Exception] | None:
-        """The request for which the scheduler raises an exception, and that exception."""
+    def _search(self, suspects: list[Any], with_neighbor: bool = False) -> tuple[Any, Exception] | None:
+        """The message of the request that makes the scheduler raise, and that exception."""
         while True:
             some = suspects[: (len(suspects) + 1) // 2]
-            raised, passed = self._try([*some, harmless(some[0])] if in_company else some)
+            raised, passed = self._try([*some, harmless(some[0])] if with_neighbor else some)
             if raised is None and not passed:
                 return None  # no time is left, or a rank is missing
             if raised is None:
@@ -146,7 +146,7 @@ class PoisonBisect:
             elif len(some) > 1:
                 suspects = some
             else:
-                # If this does not pass either, the scheduler computes nothing any more.
+                # If a harmless request fails too, the scheduler itself is broken.
                 return (some[0], raised) if self._try([harmless(some[0])])[1] else None
 
     def _try(self, messages: Sequence[Any]) -> tuple[Exception | None, bool]:
@@ -163,12 +163,12 @@ class PoisonBisect:
             raised = error
         finally:
             scheduler.trial = None
-        return (raised, trial.passed) if _all_ranks_are_here() else (None, False)
+        return (raised, trial.passed) if _all_ranks_raised() else (None, False)
 
 
 @contextmanager
-def in_silence(scheduler: Scheduler) -> Iterator[None]:
-    """Nobody gets what the scheduler sends, and what it writes into its KV pool gets no names, now and later."""
+def outputs_discarded(scheduler: Scheduler) -> Iterator[None]:
+    """Discard the scheduler's outputs in this context. KV that it computes, now or later, is never exposed."""
     scheduler.stop_exposing_kv()
     senders = [scheduler.ipc_channels.send_to_tokenizer, scheduler.ipc_channels.send_to_detokenizer]
     for sender in senders:
@@ -181,24 +181,24 @@ def in_silence(scheduler: Scheduler) -> Iterator[None]:
 
 
 def forget_requests(scheduler: Scheduler) -> None:
-    """Leave out all requests that the scheduler knows."""
+    """Drop all requests from the scheduler, without freeing their KV."""
     scheduler.running_batch = ScheduleBatch(reqs=[], batch_is_full=False)
     scheduler.last_batch = None
     scheduler_api.forget_all_requests(scheduler)
     pool = scheduler.req_to_token_pool
-    # Requests that were left out never give back their rows.
+    # Dropped requests never free their rows.
     pool.free_slots = list(range(1, pool.size + 1))
 
 
-def _all_ranks_are_here() -> bool:
-    """Whether every rank of the group has raised an exception, and not only this one because another is dead."""
+def _all_ranks_raised() -> bool:
+    """Whether every rank of the group has raised an exception, and not only this one because another has crashed."""
     parallel = get_parallel()
     if parallel.pp_size > 1 or parallel.attn_dp_size > 1:
-        return False  # ranks are at different requests
+        return False  # the ranks work on different requests
     if parallel.tp_size == 1:
         return True
     try:
-        torch.distributed.monitored_barrier(parallel.world_group.cpu_group, timedelta(seconds=_MEET_WITHIN))
+        torch.distributed.monitored_barrier(parallel.world_group.cpu_group, timedelta(seconds=_BARRIER_TIMEOUT_S))
     except RuntimeError:
         return False
     return True
@@ -213,17 +213,17 @@ def for_replay(message: Any) -> Any:
     return message
 
 
-def _again(req: Req) -> Any:
-    """What makes the scheduler compute the last tokens of a request again. None if that cannot be done here."""
+def _replay_message(req: Req) -> Any:
+    """The message that replays the last tokens of a request, or None if the request cannot be replayed."""
     message = req.__dict__.get("kevlar_message")
-    if message is None or len(req.output_ids) > _LONGEST_OUTPUT:
+    if message is None or len(req.output_ids) > _MAX_OUTPUT_TOKENS:
         return None
-    if message.mm_inputs is not None:  # `worker.resume` has left them to the request
+    if message.mm_inputs is not None:  # `for_replay` has left the images to the `Req`
         images = req.multimodal_inputs
         if images is None or any(
             item.feature is None and item.precomputed_embeddings is None for item in images.mm_items
         ):
-            return None  # they were deleted
+            return None  # SGLang has freed the features
         message = copy.copy(message)
         message.mm_inputs = images
     if not isinstance(message, TokenizedGenerateReqInput):
@@ -235,7 +235,7 @@ def _again(req: Req) -> Any:
 
 
 def _with_own_images(message: Any) -> Any:
-    """The scheduler deletes the features of a request that has ended, and the next trial may need them."""
+    """Copy the image items: the scheduler frees a finished request's features, and the next trial may need them."""
     if message.mm_inputs is None:
         return message
     message, images = copy.copy(message), copy.copy(message.mm_inputs)
@@ -245,21 +245,21 @@ def _with_own_images(message: Any) -> Any:
 
 
 def harmless(message: Any) -> Any:
-    """A request of the same type, without anything in it that another client's request could not have."""
-    made = made_up_request(type(message), f"harmless {message.rid}", array("q", [1, 1]))
+    """A minimal request of the same type, which uses no special feature."""
+    made = synthetic_request(type(message), f"harmless {message.rid}", array("q", [1, 1]))
     made.time_stats = message.time_stats
     if not isinstance(message, TokenizedGenerateReqInput):
         made.sampling_params = message.sampling_params
     return made
 
 
-def made_up_request(kind: type[Any], rid: str, prompt: array[int]) -> Any:
-    """``kind``: the type of the message, for generation or for an embedding."""
+def synthetic_request(kind: type[Any], rid: str, prompt: array[int]) -> Any:
+    """A minimal request. ``kind``: the message type, for generation or for an embedding."""
     fields: dict[str, Any] = {field.name: None for field in msgspec.structs.fields(kind) if field.required}
     fields |= {"rid": rid, "input_ids": prompt}
     if not issubclass(kind, TokenizedGenerateReqInput):
         return kind(**fields)
-    sampling = SamplingParams(max_new_tokens=_TOKENS, top_p=0.9, ignore_eos=True)
+    sampling = SamplingParams(max_new_tokens=_TRIAL_TOKENS, top_p=0.9, ignore_eos=True)
     sampling.normalize(None)
     fields |= {"sampling_params": sampling, "stream": True}
     fields |= {"return_logprob": False, "logprob_start_len": -1, "top_logprobs_num": 0}

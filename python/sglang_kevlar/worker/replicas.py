@@ -1,10 +1,10 @@
-"""Makes SGLang take each worker group for a data-parallel replica, where it gives replicas ports of their own.
+"""Presents each worker group to SGLang's publishers as a data-parallel replica, so that it gets its own ports.
 
-Replicas publish events of the KV cache, their load and metrics of forward passes, each at the port behind the one
-before. SGLang tells its own replicas apart by a number that its data-parallel controller gives them, which we do not
-have. Other parts of SGLang must not see the number: they would expect shared memory of that controller.
+Replicas publish KV cache events, their load and forward pass metrics on consecutive ports. SGLang tells replicas apart
+by a number from its data-parallel controller, which does not run here. The rest of SGLang must not see that number,
+because it would then expect the controller's shared memory.
 
-With data-parallel attention each part of a group has a KV cache, and so ports of its own.
+With DP attention, each DP rank of a group has its own KV cache, and so its own ports.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sglang_kevlar.upstream.adapter import scheduler_api
 
 
 def port_offset(attn_dp_size: int, attn_dp_rank: int, dp_rank: int | None) -> int:
-    """How far the port of this publisher is behind the first. Upstream's knows several parts or several replicas."""
+    """This publisher's offset from the first port. SGLang's function handles DP attention or replicas, not both."""
     return (dp_rank or 0) * attn_dp_size + attn_dp_rank
 
 
@@ -38,9 +38,9 @@ def as_replica(group: int, groups: int) -> Iterator[None]:
 
 
 def assign_gate_port(paths: Paths, group: int) -> None:
-    """Give the gate of this group (``--gated-launch-port``) a port of its own, or none if it was opened before.
+    """Give this group's launch gate (``--gated-launch-port``) its own port, or none if the gate was opened before.
 
-    To be called after upstream's `publish`. An operator opens a gate once; a group that starts again finds it open.
+    Call this after SGLang's `publish`. An operator opens a gate once; a group that restarts finds it open.
     """
     port = get_parallel().gated_launch_port
     if port is not None:
@@ -49,6 +49,6 @@ def assign_gate_port(paths: Paths, group: int) -> None:
 
 
 def record_gate_opened(paths: Paths, group: int) -> None:
-    """To be called when the scheduler is made, which it is only behind an open gate."""
+    """Call this once the scheduler is constructed, which implies that its gate was opened."""
     if get_parallel().gated_launch_port is not None:
         Path(paths.gate_opened(group)).touch()

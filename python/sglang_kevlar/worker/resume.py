@@ -52,7 +52,7 @@ def refusal(message: ResumedGenerateReqInput, reason: str) -> AbortReq:
 
 
 def _cannot_resume(rid: str, reason: object) -> str:
-    return f"Request {rid} cannot be continued after the loss of its worker group: {reason}."
+    return f"Request {rid} cannot be resumed after its worker group failed: {reason}."
 
 
 def move_last_to_front(queue: Any) -> None:
@@ -70,34 +70,34 @@ def was_accepted(req: Req) -> bool:
 def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
     """Put ``req`` into the state that it had after ``resume.output_ids``.
 
-    To be called for a new request that is about to be queued, and whose grammar is compiled. Raises ResumeError. After
-    that, the request can only be ended (``set_finish_with_abort``).
+    Call this for a new `Req` that is about to be queued, and whose grammar is compiled. Raises ResumeError; the request
+    can then only be aborted (``set_finish_with_abort``).
     """
     output_ids = array("q", resume.output_ids)
     _check(req, output_ids, resume, scheduler)
     req.output_ids = output_ids
     if req.sampling_params.ignore_eos:
-        req._check_token_based_finish(output_ids)  # notes the first ignored stop token, which the finish reason names
+        req._check_token_based_finish(output_ids)  # records the first ignored stop token, for the finish reason
     if _is_complete(req):
-        raise ResumeError("the delivered tokens already end the request")
+        raise ResumeError("the delivered tokens already finish the request")
     req.kevlar_resumed_context = len(req.origin_input_ids) + len(output_ids)
     scheduler.load_kv_for(req)
-    # This may take away the last tokens, which are then decoded again. So the lines below read `req.output_ids`.
+    # This may remove the last tokens, which are then decoded again. So the lines below read `req.output_ids`.
     scheduler.begin_forced_decode(req)
     _replay_grammar(req, req.output_ids)
-    # Upstream then treats the request as a retracted one: it does not count cached tokens a second time, so the
-    # client's usage stays as it was reported.
+    # SGLang then treats the request as retracted and does not count cached tokens a second time, so the usage stays as
+    # it was reported to the client.
     req.is_retracted = True
     req.retracted_stain = True
     req.cached_tokens = resume.cached_tokens
     req.cached_tokens_device = resume.cached_tokens
-    # The client's metadata has averages over the whole answer.
+    # The response's metadata has averages over all tokens, including those before the failover.
     req.spec_correct_drafts_histogram = list(resume.correct_drafts)
     req.spec_verify_ct = sum(resume.correct_drafts)
     req.spec_num_correct_drafts = sum(right * steps for right, steps in enumerate(resume.correct_drafts))
 
-    # The frontend gets only new token ids. The detokenizer of this group does not know the request yet, so it gets all
-    # ids and sends the text from the beginning.
+    # The frontend gets only new token ids. This group's detokenizer does not know the request yet, so it gets all ids
+    # and sends the text from the beginning.
     req.send_token_offset = len(output_ids)
     if req.return_logprob:
         _skip_delivered_logprobs(req, len(output_ids))
@@ -105,7 +105,7 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
 
 
 def undo_resume(req: Req) -> None:
-    """Make ``req`` a fresh request again, so that an abort of it takes upstream's usual path."""
+    """Make ``req`` a new request again, so that aborting it takes SGLang's usual path."""
     req.output_ids = array("q")
     for name in ("kevlar_delivered", "kevlar_resumed_context"):
         req.__dict__.pop(name, None)
@@ -119,14 +119,14 @@ def undo_resume(req: Req) -> None:
 def _check(req: Req, output_ids: array[int], resume: ResumeState, scheduler: Scheduler) -> None:
     delivered = len(output_ids)
     if delivered == 0:
-        raise ResumeError("nothing was delivered")
+        raise ResumeError("no token was delivered")
     if scheduler.dllm_config is not None:
         raise ResumeError("diffusion language models do not generate token by token")
     if min(output_ids) < 0 or max(output_ids) >= scheduler.model_config.vocab_size:
         raise ResumeError("a delivered token is outside the vocabulary")
     if delivered >= req.sampling_params.max_new_tokens:
         raise ResumeError(
-            f"{delivered} tokens were delivered, but this group allows it max_new_tokens="
+            f"{delivered} tokens were delivered, but this group limits the request to max_new_tokens="
             f"{req.sampling_params.max_new_tokens}"
         )
     wants_prompt_logprobs = req.return_logprob and 0 <= req.logprob_start_len < len(req.origin_input_ids)
@@ -135,8 +135,8 @@ def _check(req: Req, output_ids: array[int], resume: ResumeState, scheduler: Sch
 
 
 def _is_complete(req: Req) -> bool:
-    """Whether the request ended with its last delivered token, so that there is nothing to continue."""
-    # These are the checks of upstream's `update_finish_state`, which would also change tokens.
+    """Whether the last delivered token finishes the request, so that there is nothing to resume."""
+    # These are the checks of SGLang's `update_finish_state`, which would also modify the tokens.
     if not req._check_str_based_finish():
         req._check_token_based_finish(req.output_ids[-1:])
     return bool(req.finished())
@@ -147,7 +147,7 @@ def _replay_grammar(req: Req, output_ids: array[int]) -> None:
     if grammar is None:
         return
     for index, token in enumerate(output_ids):
-        # As when decoding, tokens behind the end of the grammar may be any.
+        # As in decoding, any token is allowed after the grammar has terminated.
         if grammar.is_terminated():
             return
         try:
@@ -158,7 +158,7 @@ def _replay_grammar(req: Req, output_ids: array[int]) -> None:
 
 def _skip_delivered_logprobs(req: Req, delivered: int) -> None:
     logprob = req.logprob
-    # Upstream's output streamer reads these lists from the first new token on, so the entries before it may be empty.
+    # SGLang's output streamer reads these lists from the first new token on, so the entries before it may be empty.
     for name in (
         "output_token_logprobs_val",
         "output_token_logprobs_idx",
@@ -170,8 +170,8 @@ def _skip_delivered_logprobs(req: Req, delivered: int) -> None:
         setattr(logprob, name, [None] * len(req.output_ids))
     req.send_output_token_logprobs_offset = delivered
 
-    # The client got the log-probs of the prompt with the first token, so none are needed: that is -1. Any position in
-    # the prompt would also ask for those of the delivered tokens, and fail an assertion in upstream. With -1, the
-    # prefill can also use the whole cached prefix.
+    # The client got the prompt logprobs with the first token, so none are needed, which is what -1 means. Any position
+    # in the prompt would also ask for the logprobs of the delivered tokens, and fail an assertion in SGLang. With -1,
+    # the prefill can also use the whole cached prefix.
     req.logprob_start_len = -1
     req.input_logprob_sent = True

@@ -17,6 +17,6 @@ def compile_sampler(device: str, sampling_backend: str | None) -> None:
     try:
         from flashinfer.sampling import get_sampling_module
 
-        get_sampling_module()  # has all sampling kernels, and draws no random number
+        get_sampling_module()  # contains all sampling kernels, and draws no random number
     except Exception as error:  # greedy requests work without it, as in SGLang
         logger.warning("FlashInfer's sampler could not be compiled ahead of the first sampled request: %s", error)

@@ -1,7 +1,7 @@
-"""Has the scheduler of an epoch that is made ahead compute a few requests, so that its first real ones are not slow.
+"""Warm-up: a warm standby runs a few synthetic requests, so that its first real requests are not slow.
 
-The first passes of a process take several times as long as later ones. Another epoch uses the KV pool meanwhile. So all
-KV of these requests is written to the first slot, which SGLang gives to no request.
+The first forward passes of a process take several times as long as later ones. The serving epoch still uses the KV pool
+meanwhile, so all KV of the warm-up is written to slot 0, which SGLang never allocates to a request.
 """
 
 from __future__ import annotations
@@ -18,51 +18,57 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.worker.kv_pools import is_plain_pool
-from sglang_kevlar.worker.poison_bisect import Trial, TrialOverError, forget_requests, in_silence, made_up_request
+from sglang_kevlar.worker.poison_bisect import (
+    Trial,
+    TrialOverError,
+    forget_requests,
+    outputs_discarded,
+    synthetic_request,
+)
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
 
-#: Prompts of each try, in tokens. In the second one, the first tokens are in the radix tree.
-_PROMPTS = (4, 6)
+#: The prompt length of each round. In the second round, the first tokens are a prefix cache hit.
+_PROMPT_TOKENS = (4, 6)
 _REQUESTS = 2
-#: seconds that a try may take; a pass is not cut
-_LONGEST = 10.0
+#: the time limit of a round; a forward pass is never interrupted
+_ROUND_TIMEOUT_S = 10.0
 
 
 def warm_up(scheduler: Scheduler, loop: Callable[[], None]) -> None:
-    """``loop``: upstream's, which calls `KevlarScheduler.ingest_requests` in each turn."""
+    """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration."""
     parallel = get_parallel()
-    # Ranks of a pipeline, and of data-parallel attention, do not compute the same requests at the same time. Other
-    # pools have more than slots, and drafts are written elsewhere, too.
-    alike = parallel.pp_size == 1 and parallel.attn_dp_size == 1
+    # With pipeline parallelism or DP attention, the ranks do not run the same requests at the same time. Hybrid pools
+    # and draft models also write outside the slots.
+    in_lockstep = parallel.pp_size == 1 and parallel.attn_dp_size == 1
     plain = is_plain_pool(scheduler.token_to_kv_pool_allocator.get_kvcache()) and scheduler.spec_algorithm.is_none()
-    if not (alike and plain and scheduler.is_generation):
+    if not (in_lockstep and plain and scheduler.is_generation):
         return
     if scheduler.device == "cuda":
-        torch.cuda.synchronize()  # passes run in a stream that does not wait for how the scheduler was made
+        torch.cuda.synchronize()  # the forward stream does not wait for the scheduler's construction
     reporter = scheduler.metrics_reporter
-    said = reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled
+    reporting = reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled
     reporter.is_stats_logging_rank = reporter.current_scheduler_metrics_enabled = False
-    # A request that has the first slot for all its tokens would be taken for a leak.
+    # SGLang would report a leak for a request that uses slot 0 for all its tokens.
     unchecked = envs.SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY.override(0)
     try:
-        with unchecked, in_silence(scheduler), _in_first_slot(scheduler.token_to_kv_pool_allocator):
-            for tokens in _PROMPTS:
+        with unchecked, outputs_discarded(scheduler), _in_first_slot(scheduler.token_to_kv_pool_allocator):
+            for tokens in _PROMPT_TOKENS:
                 _run([_request(number, tokens) for number in range(_REQUESTS)], scheduler, loop)
         forget_requests(scheduler)
         scheduler.flush_cache(empty_cache=False)
     finally:
-        reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled = said
+        reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled = reporting
 
 
 def _request(number: int, tokens: int) -> Any:
     prompt = array("q", range(2 + number, 2 + number + tokens))
-    return made_up_request(TokenizedGenerateReqInput, f"first pass {number}", prompt)
+    return synthetic_request(TokenizedGenerateReqInput, f"warm-up {number}", prompt)
 
 
 def _run(messages: Sequence[Any], scheduler: Scheduler, loop: Callable[[], None]) -> None:
-    scheduler.trial = Trial(messages, time.monotonic() + _LONGEST)
+    scheduler.trial = Trial(messages, time.monotonic() + _ROUND_TIMEOUT_S)
     try:
         loop()
     except TrialOverError:
@@ -82,10 +88,10 @@ def _in_first_slot(allocator: Any) -> Iterator[None]:
     def alloc_decode(seq_lens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         return alloc(len(seq_lens))
 
-    stand_ins = {"alloc": alloc, "alloc_extend": alloc_extend, "alloc_decode": alloc_decode}
-    vars(allocator).update(stand_ins)
+    replacements = {"alloc": alloc, "alloc_extend": alloc_extend, "alloc_decode": alloc_decode}
+    vars(allocator).update(replacements)
     try:
         yield
     finally:
-        for name in stand_ins:
+        for name in replacements:
             delattr(allocator, name)

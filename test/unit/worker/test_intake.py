@@ -13,7 +13,7 @@ from scheduler_fakes import TextRequest, enqueue, queue_of
 from frontend_fakes import tokenized
 from sglang_kevlar.server.control_requests import spoiled
 from sglang_kevlar.worker import intake
-from sglang_kevlar.worker.intake import REFUSALS_IN_A_ROW, GuardedIntake, guard_payloads
+from sglang_kevlar.worker.intake import MAX_REJECTIONS_IN_A_ROW, GuardedIntake, guard_payloads
 
 # isort: split
 from sglang.srt.managers.io_struct import (
@@ -68,7 +68,7 @@ def test_a_control_request_gets_an_answer_that_names_it() -> None:
 
 
 def test_what_may_have_changed_the_model_ends_the_scheduler_which_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(intake, "TOLD", 0)
+    monkeypatch.setattr(intake, "EXIT_DELAY_S", 0)
     scheduler = FakeScheduler(KeyError("r"))
     with pytest.raises(KeyError):
         scheduler.take(LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p"))
@@ -100,11 +100,11 @@ def test_tensors_that_cannot_be_read_are_refused_however_often_they_come() -> No
             guard_payloads(worker, ranks)
         assert worker.deserialize_own_rank([pickle.dumps(5)]) == 5
         scheduler.take = GuardedIntake(lambda m: worker.deserialize_own_rank(m.serialized_named_tensors), scheduler, 1)  # type: ignore[arg-type]
-        for _ in range(REFUSALS_IN_A_ROW + 1):
+        for _ in range(MAX_REJECTIONS_IN_A_ROW + 1):
             answer = scheduler.take(UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"no pickle"]))
             assert "the tensors cannot be read: UnpicklingError" in answer.message and not spoiled(answer.message)
         # Other groups may have taken this update, so nobody may go on with what this one has.
-        assert scheduler.failed_updates == REFUSALS_IN_A_ROW + 1
+        assert scheduler.failed_updates == MAX_REJECTIONS_IN_A_ROW + 1
     finally:
         torch.distributed.destroy_process_group()
 
@@ -125,14 +125,14 @@ def test_many_bad_requests_in_a_row_end_nothing() -> None:
         return take_in(message)
 
     scheduler.take = GuardedIntake(refuse_bad, scheduler, 1)  # type: ignore[arg-type]
-    for number in range(2 * REFUSALS_IN_A_ROW + 1):
+    for number in range(2 * MAX_REJECTIONS_IN_A_ROW + 1):
         assert scheduler.take(tokenized(f"bad{number}", [1])).finished_reason["status_code"] == 400
     assert [req.rid for req in scheduler.waiting_queue] == ["before"]
 
 
 def test_a_scheduler_that_takes_nothing_in_any_more_ends() -> None:
     scheduler = FakeScheduler(ValueError("broken"))
-    for number in range(REFUSALS_IN_A_ROW - 1):
+    for number in range(MAX_REJECTIONS_IN_A_ROW - 1):
         scheduler.take(tokenized(f"r{number}", [1]))
     with pytest.raises(ValueError):
         scheduler.take(tokenized("last", [1]))

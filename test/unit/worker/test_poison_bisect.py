@@ -152,7 +152,7 @@ def test_nobody_is_to_blame_if_the_scheduler_computes_nothing_any_more() -> None
 
 
 def test_the_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(poison_bisect, "LONGEST_SEARCH", -1.0)
+    monkeypatch.setattr(poison_bisect, "SEARCH_TIMEOUT_S", -1.0)
     scheduler = Scheduler(lambda req: True)
     assert search(scheduler, made_of(tokenized("a", [1]))) == [] and scheduler.tried == []
 
@@ -177,7 +177,7 @@ def test_each_trial_has_the_images_of_its_requests() -> None:
 
 def test_what_cannot_be_computed_again_here_is_not_tried() -> None:
     scheduler = Scheduler(lambda req: True)
-    long = made_of(tokenized("a", [1]), poison_bisect._LONGEST_OUTPUT + 1)
+    long = made_of(tokenized("a", [1]), poison_bisect._MAX_OUTPUT_TOKENS + 1)
     assert search(scheduler, long, with_image("b", feature=None)) == [] and scheduler.tried == []
 
 

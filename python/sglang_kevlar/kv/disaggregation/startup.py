@@ -1,7 +1,7 @@
-"""Starts SGLang's transfer in a rank whose scheduler computes prompts and goes on with answers.
+"""Starts SGLang's KV transfer in a rank whose scheduler runs both prefill and decode.
 
-SGLang has one end of it in servers for prompts, and the other one in servers for answers. Here a group has the end that
-its role needs, and can do the work of the other role all the same.
+In SGLang's PD disaggregation, a server has one role and one end of the transfer. Here a group has the end that its role
+needs, but can still do the other role's work.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: SGLang asks every two seconds whether the other group lives, and one silence is enough.
+#: SGLang checks the other group every two seconds, and one missed heartbeat counts as a failure.
 _ENVIRONMENT = {
     "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "2",
     "SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE": "1",
 }
-#: seconds in which the first rank has to listen
-_LISTENS = 30.0
-#: Mooncake refuses a write over TCP with more pieces than twice this.
-_TCP_PIECES = 1000
-#: seconds that Mooncake gives a write, unless MC_TRANSFER_TIMEOUT says otherwise
-_WRITE_TIMEOUT = 30
+#: how long the first rank's bootstrap server may take to listen
+_LISTEN_TIMEOUT_S = 30.0
+#: Mooncake rejects a TCP write with more than twice this many segments.
+_MAX_TCP_SEGMENTS = 1000
+#: Mooncake's timeout for a write, unless MC_TRANSFER_TIMEOUT is set
+_WRITE_TIMEOUT_S = 30
 
 
 def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int]) -> Outgoing | Incoming | None:
-    """All ranks of a group call this in the same step.
+    """Start this rank's end of the transfer. All ranks of a group call this in the same step.
 
-    ``host``: the address at which other groups reach this one. ``port`` finds a free one. None: the KV of this model is
-    not in pages alone.
+    ``host``: the address at which other groups reach this one. ``port`` finds a free port. Returns None if the model
+    has state besides its KV pages.
     """
     for name, value in {"SGLANG_HOST_IP": host, **_ENVIRONMENT}.items():
         os.environ.setdefault(name, value)
@@ -68,14 +68,16 @@ def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int])
     else:
         rank = _rank(scheduler, DecodePreallocQueue, backend)
     if rank.manager.kv_args.state_types:
-        logger.info("KV is not sent to other groups, because this model has %s", rank.manager.kv_args.state_types)
+        logger.info(
+            "KV transfer between groups is off: this model has additional state (%s)", rank.manager.kv_args.state_types
+        )
         return None
     if not sends:
         release_after = envs.SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT.get()
         return Incoming(rank, get_kv_class(backend, KVClassType.RECEIVER), release_after)
 
     def running(rid: str) -> Req | None:
-        # A pass with drafts may move KV of an answer that it goes on with.
+        # With speculative decoding, a forward pass may move the KV of a running request.
         reqs = scheduler.running_batch.reqs if scheduler.spec_algorithm.is_none() else ()
         return next((req for req in reqs if req.rid == rid), None)
 
@@ -85,8 +87,8 @@ def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int])
 def _start_mooncake(host: str, tcp: bool) -> None:
     if tcp:
         os.environ["MC_FORCE_TCP"] = "1"
-    # Otherwise a group that comes back at the port of a dead one is never written to. The library reads this when it is
-    # loaded.
+    # Otherwise a group that restarts on the port of a crashed one never receives KV. The library reads this variable
+    # when it is loaded.
     os.environ.setdefault("MC_DISABLE_METACACHE", "1")
     mooncake.load(host)
     os.environ.setdefault("SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT", str(_longest_write()))
@@ -98,25 +100,25 @@ def _start_mooncake(host: str, tcp: bool) -> None:
 
 
 def _longest_write() -> int:
-    """Seconds for which a sender that says nothing may go on writing."""
+    """For how many seconds an unresponsive sender may keep writing."""
     try:
         given = int(os.environ["MC_TRANSFER_TIMEOUT"])
     except (KeyError, ValueError):
-        given = _WRITE_TIMEOUT
-    # Mooncake adds a second for each gigabyte, and what it has sent off by then may still arrive.
-    return 2 * max(given, _WRITE_TIMEOUT)
+        given = _WRITE_TIMEOUT_S
+    # Mooncake adds a second per gigabyte, and data that it has sent by then may still arrive.
+    return 2 * max(given, _WRITE_TIMEOUT_S)
 
 
 def _listen(backend: TransferBackend, host: str, port: Callable[[], int]) -> int:
-    """Let other groups ask which of our ranks has their part of the KV.
+    """Start the bootstrap server, which tells receivers which rank has their shard of the KV. Returns its port.
 
-    Each life of a group has a port of its own, so that nobody asks a rank that is gone.
+    Each epoch has its own port, so that no receiver is directed to a rank that has exited.
     """
     number = 0
     if get_parallel().tp_rank == 0:
         number = port()
         get_kv_class(backend, KVClassType.BOOTSTRAP_SERVER)(host, number)
-        deadline = time.monotonic() + _LISTENS
+        deadline = time.monotonic() + _LISTEN_TIMEOUT_S
         while True:
             try:
                 reach(host, number, 1)
@@ -131,7 +133,7 @@ def _listen(backend: TransferBackend, host: str, port: Callable[[], int]) -> int
 def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> TransferRank:
     def passes_end() -> Callable[[], bool]:
         if scheduler.device == "cpu":
-            return lambda: True  # a pass ends before the next step begins
+            return lambda: True  # a forward pass completes within its step
         event = torch.cuda.Event()
         event.record(scheduler.forward_stream)
         query: Callable[[], bool] = event.query
@@ -139,7 +141,7 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
 
     allocator = scheduler.token_to_kv_pool_allocator
     rank = TransferRank(None, scheduler.tree_cache, allocator, scheduler.page_size, passes_end, min_over_ranks)
-    # SGLang's queue of a role says where in memory which part of the KV is, and makes the manager.
+    # SGLang's queue class for the role describes the KV buffers and creates the KV manager.
     queue = object.__new__(queue_class)
     queue.scheduler = scheduler
     queue.token_to_kv_pool = allocator.get_kvcache()
@@ -155,5 +157,5 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
     queue.corrector_context, queue.corrector_on_wire = None, False
     manager = queue._init_kv_manager()
     if os.environ.get("MC_FORCE_TCP") == "1":
-        manager.max_transfer_batch_indices = max(1, _TCP_PIECES // len(manager.kv_args.kv_data_ptrs))
+        manager.max_transfer_batch_indices = max(1, _MAX_TCP_SEGMENTS // len(manager.kv_args.kv_data_ptrs))
     return dataclasses.replace(rank, manager=manager)

@@ -1,4 +1,4 @@
-"""Has upstream make its KV pool in memory that outlives this process, and as large as the last one."""
+"""Makes SGLang allocate its KV pool in persistent memory, with the same size as the previous pool."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from sglang_kevlar.worker.kv_pools import plain_pool_classes
 
 _FACTORIES = (torch.zeros, torch.empty)
 
-#: the least of each number, over all ranks of the group
+#: the element-wise minimum over all ranks of the group
 Least = Callable[[np.ndarray], np.ndarray]
 
 
 def buffers_of(pool: Any) -> list[torch.Tensor]:
-    """Those of which each slot has a row."""
+    """The pool's KV buffers, each with one row per slot."""
     from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool
 
     if isinstance(pool, MLATokenToKVPool):
@@ -30,16 +30,15 @@ def buffers_of(pool: Any) -> list[torch.Tensor]:
     return [*pool.k_buffer, *pool.v_buffer]
 
 
-#: makes a tensor of this shape and kind, or None if it is to be made as ever
+#: returns a tensor of this shape and dtype, or None to let torch allocate it
 Take = Callable[[Sequence[int], torch.dtype], torch.Tensor | None]
 
 
 class TensorsBy(TorchFunctionMode):
-    """New tensors lie in kept memory. They are not cleared, because an earlier rank may have left its KV there."""
+    """Allocates new tensors in persistent memory. They are not zeroed: they may hold the previous rank's KV."""
 
     def __init__(self, take: Take, device: str, default: str = "cpu") -> None:
-        """``device``: where they lie. Tensors for other devices are made as ever. ``default``: where those belong for
-        which no device is named."""
+        """Only tensors for ``device`` come from ``take``. ``default``: the device of a tensor that names none."""
         super().__init__()
         self._default = default
         self._take = take
@@ -57,7 +56,7 @@ class TensorsBy(TorchFunctionMode):
 
 
 def in_file(memory: PoolMemory) -> Take:
-    """Tensors of a CPU."""
+    """Allocates CPU tensors in the pool's shared memory file."""
 
     def take(shape: Sequence[int], kind: torch.dtype) -> torch.Tensor:
         piece = memory.take(prod(shape) * kind.itemsize, f"{tuple(shape)} {kind}")
@@ -66,8 +65,8 @@ def in_file(memory: PoolMemory) -> Take:
     return take
 
 
-#: How many bytes a pool may have. It is told how many the last one had, or 0, how many were measured now, and how many
-#: GiB were free before the weights were loaded.
+#: Returns the pool's size in bytes. Its arguments: the previous pool's size or 0, the size that SGLang has measured
+#: now, and the GiB that were free before the weights were loaded.
 Size = Callable[[int, int, float], int]
 
 
@@ -79,9 +78,9 @@ def as_before(before: int, measured: int, free_before_load: float) -> int:
 def pools_in(
     memory: PoolMemory, least: Least, take: Take, device: str = "cpu", size: Size = as_before
 ) -> Iterator[None]:
-    """While upstream's scheduler is made. ``least`` is called when the ranks have their communicators.
+    """The context in which SGLang's scheduler is constructed, so that ``take`` allocates its pool on ``device``.
 
-    ``take`` makes the pool's tensors on the ``device``.
+    ``least`` is called only once the ranks have their communicators.
     """
 
     def in_memory(create: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -100,12 +99,12 @@ def pools_in(
 
 @contextmanager
 def sized_as_before(memory: PoolMemory, least: Least, size: Size = as_before) -> Iterator[None]:
-    """The same for a pool that lies elsewhere: ``memory`` only tells how large the last rank's pool was."""
+    """Like `pools_in`, for a pool in ordinary memory: ``memory`` only records the previous pool's size."""
     from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
 
-    def told(profile: Callable[[Any, float], int]) -> Callable[[Any, float], int]:
+    def with_previous_size(profile: Callable[[Any, float], int]) -> Callable[[Any, float], int]:
         def available_bytes(configurator: Any, free_before_load: float) -> int:
-            # The last rank's pool is still there, and would be counted as memory that others use.
+            # The previous pool still exists, and SGLang would count it as memory that other processes use.
             before = int(least(np.array([memory.budget]))[0])
             try:
                 measured = profile(configurator, free_before_load)
@@ -118,7 +117,7 @@ def sized_as_before(memory: PoolMemory, least: Least, size: Size = as_before) ->
 
         return available_bytes
 
-    with _replaced(KVCacheConfigurator, "_profile_available_bytes", told):
+    with _replaced(KVCacheConfigurator, "_profile_available_bytes", with_previous_size):
         yield
 
 

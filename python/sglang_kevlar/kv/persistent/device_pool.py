@@ -1,9 +1,9 @@
-"""The KV pool of a rank on a GPU.
+"""The persistent KV pool of a rank on a GPU.
 
-The host does not know which slots a pass writes to before the pass has ended, so it cannot take their hashes away in
-time. Instead, each allocation writes its number beside the slots that it gives out, in the stream in which the passes
-wait for it. A hash has the number with which the first slot of its page was given out, and counts only as long as that
-number stands there. So whenever the rank is killed, the hashes that count are those of pages that are whole.
+The host learns which slots a forward pass writes only after the pass, too late to invalidate their hashes. Instead,
+each allocation stamps its slots with its sequence number, on a CUDA stream that the passes wait for. A page's hash
+records the number of the page's first slot, and is valid only while the slot still has that number. So whenever the
+rank is killed, only intact pages have valid hashes.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 
 class _Begun(NamedTuple):
-    """A pass that runs."""
+    """A forward pass that was launched."""
 
-    #: On their way to the host: slots, and the number with which the first slot of the page of each was given out. They
-    #: are those of each request's tokens, one request behind the other. After a decode step it is one for each.
+    #: Being copied to the host: row 0 has slots, and row 1 the allocation number of each slot's page. A prefill lists
+    #: all slots of each request in turn, and a decode step one slot per request. `arrived` is the copy's event.
     slots: torch.Tensor
     arrived: Any
 
@@ -46,35 +46,35 @@ class DevicePool(PersistentPool):
     def __init__(
         self, scheduler: Scheduler, memory: PoolMemory, tensors: DeviceTensors, owner: str, least: Least
     ) -> None:
-        """``tensors`` has made the pool. ``owner``, ``least``: as for `HostPool`. Raises OSError."""
+        """``tensors`` has allocated the pool. ``owner``, ``least``: as for `HostPool`. Raises OSError."""
         super().__init__(scheduler, memory, least)
         buffers = buffers_of(self.auxiliary.kv)
-        #: All KV, with a row for each page. In some of SGLang's layouts it has that already.
+        #: All KV buffers, viewed with one row per page. Some of SGLang's layouts have that shape already.
         self.kv = [buffer[: len(buffer) // self._pages * self._pages].view(self._pages, -1) for buffer in buffers]
         self._rows: torch.Tensor = scheduler.req_to_token_pool.req_to_token
-        #: beside each slot
+        #: the allocation number of each slot
         numbers = tensors.take((self._pages * self.page,), torch.int64)
         if numbers is None:
             raise OSError(tensors.problem)
         self._numbers = numbers
-        # Who still reads memory that was there before this must not find the same numbers in it.
+        # A reader that still maps an earlier pool's memory must not find the same numbers here.
         self._given_out = int(self._numbers.max()) or time.time_ns()
         self._tensors = tensors
         self._stream = scheduler.forward_stream if scheduler_api.overlaps(scheduler) else None
-        #: Whose KV this is, and how it lies there. Pools of other groups may have more room, or less.
+        #: Identifies the model, shard and layout of the KV, but not the capacity, which may differ between groups.
         self.owner = f"{owner} {[(rows.shape[1], rows.dtype) for rows in self.kv]}"
         self._begin(self.owner)
-        memory.prove(True)  # there was room for the weights beside the pool
+        memory.prove(True)  # the weights fit beside the pool
         self._watch_allocations()
 
     def reader(self, path: str, own: Description) -> PoolReader:
         return DeviceReader(path, own, self._numbers.view(self._pages, self.page), self._tensors, self._stream)
 
-    # -- when it takes over what an earlier rank has left
+    # -- restoring
 
     def _take_over(self) -> None:
-        # The free slots lie in memory of the stream in which the allocator was made. It must not be used for something
-        # else before this stream has read them.
+        # The free list was allocated on the CUDA stream that constructed the allocator. Its memory must not be reused
+        # before the current stream has read it.
         free = self.allocator.free_pages
         super()._take_over()
         torch.cuda.current_stream().synchronize()
@@ -84,14 +84,14 @@ class DevicePool(PersistentPool):
         first = self._numbers.view(self._pages, self.page)[:, 0]
         self._hashes.compare(first.cpu().numpy().view(np.uint64))
         super()._agree()
-        # Ranks may have been killed at different steps. From here on they count alike.
+        # The previous ranks may have been killed at different steps. From here on, all ranks count alike.
         self._given_out = -int(self._least(np.array([-self._given_out]))[0])
         first.copy_(torch.from_numpy(self._hashes.given_out.astype(np.int64)))
 
     def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
         return super()._slots_of(pages).to(self._numbers.device)
 
-    # -- what is written
+    # -- hashing new pages
 
     def _give_out(self, slots: torch.Tensor) -> None:
         self._given_out += 1
@@ -124,8 +124,8 @@ class DevicePool(PersistentPool):
         begun.arrived.synchronize()
         slots, numbers = begun.slots.numpy()
         pages, numbers, ended = slots // self.page, numbers.view(np.uint64), self._ended(self._given_out)
-        again = self._hashes.given_out[pages] != numbers
-        self._hashes.begin(pages[again], numbers[again])
+        reallocated = self._hashes.given_out[pages] != numbers
+        self._hashes.begin(pages[reallocated], numbers[reallocated])
         if batch.forward_mode.is_decode():
             self._hasher.hash_next_pages(ended, batch.reqs, pages)
             return
@@ -136,11 +136,11 @@ class DevicePool(PersistentPool):
                 self._hasher.hash_context(ended, req, pages[full], prefix // self.page)
             begin += prefix + extend
 
-    # -- what is no longer true
+    # -- invalidation
 
     def after_exception(self) -> None:
         try:
             torch.cuda.synchronize()
-        except Exception as error:  # what wrote where nothing is may also have written to KV
-            logger.warning("The next rank begins without KV, because the GPU has failed: %s", error)
+        except Exception as error:  # an illegal memory access may also have corrupted KV
+            logger.warning("Discarding the persistent KV cache because of a GPU error: %s", error)
             self._memory.disown()

@@ -1,4 +1,4 @@
-"""The KV pool of a rank on a CPU. The rank gives the pages that its passes have written their hashes."""
+"""The persistent KV pool of a rank on a CPU. The rank hashes the pages that its forward passes have written."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class HostPool(PersistentPool):
-    """Of a rank on a CPU. Whoever runs on this host can read it."""
+    """Any process on this host can read this pool."""
 
     is_readable = True
 
@@ -35,13 +35,13 @@ class HostPool(PersistentPool):
         least: Least,
         auxiliary: type[AuxiliaryStates] = AuxiliaryStates,
     ) -> None:
-        """``owner`` says whose KV this is. ``least``: the least of each number, over all ranks."""
+        """``owner`` identifies the model and shard of the KV. The other parameters are those of `PersistentPool`."""
         super().__init__(scheduler, memory, least, auxiliary)
         slots: np.ndarray = scheduler.req_to_token_pool.req_to_token.numpy()
         self._slots = slots
         self._requests = RequestTableWriter(memory.take, len(slots), slots.shape[1] // self.page + 1, self.page)
         buffers = [*buffers_of(self.auxiliary.kv), *speculation.buffers(scheduler, buffers_of)]
-        #: how many pieces of `kv` have rows for the pages that have hashes
+        #: how many of the first buffers in `kv` are indexed by hashed pages; the others hold auxiliary state
         self.buffers = len(buffers)
         for buffer in (*buffers, *self.auxiliary.more_kv()):
             memory.add_kv(buffer.data_ptr(), len(buffer), buffer[0].nbytes)
@@ -49,11 +49,11 @@ class HostPool(PersistentPool):
         self._watch_allocations()
         self._watch_ends(scheduler.req_to_token_pool)
 
-    # -- what is written
+    # -- hashing new pages
 
     @property
     def kv(self) -> list[np.ndarray]:
-        """All KV, as a row of bytes for each slot in each piece of the pool."""
+        """All KV buffers, each with one row of bytes per slot."""
         return self._memory.kv
 
     def reader(self, path: str, own: Description) -> PoolReader:
@@ -64,7 +64,7 @@ class HostPool(PersistentPool):
         self._hashes.allocate(pages if self.page == 1 else pages // self.page)
 
     def _watch_ends(self, requests: Any) -> None:
-        """A request that is finished, aborted or retracted gives back its row here."""
+        """Hook the call in which a finished, aborted or retracted request frees its row."""
         free = requests.free
 
         def free_and_end(req: Req) -> None:
@@ -77,23 +77,23 @@ class HostPool(PersistentPool):
         return self._hashes.allocations, batch.out_cache_loc, self.auxiliary.begin_pass(batch)
 
     def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: tuple[int, torch.Tensor, Any]) -> None:
-        allocations, slots, beside = begun
+        allocations, slots, auxiliary_begun = begun
         if batch.forward_mode.is_decode() and batch.spec_algorithm.is_none():
             reqs = self._hasher.hash_next_pages(self._ended(allocations), batch.reqs, slots.numpy() // self.page)
             self._note_next(reqs)
         elif batch.reqs:
             self._hash_new_pages(batch, result, self._ended(allocations))
-        self.auxiliary.end_pass(beside, self._hashes.hash_of)
+        self.auxiliary.end_pass(auxiliary_begun, self._hashes.hash_of)
 
     def _note_next(self, reqs: Sequence[Req]) -> None:
-        """Each has one more page with a hash."""
+        """Record in the request table that each of these requests has one more hashed page."""
         if reqs:
             pages, counts = np.array([(req.kevlar_hashed.page, req.kevlar_hashed.pages) for req in reqs]).T
             for number in self._requests.note_next([req.rid for req in reqs], pages, counts):
                 self._note(reqs[number], moving=False)
 
     def _hash_new_pages(self, batch: ScheduleBatch, result: Any, ended: EndedPass) -> None:
-        """Of prompts, and of accepted drafts."""
+        """Hash the pages that a prefill or accepted draft tokens have filled."""
         extended = batch.forward_mode.is_extend()
         new = None if batch.spec_algorithm.is_none() else speculation.accepted(result, extended)
         for number, req in enumerate(batch.reqs):
@@ -105,7 +105,7 @@ class HostPool(PersistentPool):
                 pages = self._pages_of(req, 0, cached + batch.extend_lens[number])
                 self._hasher.hash_context(ended, req, pages, cached // self.page, accepted)
             elif hasattr(req, "kevlar_hashed") and req.kevlar_hashed.content == ended.content:
-                # The last one of the accepted tokens has no KV so far.
+                # The last accepted token has no KV yet.
                 end = len(req.origin_input_ids) + len(req.output_ids) - 1 + max(1, len(accepted))
                 pages = self._pages_of(req, req.kevlar_hashed.pages, end)
                 self._hasher.hash_behind(ended, req, pages, accepted)
@@ -113,7 +113,7 @@ class HostPool(PersistentPool):
                 self._note(req, moving=extended)
 
     def _pages_of(self, req: Req, first: int, tokens: int) -> np.ndarray:
-        """Those from the ``first`` one on that so many tokens have filled."""
+        """The request's pages, from page ``first`` on, that its first ``tokens`` tokens fill completely."""
         slots = self._slots[req.kv.req_pool_idx, first * self.page : tokens // self.page * self.page : self.page]
         return slots.astype(np.int64) // self.page
 

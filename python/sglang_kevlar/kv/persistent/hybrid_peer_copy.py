@@ -1,7 +1,7 @@
-"""`neighbours` for models whose prefixes need windows or a state beside the KV of their pages.
+"""`peer_copy` for hybrid models, whose prefixes need a sliding window or a recurrent state besides their KV pages.
 
-The own radix tree may have KV that is of no use, because its window or state is gone. So all hashes of a context are
-looked for, and not only those behind what the tree has.
+The local radix tree may hold KV that is useless because its window or state was evicted. So all pages of a context are
+looked up, not only those after the cached prefix.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from sglang_kevlar.kv.persistent.auxiliary_states import Source
 from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, words_of
-from sglang_kevlar.kv.persistent.peer_copy import LEAST_TOKENS, CopyKvReq, PeerPools
+from sglang_kevlar.kv.persistent.peer_copy import MIN_COPY_TOKENS, CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.replication.index import Origin
@@ -36,25 +36,25 @@ class HybridPeerPools(PeerPools):
         # The last token is computed in any case, for its logits.
         usable = (len(tokens) - 1) // page
         if not moved:
-            # What the tree has may lack its window or state. That is found out where it lacks KV, too.
+            # The cached prefix may lack its window or state. That is checked only if enough KV is missing, too.
             key = RadixKey(tokens, namespace.extra_key, cache_salt=namespace.cache_salt)
-            if usable * page - int(self._tree.tree_core.match_full_device_prefix(key)[0]) < LEAST_TOKENS:
+            if usable * page - int(self._tree.tree_core.match_full_device_prefix(key)[0]) < MIN_COPY_TOKENS:
                 return None
         if not usable:
             return None
         pages = np.frombuffer(tokens, np.int64, usable * page).reshape(usable, page)
         first = hashes_behind(namespace.hash, pages[:1])
-        having = [group for group, view in self._views.items() if view.has(first[0])]
-        if not having:
+        holders = [group for group, view in self._views.items() if view.has(first[0])]
+        if not holders:
             return None
         hashes = words_of([*first, *hashes_behind(first[0], pages[1:])])
-        found = {group: self._usable(self._views[group], hashes) for group in having}
-        group = max(having, key=lambda group: found[group])
+        found = {group: self._usable(self._views[group], hashes) for group in holders}
+        group = max(holders, key=lambda group: found[group])
         end = found[group]
         return CopyKvReq(group, namespace, tokens[: end * page], 0, namespace.hash, hashes[:end]) if end else None
 
     def next_piece(self, context: Context) -> CopyKvReq | None:
-        """All at once, because a part of a context has no state."""
+        """Copies the whole context at once, because a part of it has no state."""
         if context.namespace is not None or not self._pool.content:
             return None
         context.namespace = Namespace(self._pool.content, *context.origin)
@@ -76,21 +76,21 @@ class HybridPeerPools(PeerPools):
         have = len(matched) // page
         if end <= have or match.host_hit_length:
             return
-        # Upstream's idle check counts slots: from here to the insertion nothing may come between.
+        # SGLang's leak check counts slots, so nothing may run between the allocation and the insertion.
         lock = tree.inc_lock_ref(match.last_device_node)
         try:
-            self._copy_behind(order, matched, have)
+            self._copy_suffix(order, matched, have)
         finally:
             tree.dec_lock_ref(match.last_device_node, lock.to_dec_params())
 
-    def _copy_behind(self, order: CopyKvReq, matched: torch.Tensor, have: int) -> None:
+    def _copy_suffix(self, order: CopyKvReq, matched: torch.Tensor, have: int) -> None:
         page, end, auxiliary = self._pool.page, len(order.hashes), self._pool.auxiliary
         missing = auxiliary.shortfall(have, end)
         if any(missing.values()):
             kv_api.evict(self._tree, **missing)
         slots = auxiliary.allocator.alloc((end - have) * page)
         if slots is None:
-            return  # the group's own requests need the room
+            return  # the group's own requests need the memory
         view = self._views[order.group]
         pages = slots.numpy()[::page] // page
         source = self._source(view, order.hashes)
@@ -116,7 +116,7 @@ class HybridPeerPools(PeerPools):
         logger.debug("KV of %d tokens was copied from group %d", (end - have) * page, order.group)
 
     def _source(self, view: PoolReader, hashes: np.ndarray) -> Source | None:
-        """The pages with these hashes there, up to the first that is missing."""
+        """The pages with these hashes in the peer's pool, up to the first missing one."""
         table = view.look()
         if table is None:
             return None

@@ -1,7 +1,7 @@
-"""Copies KV from the pools of other groups of the launch, whether their ranks live or not.
+"""Copies KV from the pools of this server's other groups, whether their ranks are alive or not.
 
-The first rank looks for KV that an arriving request lacks. It sends the hashes of the pages to all ranks, before the
-request. Each rank copies these pages from the rank of the other group that has the same part of the model.
+The first rank looks up the KV that an arriving request lacks, and broadcasts the page hashes ahead of the request. Each
+rank then copies these pages from the other group's rank that holds the same shard.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ from sglang_kevlar.kv.replication.index import Origin
 
 logger = logging.getLogger(__name__)
 
-#: A new request that lacks fewer tokens computes them: that takes no longer than to look for them.
-LEAST_TOKENS = 64
-#: The hashes of about so many tokens take as long as one token of a model.
-_HASHED_MEANWHILE = 256
+#: A new request that lacks fewer tokens computes them, which takes no longer than the lookup.
+MIN_COPY_TOKENS = 64
+#: Hashing about this many tokens takes as long as computing one token.
+_HASHED_PER_COMPUTED_TOKEN = 256
 
 
 @dataclass(frozen=True)
 class CopyKvReq:
-    """In the requests' broadcast, before the request that it is for: copy KV from the pool of another group."""
+    """Tells all ranks to copy KV from another group's pool. Broadcast ahead of the request that needs the KV."""
 
-    #: the number of the pool
+    #: the key of the source pool in `PeerPools`
     group: int
     namespace: Namespace
-    #: up to the end of the last page that is there, and those ahead of it that its hash covers
+    #: the context up to the end of the last page to copy, plus the tokens after it that its hash covers
     tokens: array[int]
-    #: the tree had so many pages
+    #: how many pages the radix tree had at the lookup
     first: int
-    #: hash of the page before the first one that is copied, or of the namespace
+    #: the hash of the page before the first one to copy, or of the namespace
     before: bytes
     #: uint64 (pages, 2)
     hashes: np.ndarray
-    #: where they probably are in that pool, if that is known
+    #: the pages' likely positions in the source pool, if known
     pages: np.ndarray | None = None
 
 
@@ -62,15 +62,16 @@ class PeerPools:
     def __init__(
         self, pool: HostPool | DevicePool, own: Description, paths: dict[int, str], tree: Any, least: Least
     ) -> None:
-        """``own`` describes our pool. ``paths``: the memory of each other rank that has the same part of the model as
-        this one, by a number that it has at all ranks of the group."""
+        """``own`` describes this rank's pool. ``paths``: the memory of each other rank that holds the same shard, under
+        a number that is the same on all ranks of this group. ``least``: the element-wise minimum over ranks.
+        """
         self._pool = pool
         self._tree = tree
         self._least = least
-        #: Whether KV of other groups can be copied for sure. Between GPUs the driver may refuse that.
+        #: Whether copies are certain to work. Between GPUs, the driver may refuse them.
         self.are_readable = pool.is_readable
         self._views = {group: pool.reader(path, own) for group, path in paths.items()}
-        #: on the first rank: what is copied before its request comes
+        #: first rank only: copies KV before its request migrates here
         self.early = KvPrefetcher(self)
         #: whether other groups may still have KV from before a flush
         self._flushing = False
@@ -78,21 +79,23 @@ class PeerPools:
     # -- the first rank
 
     def until_plan(self, messages: list[Any]) -> tuple[list[Any], list[Any]]:
-        """``messages`` up to the one that names the weights, and the rest. Before that no KV can be looked for, and
-        requests that were moved often come at once behind it."""
+        """Split ``messages`` after the plan that first names the weights; the second list must wait for the next step.
+
+        No KV can be looked up before that plan is applied, and resumed requests often follow it immediately.
+        """
         if self._pool.content:
             return messages, []
         end = next((at + 1 for at, message in enumerate(messages) if isinstance(message, ShadowPlanReq)), len(messages))
         return messages[:end], messages[end:]
 
     def with_copies(self, messages: Sequence[Any]) -> list[Any]:
-        """The messages of this step, each that can use KV of another group behind a `CopyKvReq`."""
+        """This step's messages, with a `CopyKvReq` before each request that can use another group's KV."""
         result: list[Any] = []
         flushed = self._flushing
         for message in messages:
             if isinstance(message, ShadowPlanReq):
                 self._flushing = message.flushing
-            # What came behind a flush must not find what other groups have not flushed yet.
+            # A request after a flush must not get KV that other groups have not flushed yet.
             flushed = flushed or self._flushing or isinstance(message, FlushCacheReqInput)
             if isinstance(message, CopyKvEarlyReq) and not message.arrives:
                 self.early.add(Context.of(message))
@@ -112,47 +115,47 @@ class PeerPools:
         return self._lacking(*context, is_moved(message))
 
     def _lacking(self, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
-        """What can be copied of a context. ``moved``: another group has begun the request."""
+        """The order to copy what the tree lacks of a context. ``moved``: another group began the request."""
         namespace = Namespace(self._pool.content, *origin)
         page, ahead = self._pool.page, self._pool.ahead
         # The last token is computed in any case, for its logits.
         usable = (len(tokens) - 1 - ahead) // page
-        # This changes nothing in the tree, because only this rank asks.
+        # This lookup must not change the tree, because only this rank makes it.
         key = RadixKey(tokens, namespace.extra_key, cache_salt=namespace.cache_salt)
         first = int(self._tree.tree_core.match_full_device_prefix(key)[0]) // page
-        # The hashes of what the tree has take longer than a few tokens behind it.
-        least = 1 + first * page // _HASHED_MEANWHILE if moved else LEAST_TOKENS
+        # Hashing a long cached prefix takes longer than computing a few tokens after it.
+        least = 1 + first * page // _HASHED_PER_COMPUTED_TOKEN if moved else MIN_COPY_TOKENS
         if (usable - first) * page < least:
             return None
         pages = rows_of(np.frombuffer(tokens, np.int64, usable * page + ahead), page, ahead)
         if moved and (copy := self._of_request(namespace, tokens, pages, first)) is not None:
             return copy
         known = [namespace.hash, *hashes_behind(namespace.hash, pages[: first + 1])]
-        having = [group for group, view in self._views.items() if view.has(known[-1])]
-        if not having:
+        holders = [group for group, view in self._views.items() if view.has(known[-1])]
+        if not holders:
             return None
         hashes = words_of([known[-1], *hashes_behind(known[-1], pages[first + 1 :])])
-        found = {group: self._views[group].count(hashes) for group in having}
-        group = max(having, key=lambda group: found[group])
+        found = {group: self._views[group].count(hashes) for group in holders}
+        group = max(holders, key=lambda group: found[group])
         if not found[group]:
             return None
         end = (first + found[group]) * page + ahead
         return CopyKvReq(group, namespace, tokens[:end], first, known[-2], hashes[: found[group]])
 
     def _of_request(self, namespace: Namespace, tokens: array[int], pages: np.ndarray, first: int) -> CopyKvReq | None:
-        """What the group that ran the request has of it, if that is nearly all."""
+        """Fast path: the pages in the request table of the group that ran the request, if they are nearly complete."""
         page, ahead = self._pool.page, self._pool.ahead
         for group, view in self._views.items():
             there, hashes = view.of_request(namespace.hash, pages)
             end = len(there) * page
-            if len(there) > first and len(pages) * page - end <= 1 + end // _HASHED_MEANWHILE:
+            if len(there) > first and len(pages) * page - end <= 1 + end // _HASHED_PER_COMPUTED_TOKEN:
                 end += ahead
                 before = hashes[first - 1].tobytes() if first else namespace.hash
                 return CopyKvReq(group, namespace, tokens[:end], first, before, hashes[first:], there[first:])
         return None
 
     def next_piece(self, context: Context) -> CopyKvReq | None:
-        """What to copy next of this context. None: there is no more."""
+        """The next bounded copy for this context, or None if there is nothing more to copy."""
         page, ahead, tokens = self._pool.page, self._pool.ahead, context.tokens
         usable = np.frombuffer(tokens, np.int64, self._usable_pages(context) * page + ahead)
         pages = rows_of(usable, page, ahead)
@@ -178,7 +181,7 @@ class PeerPools:
         return CopyKvReq(group, context.namespace, tokens[: context.done * page + ahead], first, before, words[:count])
 
     def missing(self, context: Context) -> int:
-        """How many tokens of this context have no KV here, without those of a page that is not full."""
+        """How many tokens of this context have no KV here, not counting a partial last page."""
         return (self._usable_pages(context) - self._pages_here(context)) * self._pool.page
 
     def _usable_pages(self, context: Context) -> int:

@@ -1,4 +1,4 @@
-"""What a rank does with a KV pool that outlives it, on a CPU and on a GPU: it takes over what is there."""
+"""The persistent KV pool of a rank, on a CPU or a GPU: restores the KV that the previous rank has left."""
 
 from __future__ import annotations
 
@@ -43,33 +43,33 @@ class PersistentPool:
     def __init__(
         self, scheduler: Scheduler, memory: PoolMemory, least: Least, auxiliary: type[AuxiliaryStates] = AuxiliaryStates
     ) -> None:
-        """``least``: the least of each number, over all ranks."""
-        #: how many tokens one has
+        """``least``: the element-wise minimum over all ranks. ``auxiliary``: see `startup.auxiliary_states_of`."""
+        #: tokens per page
         self.page = int(scheduler.page_size)
         self._tree = scheduler.tree_cache
-        #: With EAGLE's drafts, upstream's tree has pairs of tokens as keys, because the draft model's KV of a token
-        #: depends on the next one, too. So a hash covers one token more.
+        #: How many tokens after a page its hash covers. With EAGLE that is 1: the radix tree has token pairs as keys,
+        #: because the draft model's KV of a token also depends on the next token.
         self.ahead = int(kv_api.has_bigram_keys(self._tree))
         self._memory = memory
-        #: what prefixes need beside the KV of their pages
+        #: the state that a prefix needs besides its KV pages
         self.auxiliary: AuxiliaryStates = auxiliary(scheduler, memory, lambda pages: self._hashes.proof(pages)[:, :2])
         self.allocator = self.auxiliary.allocator
-        #: with the first page, which upstream gives to nobody
+        #: includes page 0, which SGLang never allocates
         self._pages = int(self.allocator.size) // self.page + 1
         self._hashes = PageHashTable(memory.take, self._pages, self.page, self.ahead)
         self._namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "roots"))
         self._hasher = PageHasher(self._hashes, self._namespaces, self.page, self.ahead)
         self._least = least
-        #: name of the weights; empty while they change, and before the frontend has said it
+        #: the name of the weights; empty while they change, and until the frontend has sent it
         self.content = ""
-        #: The weights that all cached KV is of. None if nothing is cached, and empty if it is of several.
+        #: The name of the weights behind all cached KV. None if nothing is cached; empty if they are mixed.
         self._cached_of: str | None = None
         self._taken_over = False
-        #: what an earlier rank has left, until it is taken over or written over
+        #: the previous rank's pages; None once they are restored, or once any slot is allocated
         self._left: PagePaths | None = None
-        #: what of it the tree does not have yet
+        #: the restored pages that are not in the radix tree yet
         self._rest: LazyRestore | None = None
-        #: by hash: those of the paths in it
+        #: the namespaces of those pages, by hash
         self._rest_namespaces: dict[bytes, Namespace] = {}
         self._counted: CountedAsEvictable | None = None
         self._proven = False
@@ -77,13 +77,13 @@ class PersistentPool:
         self._allocate = self.allocator.alloc
 
     def _begin(self, owner: str) -> None:
-        """All memory is taken. ``owner`` says whose KV this is."""
+        """Call this once all memory is allocated. ``owner`` identifies the model and shard of the KV."""
         self._memory.count(self._counts)
         if not self._memory.recognise(owner):
             self._forget_all()
             self._memory.sign(owner)
-        if self.auxiliary.plain:  # others need the free slots for this
-            self._left = self._find_left()  # while the frontend connects to this rank
+        if self.auxiliary.plain:  # hybrid models need the free slots to find their pages
+            self._left = self._find_left()  # overlaps with the frontend's connecting to this rank
 
     @property
     def path(self) -> str:
@@ -91,14 +91,14 @@ class PersistentPool:
         return self._memory.path
 
     def follow(self, content: str, at_once: bool = True) -> None:
-        """The frontend has told the name of the weights.
+        """Set the name of the weights. The first name restores the previous rank's KV.
 
-        ``at_once``: others look into the radix tree soon. Otherwise the scheduler has to call `place_for` and
-        `place_some`, by which it gets what was left.
+        ``at_once``: insert all restored pages into the radix tree now. Otherwise the scheduler must call `place_for`
+        and `place_some`, which insert them on demand.
         """
         self._place_rest()
         if content and not self._memory.is_signed:
-            logger.info("KV that was there already is not used, because the cache was flushed since")
+            logger.info("Discarding the persistent KV cache: the cache was flushed since it was written")
             self._forget_all()
             self._memory.sign_again()
         self.content = content
@@ -113,11 +113,11 @@ class PersistentPool:
                 self._counted = CountedAsEvictable(self._tree, self._rest, self.page, self.place_some)
 
     def _take_over(self) -> None:
-        """Use the KV that an earlier rank has left. All ranks use the same."""
+        """Claim the pages that the previous rank has left. All ranks claim the same pages."""
         began = time.monotonic()
         slots = (self._pages - 1) * self.page
         if self.allocator.available_size() < slots:
-            logger.info("KV that was there already is not used, because requests came before its weights had a name")
+            logger.info("Discarding the persistent KV cache: requests arrived before the name of the weights")
             return
         found_by_all = bool(self._least(np.array([self._left is not None], np.int64))[0])
         left, self._left = self._left, None
@@ -127,33 +127,35 @@ class PersistentPool:
         every_slot = self._allocate(slots)
         assert every_slot is not None
         namespaces = self._rest_namespaces = {
-            its_hash: namespace
-            for its_hash, namespace in self._namespaces.read().items()
+            namespace_hash: namespace
+            for namespace_hash, namespace in self._namespaces.read().items()
             if namespace.content == self.content
         }
         self._rest = LazyRestore(left, namespaces, self._pages, self._hashes.age, self._place)
         free = ~self._rest.unplaced
         free[0] = False
-        self._give_back(free)
-        kept = slots - self.allocator.available_size()
-        self._counts = self._counts._replace(kept=kept)
+        self._free_pages(free)
+        restored = slots - self.allocator.available_size()
+        self._counts = self._counts._replace(kept=restored)
         self._memory.count(self._counts)
-        if kept:
+        if restored:
             self._memory.prove(False)
-            logger.info("KV of %d tokens was there already, found in %.2f s", kept, time.monotonic() - began)
+            logger.info(
+                "Restored the KV of %d tokens from the persistent cache in %.2f s", restored, time.monotonic() - began
+            )
 
     def _find_left(self) -> PagePaths:
         self._agree()
         return self._hashes.paths(sorted(self._namespaces.read()), self.auxiliary.better_pages())
 
-    def _give_back(self, free: np.ndarray) -> None:
-        """``free``: by page."""
+    def _free_pages(self, free: np.ndarray) -> None:
+        """Free pages. ``free``: a mask over all pages."""
         pages = np.flatnonzero(free)
         self.allocator.free(self._slots_of(pages))
         self._hashes.forget(pages)
 
     def place_for(self, req: Req) -> None:
-        """A request comes. What was left of its context gets into the tree."""
+        """Insert the restored pages of an arriving request's context into the radix tree."""
         if self._rest is None or not is_found_by_tokens(req):
             return
         namespace = Namespace(self.content, req.extra_key, req.cache_salt).hash
@@ -161,13 +163,13 @@ class PersistentPool:
         self._rest.place_for(namespace, rows_of(tokens, self.page, self.ahead))
 
     def place_some(self) -> None:
-        """In each step, a part of what was left gets into the tree."""
+        """Insert a bounded number of restored pages into the radix tree. Called in each step."""
         if self._rest is None:
             return
         try:
             self._rest.place_some()
         except Exception:
-            self._memory.disown()  # or each rank to come would end of it, too
+            self._memory.disown()  # otherwise every later rank would crash on the same pages
             raise
         if not len(self._rest):
             self._place_rest()
@@ -178,7 +180,7 @@ class PersistentPool:
         while len(rest):
             rest.place_some()
         self._end_takeover()
-        self._give_back(rest.unplaced)  # nothing can go on from these
+        self._free_pages(rest.unplaced)  # no prefix can end in these pages
         self.auxiliary.end_takeover()
 
     def _end_takeover(self) -> None:
@@ -192,7 +194,7 @@ class PersistentPool:
         if had and self._counted is not None:
             found = self._tree.match_prefix(MatchPrefixParams(key=key[: had * self.page]))
             if len(kv_api.matched_slots(self._tree, found)) < had * self.page:
-                return had  # the tree has evicted the beginning since, so nobody finds the rest
+                return had  # the tree has since evicted the prefix, so the rest is unreachable
         return self.auxiliary.insert(pages, had, partial(self._insert, key, pages))
 
     def _agree(self) -> None:
@@ -200,7 +202,7 @@ class PersistentPool:
         self._hashes.agree(self._least)
 
     def key_of(self, tokens: array[int], namespace: Namespace) -> RadixKey:
-        """It stands for so many slots as ``tokens`` has without those `ahead`."""
+        """The radix key of ``tokens``. It covers `ahead` fewer slots than there are tokens."""
         return RadixKey(tokens, namespace.extra_key, is_bigram=bool(self.ahead), cache_salt=namespace.cache_salt)
 
     def _insert(self, key: RadixKey, pages: np.ndarray, had: int, end: int, **more: Any) -> Any:
@@ -211,26 +213,26 @@ class PersistentPool:
     def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
         return self.auxiliary.slots_of(pages)
 
-    # -- what is written
+    # -- hashing new pages
 
     def _watch_allocations(self) -> None:
-        """Whatever writes KV has been given its slots by one of these methods."""
+        """Hook the allocator: every write to the pool is preceded by one of these allocations."""
 
         def watched(allocate: Callable[..., Any]) -> Callable[..., Any]:
-            def allocate_and_tell(*args: Any, **kwargs: Any) -> Any:
+            def allocate_and_record(*args: Any, **kwargs: Any) -> Any:
                 slots = allocate(*args, **kwargs)
                 if slots is not None:
                     self._left = None
                     self._give_out(slots)
                 return slots
 
-            return allocate_and_tell
+            return allocate_and_record
 
         for name in _ALLOCATIONS:
             setattr(self.allocator, name, watched(getattr(self.allocator, name)))
 
     def _give_out(self, slots: torch.Tensor) -> None:
-        """What these slots hold will be written over."""
+        """These slots were allocated, and will be overwritten."""
         raise NotImplementedError
 
     def begin_pass(self, batch: ScheduleBatch) -> Any:
@@ -238,7 +240,7 @@ class PersistentPool:
         raise NotImplementedError
 
     def end_pass(self, batch: ScheduleBatch, result: Any, begun: Any) -> None:
-        """A pass has ended with this ``result``, and its requests still have their slots."""
+        """A forward pass has completed with ``result``, and its requests still own their slots."""
         if not self._proven:
             self._proven = True
             self._memory.prove(True)
@@ -249,11 +251,11 @@ class PersistentPool:
             self._cached_of = ""
 
     def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: Any) -> None:
-        """Give what the pass has filled its hashes."""
+        """Hash the pages that the forward pass has filled."""
         raise NotImplementedError
 
     def _ended(self, allocations: int) -> EndedPass:
-        """``allocations``: how many there had been when the pass began."""
+        """``allocations``: the allocation count when the forward pass began."""
         return EndedPass(self.content, self._cached_of == self.content, allocations)
 
     def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
@@ -263,13 +265,13 @@ class PersistentPool:
         self._counts = self._counts._replace(copied=self._counts.copied + copies.tokens.size)
         self._memory.count(self._counts)
 
-    # -- what is no longer true
+    # -- invalidation
 
     def after_exception(self) -> None:
-        """The scheduler ends of one."""
+        """The scheduler's loop has raised an exception, and the process will exit."""
 
     def clear(self) -> None:
-        """The cache was flushed. Before the takeover that is done for weights that are replayed, and the KV stays."""
+        """The cache was flushed. A flush before the restore comes from replayed weight updates, and keeps the KV."""
         self._cached_of = self.content or None
         if self._taken_over:
             self._forget_all()

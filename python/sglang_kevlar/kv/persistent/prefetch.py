@@ -1,6 +1,6 @@
-"""Brings KV of requests here that still run in another group, and are about to go on in this one.
+"""Prefetches the KV of requests that still run on another group and are about to migrate to this one.
 
-Each step of the scheduler takes over a piece, so that the requests of this group get their tokens in between.
+Each scheduler step copies one bounded piece, so that this group's own requests keep generating tokens.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ if TYPE_CHECKING:
 
 #: bytes of KV that one step copies, on each rank
 PIECE_BYTES = 8 << 20
-#: seconds between two looks for KV that has not arrived
+#: the interval between polls for KV that has not arrived yet
 POLL_INTERVAL_S = 0.01
 
 
 @dataclass
 class Context:
-    """Prompt and output of one request, and how far its KV has come."""
+    """The prompt and output of one request, and the progress of its prefetch."""
 
     rid: str
     origin: Origin
     tokens: array[int]
-    #: those of its blocks, if copies of them arrive from another host
+    #: the keys of its blocks, if they are replicated from another host
     keys: Sequence[bytes] = ()
-    #: until when they may arrive (monotonic time)
+    #: how long to wait for those blocks (monotonic time)
     deadline: float = 0.0
     #: None until the first piece
     namespace: Namespace | None = None
-    #: so many pages are there, and this is the hash of the last one
+    #: how many pages are here, and the hash of the last one
     done: int = 0
     last_hash: bytes = b""
 
@@ -51,32 +51,32 @@ class Source(Protocol):
     """Where KV is found."""
 
     def next_piece(self, context: Context) -> Any | None:
-        """What all ranks are to copy next. None: there is no more now."""
+        """The next copy order for all ranks, or None if nothing more is available now."""
 
     def missing(self, context: Context) -> int:
-        """How many tokens have no KV here, without those that count only together with later ones."""
+        """How many tokens have no KV here, not counting a partial last page or block."""
 
 
 class KvPrefetcher:
-    """The first rank has one for each source, and uses it in each step."""
+    """The first rank has one for each source, and polls it in each step."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
         self._contexts: deque[Context] = deque()
-        self._answers: list[CopiedKvOutput] = []
-        self._look_at = 0.0
+        self._replies: list[CopiedKvOutput] = []
+        self._next_poll = 0.0
 
     def __len__(self) -> int:
         return len(self._contexts)
 
     def add(self, context: Context) -> None:
         self._contexts.append(context)
-        self._look_at = 0.0
+        self._next_poll = 0.0
 
     def next(self) -> Any | None:
-        """What this step copies."""
+        """This step's copy order, if any."""
         now = time.monotonic()
-        if now < self._look_at:
+        if now < self._next_poll:
             return None
         for _ in range(len(self._contexts)):
             context = self._contexts[0]
@@ -87,18 +87,18 @@ class KvPrefetcher:
                 self._contexts.append(context)
             else:
                 self._end(context)
-        self._look_at = now + POLL_INTERVAL_S
+        self._next_poll = now + POLL_INTERVAL_S
         return None
 
     def stop(self) -> None:
-        """The cache was flushed, or the weights change."""
+        """End all prefetches, because the cache was flushed or the weights are changing."""
         while self._contexts:
             self._end(self._contexts.popleft())
 
     def answers(self) -> list[CopiedKvOutput]:
-        """Those that the frontend has not got yet."""
-        answers, self._answers = self._answers, []
+        """Take the replies that are still to be sent to the frontend."""
+        answers, self._replies = self._replies, []
         return answers
 
     def _end(self, context: Context) -> None:
-        self._answers.append(CopiedKvOutput(rid=context.rid, missing=self._source.missing(context)))
+        self._replies.append(CopiedKvOutput(rid=context.rid, missing=self._source.missing(context)))

@@ -1,9 +1,9 @@
-"""Memory on a GPU of the rank that serves, for one that waits to take its place.
+"""Lets a warm standby share the GPU memory of the serving rank.
 
-The one that waits makes its scheduler, captures its graphs and computes first passes. Nothing of that can harm the
-other one: it can only read the weights. Of the KV pool it has the addresses, and memory of its own behind those of the
-first slots. SGLang gives these slots to no request, so all KV of such passes goes there. When the other rank is gone,
-the pool's memory is mapped at the same addresses, so the graphs stay valid.
+The standby constructs its scheduler, captures CUDA graphs and warms up, none of which can harm the serving rank. The
+weights are mapped read-only. For the KV pool the standby only reserves addresses, and backs the first slots with its
+own memory: SGLang never allocates these slots, so all warm-up KV goes there. At promotion, the pool's memory is mapped
+at the reserved addresses, so the graphs stay valid.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from sglang_kevlar.worker.interfaces import StandbyUnavailableError as StandbyUn
 
 
 class StandbyMemory:
-    """Leaves room on a GPU for what the next epoch takes beside weights and KV: as much as SGLang leaves for one."""
+    """Sizes the pool so that a standby has as much GPU memory besides weights and KV as SGLang leaves for one rank."""
 
     def __init__(self, mem_fraction_static: float, ahead: bool) -> None:
-        """``ahead``: this rank is of the next epoch."""
+        """``ahead``: this rank is the warm standby."""
         self._fraction, self._ahead = mem_fraction_static, ahead
 
     def size(self, before: int, measured: int, free_before_load: float) -> int:
-        """As `allocation.as_before`."""
+        """An `allocation.Size`. Raises StandbyUnavailableError in a standby that does not fit."""
         free, total = torch.cuda.mem_get_info()
         needed = int((1 - self._fraction) * total)
         if self._ahead and free < needed:
@@ -36,25 +36,25 @@ class StandbyMemory:
             )
         if before:
             return before
-        needed += total - int(free_before_load * 2**30)  # a context and communicators
+        needed += total - int(free_before_load * 2**30)  # a CUDA context and communicators
         return measured - needed if measured > 2 * needed else measured
 
 
 class BorrowedTensors(DeviceTensors):
-    """This rank takes them in the order in which the other one did."""
+    """The serving rank's tensors, as the standby maps them. Both ranks must allocate in the same order."""
 
     def __init__(self, keeper: str, name: str, on_new: Callable[[], None], *, readable: bool) -> None:
-        """``readable``: what the other rank has there can be read from the beginning. Else there is nothing but first
-        slots before `go_on`."""
+        """``readable``: map the tensors read-only from the start. Otherwise only the first slots exist before
+        `go_on`."""
         super().__init__(keeper, name, on_new)
         self._readable = readable
-        #: whether the other rank is there
-        self._waits = True
-        #: keeps the memory of the first slots
+        #: True until promotion
+        self._is_standby = True
+        #: the descriptor of the memory behind the first slots; -1 if there is none
         self._first = -1
 
     def take(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor | None:
-        if not self._waits:
+        if not self._is_standby:
             return super().take(shape, kind)
         memory = self._memory = self._memory or DeviceMemory(torch.cuda.current_device())
         size = prod(shape) * kind.itemsize
@@ -67,9 +67,9 @@ class BorrowedTensors(DeviceTensors):
         return memory.tensor(piece, shape, kind)
 
     def go_on(self) -> None:
-        """The other rank is gone. Raises OSError or StandbyUnavailableError if its memory is, too."""
-        torch.cuda.synchronize()  # first passes may still write
-        self._waits = False
+        """Promotion: map the memory for writing. Raises OSError or StandbyUnavailableError if the memory is gone."""
+        torch.cuda.synchronize()  # the warm-up may still be writing
+        self._is_standby = False
         for number, piece in enumerate(self.pieces):
             assert self._memory is not None
             if self._readable:
@@ -86,16 +86,16 @@ class BorrowedTensors(DeviceTensors):
     def _reserve(self, memory: DeviceMemory, size: int) -> Piece:
         if self._first < 0:
             piece, self._first = memory.allocate(memory.unit)
-            memory.tensor(piece, [memory.unit], torch.uint8).zero_()  # what is no number would spoil first passes
+            memory.tensor(piece, [memory.unit], torch.uint8).zero_()  # NaNs would break the warm-up
             torch.cuda.synchronize()
             memory.release(piece)
         return memory.reserve(size, self._first)
 
     def _found(self, number: int, size: int) -> int:
-        """The descriptor of what the other rank has taken as the one with this number."""
+        """The descriptor of the serving rank's allocation with this sequence number."""
         found = persistent_memory.find(self._keeper, f"{self._name}.{number}.")
         if found is None or found[1] != size:
             if found is not None:
                 os.close(found[0])
-            raise StandbyUnavailableError("the rank that serves has nothing that another one could go on with")
+            raise StandbyUnavailableError("the serving rank has no persistent memory that a standby could take over")
         return found[0]

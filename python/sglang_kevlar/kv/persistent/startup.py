@@ -1,4 +1,4 @@
-"""Decides whether a rank's KV pool outlives it, and brings the parts together when a rank starts."""
+"""Decides whether a rank's KV pool is persistent, and sets up the persistent KV cache when the rank starts."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: where NVIDIA's Multi-Process Service gets its orders
+#: the control pipe of NVIDIA's Multi-Process Service
 _MPS = f"{os.environ.get('CUDA_MPS_PIPE_DIRECTORY', '/tmp/nvidia-mps')}/control"
 
 
 def auxiliary_states_of(scheduler: Scheduler) -> type[AuxiliaryStates] | None:
-    """What prefixes need beside the KV of their pages. None if the pool may hold something that nobody would copy.
+    """The class for the state that a prefix needs besides its KV pages, or None if the pool cannot be persistent.
 
-    Only pools of which it is known what they hold can outlive their rank.
+    Only pools whose contents are fully known are supported: other state would not be restored or copied.
     """
     allocator = scheduler.token_to_kv_pool_allocator
     pool = allocator.get_kvcache()
@@ -69,44 +69,46 @@ def auxiliary_states_of(scheduler: Scheduler) -> type[AuxiliaryStates] | None:
     return None
 
 
-class Turn(Protocol):
-    """Whose turn it is to use the memory. `runtime.bootstrap.Incarnation` is one."""
+class Ownership(Protocol):
+    """Whether this rank owns the persistent memory yet. `runtime.bootstrap.Incarnation` implements this."""
 
     @property
     def ahead(self) -> bool:
-        """An earlier rank uses it. This one only makes its scheduler, which writes to no slot that is given out."""
+        """True for a warm standby: the serving rank owns the memory, and this rank writes to no allocatable slot."""
 
     @property
     def afresh(self) -> bool:
-        """What an earlier rank has left is not to be used."""
+        """True if the KV that the previous rank has left must be discarded."""
 
 
 class PoolStart:
-    """A rank joins an epoch. All ranks of a group come to the same decision, because they take it over together."""
+    """Sets up one rank's pool for one epoch. All ranks of a group decide alike, because they restore KV together."""
 
-    def __init__(self, plan: LaunchPlan, paths: Paths, group: int, rank: int, turn: Turn) -> None:
+    def __init__(self, plan: LaunchPlan, paths: Paths, group: int, rank: int, ownership: Ownership) -> None:
         self._plan = plan
         self._path = paths.pool(group, rank)
-        # With an audit, KV comes from the shadow, where it can be compared.
+        # With --shadow-audit, KV must come from the shadow, where it can be compared.
         groups = range(plan.kevlar.worker_groups) if not plan.kevlar.shadow_audit else ()
-        # Each part of a group has as many ranks, and the same one of each has the same part of the model.
+        # All DP ranks have the same width, and ranks at the same offset in them hold the same shard.
         width = plan.tp_size // plan.attention_parts
         first = rank - rank % plan.tp_size
-        alike = [
+        same_shard = [
             (other, first + part * width + rank % width) for other in groups for part in range(plan.attention_parts)
         ]
-        self._neighbours = {number: paths.pool(*place) for number, place in enumerate(alike) if place != (group, rank)}
-        self._turn = turn
+        self._peer_paths = {
+            number: paths.pool(*place) for number, place in enumerate(same_shard) if place != (group, rank)
+        }
+        self._ownership = ownership
         self._memory: PoolMemory | None = None
-        #: where the pool lies on a GPU
+        #: the pool's GPU memory; None on a CPU
         self._tensors: DeviceTensors | None = None
         self._keeper, self._name = paths.kept_descriptors, pool_name(group, rank)
 
     @contextmanager
     def in_persistent_memory(self, server_args: ServerArgs) -> Iterator[None]:
-        """While the scheduler is made."""
+        """The context in which the scheduler must be constructed."""
         if (reason := why_not(self._plan, server_args)) is not None:
-            logger.info("A rank that takes this one's place begins without KV: %s", reason)
+            logger.info("KV cache persistence is off: %s", reason)
             if not self._plan.makes_next:
                 yield
                 return
@@ -114,7 +116,7 @@ class PoolStart:
         if reason is None:
             self._memory = memory
         try:
-            # A pool that is made while another one serves has to be as large, though less memory is free.
+            # A warm standby's pool must be as large as the serving one, although less memory is free.
             fraction = resolving_view(server_args).mem_fraction_static
             pools = self._pools_in(memory, fraction) if reason is None else None
             with pools or sized_as_before(memory, min_over_ranks):
@@ -125,38 +127,40 @@ class PoolStart:
     def _pools_in(self, memory: PoolMemory, fraction: float) -> AbstractContextManager[None]:
         if not self._plan.on_device:
             return pools_in(memory, min_over_ranks, in_file(memory))
-        if self._turn.ahead:
+        if self._ownership.ahead:
             self._tensors = BorrowedTensors(self._keeper, self._name, memory.disown, readable=False)
         else:
             self._tensors = DeviceTensors(self._keeper, self._name, memory.disown)
             if not memory.is_signed:
                 self._tensors.forget()
-            memory.prove(False)  # if there is no room for the weights beside the pool, the next rank begins afresh
-        room = StandbyMemory(fraction, self._turn.ahead).size if self._plan.makes_next else as_before
-        return pools_in(memory, min_over_ranks, self._tensors.take, "cuda", room)
+            memory.prove(False)  # if the weights do not fit beside the pool, the next rank drops the pool
+        size = StandbyMemory(fraction, self._ownership.ahead).size if self._plan.makes_next else as_before
+        return pools_in(memory, min_over_ranks, self._tensors.take, "cuda", size)
 
     def _open(self) -> PoolMemory:
         try:
-            return PoolMemory(self._path, self._turn.afresh, in_use=self._turn.ahead)
+            return PoolMemory(self._path, self._ownership.afresh, in_use=self._ownership.ahead)
         except OSError as error:
-            if self._plan.on_device and self._turn.ahead:
+            if self._plan.on_device and self._ownership.ahead:
                 raise StandbyUnavailableError(str(error)) from error
-            # The other ranks wait for this one when they compare what they have, so it takes part with nothing.
-            logger.warning("The KV pool will not outlive this rank: %s", error)
+            # The other ranks wait for this one when they compare their pages, so it joins with empty memory.
+            logger.warning("KV cache persistence is off: cannot open the pool's memory: %s", error)
             return PoolMemory(f"/proc/{os.getpid()}/fd/{os.memfd_create('kevlar', os.MFD_CLOEXEC)}")
 
     def take_over(self, scheduler: Scheduler) -> tuple[PersistentPool | None, PeerPools | None]:
-        """To be called before the scheduler has used its pool. The second is what copies KV of other groups, if there
-        are any."""
+        """Returns the pool and the reader of other groups' pools, or None for each that is unavailable.
+
+        Call this before the scheduler has used its pool.
+        """
         if self._memory is None:
             return None, None
-        self._memory.take_over(self._turn.afresh)
+        self._memory.take_over(self._ownership.afresh)
         if isinstance(self._tensors, BorrowedTensors):
             self._tensors.go_on()
         auxiliary = auxiliary_states_of(scheduler)
         if auxiliary is None:
             kind = type(scheduler.token_to_kv_pool_allocator.get_kvcache())
-            logger.info("A rank that takes this one's place begins without KV, which is in a %s", kind.__name__)
+            logger.info("KV cache persistence is off: a %s is not supported", kind.__name__)
             return None, None
         parallel = get_parallel()
         args = scheduler.server_args
@@ -168,28 +172,30 @@ class PoolStart:
         pool: DevicePool | HostPool
         if self._tensors is not None:
             if not auxiliary.plain:
-                logger.info("A rank that takes this one's place begins without KV: windows or states on a GPU")
+                logger.info(
+                    "KV cache persistence is off: sliding-window and recurrent-state models are not supported on GPUs."
+                )
                 return None, None
             try:
                 pool = DevicePool(scheduler, self._memory, self._tensors, owner, min_over_dp_rank)
-            except OSError:  # which the log has
+            except OSError:  # already logged
                 return None, None
             owner = pool.owner
         else:
             pool = HostPool(scheduler, self._memory, owner, min_over_dp_rank, auxiliary)
-        if not self._neighbours or not kv_api.has_radix_core(scheduler):
+        if not self._peer_paths or not kv_api.has_radix_core(scheduler):
             return pool, None
-        neighbours = PeerPools
+        peer_pools = PeerPools
         if not auxiliary.plain:
-            from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools as neighbours
+            from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools as peer_pools
         own = self._memory.description(owner)
-        return pool, neighbours(pool, own, self._neighbours, scheduler.tree_cache, min_over_dp_rank)
+        return pool, peer_pools(pool, own, self._peer_paths, scheduler.tree_cache, min_over_dp_rank)
 
 
 def weight_files(model_path: str) -> list[str]:
-    """Names, sizes and times of the files of a model. Somebody may put other weights in their place.
+    """The name, size and modification time of each model file, which show whether the weights were replaced.
 
-    A model by name has none here: its revision says what it is.
+    Empty for a model from a hub: its revision identifies it.
     """
     files = sorted(Path(model_path).glob("*")) if os.path.isdir(model_path) else []
     return [f"{file.name} {(status := file.stat()).st_size} {status.st_mtime_ns}" for file in files if file.is_file()]
@@ -202,10 +208,10 @@ def _has_encoder(args: ServerArgs) -> bool:
 
 
 def why_not(plan: LaunchPlan, args: ServerArgs) -> str | None:
-    """Why a pool cannot outlive its rank with these arguments. None if it can."""
+    """Why the KV pool cannot be persistent with these arguments, or None if it can."""
     reasons = {
         "--keep-kv off": plan.kevlar.keep_kv == "off",
-        "on a GPU it was not shown to work (--keep-kv on)": plan.on_device and plan.kevlar.keep_kv != "on",
+        "it is unverified on GPUs (enable it with --keep-kv on)": plan.on_device and plan.kevlar.keep_kv != "on",
         "--pp-size with data-parallel attention": plan.pp_size > 1 and plan.attention_parts > 1,
         "--pp-size with speculative decoding": plan.pp_size > 1 and args.speculative_algorithm is not None,
         "--disable-radix-cache": args.disable_radix_cache,
@@ -213,7 +219,7 @@ def why_not(plan: LaunchPlan, args: ServerArgs) -> str | None:
         "--enable-memory-saver": args.enable_memory_saver,
         "--disaggregation-mode": args.disaggregation_mode != "null",
         "--is-embedding": args.is_embedding,
-        "an encoder, whose KV has no tokens": _has_encoder(args),
+        "an encoder-decoder model, whose encoder KV is not keyed by tokens": _has_encoder(args),
     }
     if plan.on_device:
         reasons |= {
@@ -221,7 +227,7 @@ def why_not(plan: LaunchPlan, args: ServerArgs) -> str | None:
             "--pp-size on a GPU": plan.pp_size > 1,
             "--reform on and --spare-ranks keep ranks alive": plan.reforms,
             "--enable-hierarchical-cache on a GPU": args.enable_hierarchical_cache,
-            "SGLang's transfer of KV": plan.transfers_kv,
-            "NVIDIA's MPS, which runs what a dead process has launched": os.path.exists(_MPS),
+            "SGLang's KV transfer": plan.transfers_kv,
+            "NVIDIA's MPS, which keeps running the kernels of a crashed process": os.path.exists(_MPS),
         }
     return next((reason for reason, holds in reasons.items() if holds), None)

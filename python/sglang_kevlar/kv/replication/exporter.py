@@ -1,7 +1,7 @@
-"""The source's side in the scheduler: which KV has become valid and is missing at the target, and copying it.
+"""The scheduler's side of sending: finds completed KV that the target lacks, and copies it out of the pool.
 
-All of it runs on the scheduler's thread, between the steps. It never waits: when the sender has no room, a request's
-KV stays where it is, in the pool, and is copied when there is; that of a finished request as long as the tree keeps it.
+All of this runs on the scheduler's thread between steps, and never blocks. When the sender has no capacity, the KV
+stays in the pool and is copied later; that of a finished request only as long as the radix tree keeps it.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from sglang_kevlar.kv.replication.sender import ShadowSender
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 
-#: decode steps between two copies: one copy of many tokens costs the loop less than many of a few
-DECODE_INTERVAL = 8
-#: finished sequences remembered, to be sent to a new target
-FINISHED_KEPT = 1024
-#: seconds without copies when there was no memory for one
-NO_MEMORY_PAUSE = 5.0
+#: decode steps between two exports: one large copy costs the loop less than many small ones
+DECODE_INTERVAL_STEPS = 8
+#: how many finished sequences are remembered, to be sent to a new target
+MAX_FINISHED = 1024
+#: how long exports pause after a copy has run out of memory
+NO_MEMORY_PAUSE_S = 5.0
 
 
 class _Copy(NamedTuple):
@@ -50,7 +50,9 @@ class Exporter:
         min_context: int,
         counters: ShadowCounters,
     ) -> None:
-        """``block``: tokens of a block. ``req_to_token``: slots by (row of the request, position)."""
+        """``block``: tokens per block. ``req_to_token``: slots by request row and position. ``min_context``: requests
+        with fewer tokens are not replicated.
+        """
         self._rows = rows
         self._block = block
         self._req_to_token = req_to_token
@@ -58,62 +60,62 @@ class Exporter:
         self._sender = sender
         self._min_context = max(min_context, block)
         self._counters = counters
-        #: names the weights; empty while they change
+        #: the name of the weights; empty while they change
         self.content = ""
-        #: decode passes since the last copies of all that runs
+        #: decode steps since the running requests were last exported
         self._decode_steps = 0
-        #: something that runs had no room
-        self._short_of_room = False
-        #: no copies before, monotonic seconds
+        #: whether the last export left KV of a running request unsent
+        self._has_backlog = False
+        #: no exports before this monotonic time
         self._not_before = 0.0
-        #: requests that are gone; some were aborted where no result is processed (in the queue, between two chunks)
+        #: The ids of garbage-collected requests. Some were aborted without a result: while queued, or between chunks.
         self._vanished: deque[bytes] = deque()
         #: finished sequences, oldest first
         self._finished: deque[SentSequence] = deque()
         self._finished_tokens = 0
         self._finished_limit = rows.capacity_tokens
         self._link: ShadowLink | None = None
-        #: those of them that may miss something at the target, most valuable last
+        #: the finished sequences that the target may lack, the most valuable last
         self._behind: deque[SentSequence] = deque()
 
     # -- called by the scheduler
 
     def begin(self, req: Req) -> None:
-        """The request runs for the first time. Its KV is of these weights, and of others once they change."""
+        """The request runs for the first time. It is replicated only as long as the weights stay the same."""
         if self.content and is_found_by_tokens(req):
             origin = (req.extra_key, req.cache_salt)
             sequence = req.kevlar_sequence = SentSequence(req.rid.encode(), self.content, origin, self._block)
             weakref.finalize(sequence, self._vanished.append, sequence.request).atexit = False
 
     def set_content(self, content: str) -> None:
-        """The weights have another name. What runs now mixes the KV of both and is not sent any more."""
+        """Set the name of the weights. After a change, running requests have mixed KV, and are no longer sent."""
         if content != self.content:
             self.content = content
             self.forget()
 
     def forget(self) -> None:
-        """What was cached is not any more, or not to be found under its old name."""
+        """Forget the finished sequences: their KV was flushed, or belongs to other weights."""
         self._finished.clear()
         self._finished_tokens = 0
         self._behind.clear()
 
     def before_result(self, batch: ScheduleBatch) -> None:
-        """A forward pass is done, and upstream has not processed its result: no slot of it is freed yet."""
+        """A forward pass has completed. SGLang has not processed its result, so none of its slots is freed yet."""
         started = time.thread_time()
         if (link := self._current_link()) is not None:
             if batch.forward_mode.is_decode():
                 self._decode_steps += 1
-                behind = self._short_of_room and self._room() >= self._sender.least_room
-                if behind or self._decode_steps >= DECODE_INTERVAL:
+                behind = self._has_backlog and self._room() >= self._sender.least_room
+                if behind or self._decode_steps >= DECODE_INTERVAL_STEPS:
                     self._decode_steps = 0
-                    self._short_of_room = self._export(batch, link)
+                    self._has_backlog = self._export(batch, link)
                     self._catch_up(link)
             elif batch.forward_mode.is_extend():
-                self._short_of_room |= self._export(batch, link)
+                self._has_backlog |= self._export(batch, link)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
     def after_result(self, batch: ScheduleBatch) -> None:
-        """What finished is in the tree now, and what of it was not sent yet is copied from there."""
+        """Finished requests are in the radix tree now. Their unsent KV is copied from there."""
         started = time.thread_time()
         for req in batch.reqs:
             if req.finished() and (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
@@ -130,7 +132,7 @@ class Exporter:
     # -- running requests
 
     def _with_kv(self, batch: ScheduleBatch) -> list[tuple[Req, int]]:
-        """The requests that go on, and how many tokens of each have KV."""
+        """The requests that keep running, each with the number of its tokens that have KV."""
         if batch.forward_mode.is_decode():
             # All but the one just sampled, which is not appended yet.
             counts = [len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs]
@@ -140,12 +142,12 @@ class Exporter:
         return [(req, count) for req, count in each if not (req.finished() or req.is_retracted)]
 
     def _export(self, batch: ScheduleBatch, link: ShadowLink) -> bool:
-        """Whether something is left over."""
+        """Export the batch's new blocks. Returns whether some had to be left for later."""
         copies: list[_Copy] = []
-        #: What a request shares with one before it in this batch is on its way.
-        coming: set[bytes] = set()
+        #: Blocks that an earlier request of this batch exports already.
+        queued: set[bytes] = set()
         room, wanted = self._room(), 0
-        # The longest would cost most to compute again.
+        # Longest first: they would cost most to recompute.
         for req, tokens in sorted(self._with_kv(batch), key=lambda each: each[1], reverse=True):
             sequence = req.__dict__.get("kevlar_sequence")
             if sequence is None or tokens < self._min_context or not req.kv.holds_kv:
@@ -158,11 +160,11 @@ class Exporter:
             sequence.chain.grow_to(sequence.tokens)
             if not sequence.is_whole_at_target():
                 continue
-            first = link.missing(sequence.chain.keys[:blocks], sequence.sent, coming)
+            first = link.missing(sequence.chain.keys[:blocks], sequence.sent, queued)
             last = min(blocks, first + room)
             slots = self._req_to_token[req.kv.req_pool_idx, first * self._block : last * self._block]
             copies.append(_Copy(sequence, first, slots))
-            coming.update(sequence.chain.keys[first:last])
+            queued.update(sequence.chain.keys[first:last])
             room -= last - first
             wanted += blocks
         self._copy(copies)
@@ -171,20 +173,20 @@ class Exporter:
         return lag > 0
 
     def _read_tokens(self, sequence: SentSequence, req: Req, blocks: int) -> None:
-        """Those of the first so many blocks, as far as the sequence lacks them."""
+        """Extend the sequence's tokens to cover the first ``blocks`` blocks."""
         had = len(sequence.tokens)
         sequence.tokens += tokens_of(req, had, max(had, blocks * self._block))
 
     def _room(self) -> int:
-        """Blocks that may be copied now."""
+        """How many blocks may be exported now."""
         return 0 if time.monotonic() < self._not_before else self._sender.room()
 
     def _copy(self, copies: list[_Copy]) -> bool:
-        """All of them in one go. False: not now, for want of memory."""
+        """Read all ``copies`` from the pool at once and queue them. Returns False if there is no memory for that."""
         if not any(len(copy.slots) for copy in copies):
             rows = None
         elif (rows := self._rows.read(torch.cat([copy.slots for copy in copies]))) is None:
-            self._not_before = time.monotonic() + NO_MEMORY_PAUSE
+            self._not_before = time.monotonic() + NO_MEMORY_PAUSE_S
             return False
         at = 0
         for sequence, first, slots in copies:
@@ -207,7 +209,7 @@ class Exporter:
         self._read_tokens(sequence, req, total // self._block)
         self._finished.append(sequence)
         self._finished_tokens += len(sequence.tokens)
-        while len(self._finished) > FINISHED_KEPT or self._finished_tokens > self._finished_limit:
+        while len(self._finished) > MAX_FINISHED or self._finished_tokens > self._finished_limit:
             oldest = self._finished.popleft()
             self._finished_tokens -= len(oldest.tokens)
             if self._behind and self._behind[0] is oldest:
@@ -227,7 +229,7 @@ class Exporter:
         return link
 
     def _catch_up(self, link: ShadowLink) -> None:
-        """Send what finished requests left in the tree, the most recent first, as far as there is room."""
+        """Send the KV of finished requests from the radix tree, newest first, while the sender has capacity."""
         while self._behind:
             room = self._room()
             sequence = self._behind[-1]
@@ -235,7 +237,7 @@ class Exporter:
             keys = sequence.chain.keys
             first = end = link.missing(keys, 0)
             sequence.follow(link)
-            # A store full of what runs loses it each time, and would be sent it for ever.
+            # A store that is full of running requests evicts this sequence each time, so resends are limited.
             if first < len(keys) and sequence.is_whole_at_target():
                 if room < min(len(keys) - first, self._sender.least_room):
                     return
@@ -252,7 +254,7 @@ class Exporter:
             self._behind.pop()
 
     def _cached(self, sequence: SentSequence) -> torch.Tensor:
-        """Slots of as many of its tokens as the tree has. Changes nothing: ranks do not do this in the same step."""
+        """The slots of the sequence's cached prefix. Must not change the tree: ranks call this in different steps."""
         core = self._tree.tree_core
         extra_key, cache_salt = sequence.origin
         key = RadixKey(sequence.tokens, extra_key, cache_salt=cache_salt)

@@ -1,4 +1,4 @@
-"""How the KV of a rank gets to the stores of other ranks."""
+"""The transports over which a rank's KV reaches the stores of other ranks."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import Transport, choose
 
-#: where ranks are reached that nobody of another host comes to
+#: the address of ranks that no other host connects to
 LOOPBACK = "127.0.0.1"
 
 
 class Links:
     def __init__(self, args: KevlarArgs, network: Network) -> None:
         """Raises TransportError."""
-        #: how KV is sent to ranks that are reached through files, and over the network
+        #: `near` is the transport to ranks with an IPC endpoint, and `far` to ranks with a network endpoint.
         self.near = choose(args.shadow_transport, args.advertise or LOOPBACK)
         self.tcp = self.near if self.near.name == "tcp" else choose("tcp", LOOPBACK)
         self.far = self.tcp if self.near.name == "shm" else self.near

@@ -1,11 +1,11 @@
-"""Finding shadowed KV that is worth putting into the device pool.
+"""Finds replicated KV that is worth promoting: copying from the store into the device pool.
 
-The first rank looks a request's prefix up in its own store. If it is there, a `PromoteReq` goes along with the request,
-in the same broadcast. So every rank puts the same blocks into its tree in the same step (`kv.replication.promoter`),
-and the request then finds them as any cached prefix.
+The first rank looks up a request's prefix in its own store. On a hit, it broadcasts a `PromoteReq` along with the
+request. So every rank inserts the same blocks into its radix tree in the same step (`kv.replication.promoter`), and the
+request then finds them like any cached prefix.
 
-While the group has nothing to do, it does the same for requests that still run on the group that they came from: when
-that is lost, they find most of their KV in the pool already.
+An idle group also promotes ahead, for requests that still run on the source group. If that group fails, most of their
+KV is in the pool already.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from sglang_kevlar.kv.replication.store import ShadowStore
 
 #: bytes of KV that each rank promotes ahead in one step
 AHEAD_BYTES = 64 << 20
-#: tokens that a running request lacks in the pool before it is worth a step of all ranks
-AHEAD_LEAST = 256
+#: A running request is promoted ahead once the pool lacks this many of its tokens; fewer are not worth a step.
+AHEAD_MIN_TOKENS = 256
 
 
 @dataclasses.dataclass(frozen=True)
 class PromoteReq:
-    """In the requests' broadcast, before the request it may be for: put these blocks into the tree."""
+    """Tells all ranks to insert these blocks into the radix tree. Broadcast ahead of the request that needs them."""
 
-    #: up to the end of the last block
+    #: the context up to the end of the last block
     tokens: array[int]
     extra_key: str | None
     cache_salt: str | None
-    #: the tree had so many blocks, and these follow
+    #: how many blocks the radix tree had at the lookup; `keys` names the blocks after them
     first: int
     keys: list[bytes]
-    #: not for a request of this group: only where there is room to spare
+    #: True if no request of this group needs the blocks yet, so that only spare capacity is used
     ahead: bool = False
-    #: the request, if it is to be computed and compared instead
+    #: the id of a request to audit: its KV is computed and compared with the blocks, which are not promoted
     audited: str | None = None
 
     @property
@@ -63,16 +63,16 @@ class Lookups:
         audit: Callable[[], bool],
         counters: ShadowCounters,
     ) -> None:
-        """``block``: tokens of one, ``block_bytes`` bytes of KV. ``audit``: whether to audit what was found."""
+        """A block has ``block`` tokens and ``block_bytes`` bytes of KV. ``audit`` decides whether to audit a hit."""
         self._store = store
         self._counters = counters
         self._tree = tree
         self._block = block
         self._audit = audit
-        #: tokens promoted ahead in one step: a request that arrives waits for that
-        self._most_ahead = max(1, AHEAD_BYTES // block_bytes) * block
+        #: the limit of tokens promoted ahead in one step, which an arriving request has to wait for
+        self._max_ahead_tokens = max(1, AHEAD_BYTES // block_bytes) * block
         self._piece = max(1, PIECE_BYTES // block_bytes)
-        #: by running request: the blocks that need no look, because they are in the pool or cannot get there
+        #: for each running request: how many blocks need no lookup, because they are in the pool or were declined
         self._reached: dict[bytes, int] = {}
         self._declined: set[bytes] = set()
 
@@ -97,37 +97,37 @@ class Lookups:
         return dataclasses.replace(promote, audited=message.rid) if self._audit() else promote
 
     def ahead(self, content: str, spare_tokens: int) -> list[PromoteReq]:
-        """For running requests, the longest first: what of their KV is not in the pool yet, a part at a time."""
+        """A bounded part of the running requests' KV that is not in the pool yet, longest request first."""
         promotions: list[PromoteReq] = []
         running = self._store.running()
         self._reached = {request: self._reached.get(request, 0) for request, *_ in running}
         self._declined.intersection_update(self._reached)
-        least = max(1, AHEAD_LEAST // self._block)
-        room = min(spare_tokens, self._most_ahead) // self._block
+        min_blocks = max(1, AHEAD_MIN_TOKENS // self._block)
+        budget = min(spare_tokens, self._max_ahead_tokens) // self._block
         for request, leaf, blocks in running:
-            if room == 0:
+            if budget == 0:
                 break
-            if blocks - self._reached[request] < least or (sequence := self._store.sequence(leaf)) is None:
+            if blocks - self._reached[request] < min_blocks or (sequence := self._store.sequence(leaf)) is None:
                 continue
             keys, tokens, origin = sequence
             first = self._cached_blocks(tokens, origin)
             declined = first < self._reached[request] and request not in self._declined
             if declined or self.names_of(content, origin, tokens[: self._block]) != keys[:1]:
-                # Some rank had no room for what was offered, or it was evicted, or it is of other weights: not again
-                # before the request has grown.
+                # A rank had no capacity for the last offer, or the blocks were evicted, or they are of other weights.
+                # Do not retry until the request has grown.
                 self._declined.add(request)
                 self._reached[request] = blocks
                 continue
             self._declined.discard(request)
-            part = keys[first : first + room] if blocks - first >= least else []
+            part = keys[first : first + budget] if blocks - first >= min_blocks else []
             self._reached[request] = first + len(part)
             if part:
                 promotions.append(dataclasses.replace(self._promotion(tokens, origin, first, part), ahead=True))
-                room -= len(part)
+                budget -= len(part)
         return promotions
 
     def names_of(self, content: str, origin: Origin, tokens: array[int]) -> list[bytes]:
-        """Names of all blocks of ``tokens`` that are full."""
+        """The keys of all full blocks of ``tokens``."""
         whole = tokens[: len(tokens) // self._block * self._block]
         return keys_behind(root_key(content, *origin), whole.tobytes(), self._block * tokens.itemsize)
 
@@ -136,7 +136,7 @@ class Lookups:
     def next_piece(self, context: Context) -> PromoteReq | None:
         first = self._cached_blocks(context.tokens, context.origin)
         if context.done == first + 1:
-            # It was offered before. Some rank did not have it yet, or there was no room: not again in the next step.
+            # The last offer failed: a rank lacked the blocks or the capacity. Skip one step before retrying.
             context.done = 0
             return None
         if first >= len(context.keys) or context.keys[first] not in self._store:
@@ -149,7 +149,7 @@ class Lookups:
 
     def _cached_blocks(self, tokens: array[int], origin: Origin) -> int:
         extra_key, cache_salt = origin
-        # Changes nothing in the tree: only this rank asks.
+        # This lookup must not change the tree, because only this rank makes it.
         cached, _, _ = self._tree.tree_core.match_full_device_prefix(RadixKey(tokens, extra_key, cache_salt=cache_salt))
         return int(cached) // self._block
 

@@ -1,4 +1,4 @@
-"""A rank's whole part in shadowing: source of its own KV, store of another group's, and what it takes from there."""
+"""One rank's part in KV cache replication: it sends its own KV, stores another group's, and promotes stored KV."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: seconds within which the KV of a request that is handed over has to arrive; the frontend waits for a little longer
+#: how long a handed-over request waits for its KV; the frontend waits slightly longer
 ARRIVAL_TIMEOUT = 8.0
-#: seconds between two looks for what can be promoted ahead
-AHEAD_INTERVAL = 0.1
+#: the interval between searches for KV to promote ahead of a failover
+AHEAD_INTERVAL_S = 0.1
 
 
 @dataclass(frozen=True)
 class Place:
-    """Which rank of which group this is, and what it has in common with the others."""
+    """A rank's position in the server, and the layout of its KV."""
 
     plan: LaunchPlan
     paths: Paths
@@ -77,7 +77,7 @@ class Place:
 
     @property
     def keeper(self) -> int:
-        """The rank that sends and keeps what this one has: the first of its stage if all of them have the same."""
+        """The rank that sends and stores this rank's KV: the first of its stage if their KV is identical (MLA)."""
         return self.stage * self.plan.tp_size if self.rows.replicated else self.rank
 
     @property
@@ -87,7 +87,7 @@ class Place:
 
 
 class CopierOrders:
-    """What this rank tells the process that copies its KV (`kv.replication.copier`)."""
+    """Writes the file that tells the copier process what to replicate, and where to (`kv.replication.copier`)."""
 
     def __init__(self, path: str, order: CopyOrder) -> None:
         self._path = path
@@ -103,22 +103,25 @@ class CopierOrders:
         try:
             write_whole(self._path, msgspec.json.encode(order))
             self._written = True
-        except OSError as error:  # the disk is full, and the requests of this rank have to go on
-            logger.warning("the KV of this rank is not copied before the next order: %s", error)
+        except OSError as error:  # for example a full disk, which must not stop this rank's requests
+            logger.warning(
+                "Cannot write the copier's settings; this rank's KV is not replicated until the next plan: %s", error
+            )
             self._written = False
-            # The copier ends without an order. By the last one it might take KV of new weights for that of old ones.
+            # Without the file the copier exits. With the stale file, it might label KV of new weights as that of old
+            # ones.
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
 
 
 class RankShadow:
-    """Everything but the threads' inner life is called by the scheduler, on its thread."""
+    """The sender, store and lookups of one rank. The scheduler calls all methods, on its thread."""
 
     def __init__(
         self,
         scheduler: Scheduler,
         place: Place,
-        harm: FaultInjector | None = None,
+        faults: FaultInjector | None = None,
         pool: PersistentPool | None = None,
         peers: PeerPools | None = None,
     ) -> None:
@@ -128,43 +131,43 @@ class RankShadow:
             int(args.shadow_memory * 2**30) // layout.block_bytes, place.rows.capacity_tokens // layout.block_tokens
         )
         if capacity < 1:
-            raise ValueError("--shadow-memory has no room for a single block")
+            raise ValueError("--shadow-memory is too small for a single block")
         self._rank = rank
         self._only_other_launches = _reads_peer_pools(peers, place.plan)
         self.counters = ShadowCounters(
             ranks=place.sharers, token_bytes=layout.token_bytes, store_capacity_tokens=capacity * layout.block_tokens
         )
         network = self._network = Network(keys.load(args.cluster_key_file))
-        #: where ranks of other hosts reach the store; empty: nowhere
+        #: where ranks of other hosts reach the store; empty if they cannot
         self.endpoint = ""
         ports: list[Port] = []
         try:
-            lines = Links(args, network)
+            links = Links(args, network)
             if args.advertise is not None or args.shadow_transport == "tcp":
-                largest = max(layout.block_bytes, lines.tcp.push_bytes)
+                largest = max(layout.block_bytes, links.tcp.push_bytes)
                 socket, self.endpoint = network.listen(args.advertise or LOOPBACK, largest)
-                ports.append(Port(socket, {lines.far, lines.tcp}))
+                ports.append(Port(socket, {links.far, links.tcp}))
         except TransportError:
-            network.close()  # this process goes on without a shadow
+            network.close()  # this process continues without replication
             raise
         self._store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1)
-        ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [lines.near]))
-        #: name of the weights; empty while they change
+        ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [links.near]))
+        #: the name of the weights; empty while they change
         self.content = ""
         #: whether other groups may still have KV from before a flush, and whether this one was flushed since the plan
         self._flushing = self._flushed = False
-        #: if a process of its own copies the KV of this rank
+        #: set if a copier process replicates this rank's KV
         self._copier: CopierOrders | None = None
-        #: these do it if there is none
+        #: both set if there is no copier process
         self._sender: ShadowSender | None = None
         self.exporter: Exporter | None = None
-        # Orders to damage what is sent come to this process.
-        if pool is not None and pool.is_readable and harm is None:
+        # Fault injection commands arrive in this process, so they need the in-process sender.
+        if pool is not None and pool.is_readable and faults is None:
             order = CopyOrder(pool=pool.path, layout=layout, ranks=place.sharers)
             self._copier = CopierOrders(paths.copy_order(group, epoch, rank), order)
         else:
             bandwidth = args.shadow_bandwidth * 1e6
-            self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, lines, self.counters, harm)
+            self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, links, self.counters, faults)
             self.exporter = Exporter(
                 place.rows,
                 layout.block_tokens,
@@ -185,23 +188,23 @@ class RankShadow:
             lambda: self.promoter.auditor.choose(args.shadow_audit),
             self.counters,
         )
-        #: what is promoted for requests that are handed over to this group
+        #: prefetches the KV of requests that are handed over to this group
         self.awaited = KvPrefetcher(self._lookups)
-        #: when KV may be promoted ahead again, monotonic seconds
+        #: the earliest monotonic time for the next promotion ahead
         self._ahead_at = math.inf if args.shadow_audit else 0.0
         self._server.start()
         if self._sender is not None:
             self._sender.start()
 
     def stop(self) -> None:
-        """What it keeps for others is lost, as with a process that dies. Its threads end in the background."""
-        # Not a method: the scheduler's pools and groups, which this object holds, are not to wait for that.
+        """Stop the threads in the background. The stored KV is lost, as in a crash."""
+        # The thread must not reference `self`, which would keep the scheduler's pools and process groups alive.
         parts = (self._sender, self._server, self._store, self._network)
         threading.Thread(target=_end, args=parts, name="kevlar-shadow-end", daemon=True).start()
 
     def follow(self, plan: ShadowPlanReq) -> None:
         if plan.content != self.content or (self._flushed and not plan.flushing):
-            # What it holds is of other weights, and would only be found if a name came back. Or it came from a group
+            # The stored KV is of other weights, and could only match if their name came back. Or it came from a group
             # that was flushed later than this one.
             self._store.clear()
             self._flushed = False
@@ -213,15 +216,15 @@ class RankShadow:
             self.exporter.set_content(plan.content)
             self._sender.retarget(store)
 
-    def _store_of(self, told: ShadowTarget) -> StoreAddress | None:
-        """None when the rank that corresponds to this one has no store, or needs no copy."""
-        if self._only_other_launches and told.same_launch:
+    def _store_of(self, target: ShadowTarget) -> StoreAddress | None:
+        """The store of the target's corresponding rank. None if that rank has no store, or needs no replica."""
+        if self._only_other_launches and target.same_launch:
             return None
-        endpoint = told.endpoints[self._rank] if self._rank < len(told.endpoints) else ""
-        return StoreAddress(told.name, told.epoch, endpoint) if endpoint else None
+        endpoint = target.endpoints[self._rank] if self._rank < len(target.endpoints) else ""
+        return StoreAddress(target.name, target.epoch, endpoint) if endpoint else None
 
     def flushed(self) -> None:
-        """The cache was flushed: neither this rank nor the one that keeps its shadow remembers anything."""
+        """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
         self._flushed = True
         self._store.clear()
         if self.exporter is not None and self._sender is not None:
@@ -229,7 +232,7 @@ class RankShadow:
             self._sender.flushed()
 
     def with_promotions(self, messages: list[Any]) -> list[Any]:
-        """First rank only: the messages of this step, each that can use it behind a `PromoteReq`."""
+        """First rank only: this step's messages, with a `PromoteReq` before each request that has KV in the store."""
         result: list[Any] = []
         content = "" if self._flushing else self.content
         for message in messages:
@@ -239,8 +242,8 @@ class RankShadow:
                 deadline = time.monotonic() + ARRIVAL_TIMEOUT if content else 0.0
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
-            if self._forgets(message):
-                # It has not been acted on yet. What came behind it must not find what is there before it.
+            if self._invalidates_kv(message):
+                # This message is not applied yet. Later requests must not get KV from before it.
                 content = ""
                 self.awaited.stop()
             if (promote := self._lookups.find(message, content)) is not None:
@@ -255,13 +258,13 @@ class RankShadow:
         if time.monotonic() < self._ahead_at or not len(self._store) or not self.content or self._flushing:
             return []
         promotions = self._lookups.ahead(self.content, self.promoter.spare_tokens())
-        self._ahead_at = time.monotonic() + AHEAD_INTERVAL
+        self._ahead_at = time.monotonic() + AHEAD_INTERVAL_S
         return promotions
 
-    def _forgets(self, message: Any) -> bool:
-        """Whether KV that was cached before ``message`` must not be used behind it."""
+    def _invalidates_kv(self, message: Any) -> bool:
+        """Whether KV that was cached before ``message`` must not be used after it."""
         if isinstance(message, ShadowPlanReq):
-            # One that only names another target comes right before the requests of a lost group.
+            # A plan that only changes the target precedes the requests of a failed group, which need the KV.
             return message.flushing or message.content != self.content
         return isinstance(message, FlushCacheReqInput)
 
@@ -281,23 +284,24 @@ def start(
     group: int,
     epoch: int,
     rank: int,
-    harm: FaultInjector | None = None,
+    faults: FaultInjector | None = None,
     pool: PersistentPool | None = None,
     peers: PeerPools | None = None,
 ) -> tuple[RankShadow | None, Promoter | None]:
-    """The second alone at a rank whose KV another one keeps for it. ``harm``: what damages KV on its way.
+    """Start replication on this rank. ``faults`` damages the KV that is sent.
 
-    None of both when there cannot be a shadow: requests are then computed again at a failover, and the log says why.
+    A rank whose KV another rank sends and stores gets only a promoter. If replication is not possible, both results are
+    None: requests are then recomputed after a failover, and the log says why.
     """
     alone = plan.kevlar.worker_groups == 1 or _reads_peer_pools(peers, plan)
     if plan.kevlar.shadow_memory == 0 or (alone and plan.kevlar.advertise is None):
         return None, None
     shadow = promoter = None
     try:
-        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, harm, pool, peers)
+        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults, pool, peers)
     except (ValueError, TransportError, keys.ClusterKeyError) as reason:
-        logger.warning("KV is not shadowed: %s. A request of a lost worker group is computed again.", reason)
-    # Ranks promote KV together.
+        logger.warning("KV cache replication is off: %s. Requests are recomputed after a failover.", reason)
+    # Promotion is a collective, so it must work on all ranks.
     if min_over_ranks(np.array([promoter is not None], np.int64))[0]:
         return shadow, promoter
     if shadow is not None:
@@ -312,11 +316,11 @@ def _make(
     group: int,
     epoch: int,
     rank: int,
-    harm: FaultInjector | None,
+    faults: FaultInjector | None,
     pool: PersistentPool | None,
     peers: PeerPools | None,
 ) -> tuple[RankShadow | None, Promoter]:
-    """Raises ValueError, TransportError or ClusterKeyError with the reason why there cannot be a shadow."""
+    """Raises ValueError, TransportError or ClusterKeyError with the reason why replication is not possible."""
     if not kv_api.has_radix_core(scheduler):
         raise ValueError("it needs SGLang's unified radix cache")
     if not scheduler.is_generation:
@@ -324,9 +328,9 @@ def _make(
     if not scheduler.spec_algorithm.is_none():
         raise ValueError("KV of draft models is not supported")
     if scheduler.model_config.is_encoder_decoder:
-        raise ValueError("the KV of an encoder has no tokens")
+        raise ValueError("an encoder's KV is not keyed by tokens")
     if plan.attention_parts > 1:
-        raise ValueError("the parts of data-parallel attention have KV of their own")
+        raise ValueError("DP attention is not supported")
     rows = PoolRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size))
     place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan))
     if place.sharers > 1:
@@ -335,21 +339,21 @@ def _make(
         common_blocks.check()
     if place.keeper != rank:
         return None, _promoter(scheduler, place, None, ShadowCounters())
-    shadow = RankShadow(scheduler, place, harm, pool, peers)
+    shadow = RankShadow(scheduler, place, faults, pool, peers)
     return shadow, shadow.promoter
 
 
 def _reads_peer_pools(peers: PeerPools | None, plan: LaunchPlan) -> bool:
-    """Whether groups of one launch need no shadows of each other, because they read KV in each other's pools."""
-    # A standby has KV in its pool before it is needed, and knows of it from its shadow store. Faults that are injected
-    # into a shadow need one, too.
+    """Whether this server's groups need no replicas of each other, because they read each other's pools."""
+    # A standby group promotes KV before it is needed, and learns of that KV from its store. Injecting faults into
+    # replication needs a store, too.
     args = plan.kevlar
     readable = peers is not None and peers.are_readable
     return readable and not args.standby_groups and not args.allow_chaos
 
 
 def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
-    """None on a CPU."""
+    """The CUDA stream of the forward passes; None on a CPU."""
     if scheduler.device != "cuda":
         return None
     return scheduler.forward_stream if scheduler_api.overlaps(scheduler) or pp_size > 1 else scheduler.schedule_stream
@@ -372,7 +376,7 @@ def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, cou
 def _layout(scheduler: Scheduler, rows: PoolRows, plan: LaunchPlan) -> Layout:
     parallel = get_parallel()
     args = scheduler.server_args
-    # On other hosts the same model may lie elsewhere.
+    # On other hosts, the same model may have another path.
     model = args.model_path if plan.configuration is None else plan.configuration.model_digest
     return Layout(
         version=SHADOW_VERSION,

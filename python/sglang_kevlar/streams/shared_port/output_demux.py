@@ -1,7 +1,7 @@
-"""Sends what a group makes to the frontend that it is for, where a launch has several frontends.
+"""Routes a group's outputs to the frontend that owns each request, when a server has several frontends.
 
-A request's wire id names its frontend (`core.journal`). What belongs to no request goes to the first frontend, which
-alone sends control requests.
+A request's wire id names its frontend (`core.journal`). Messages that belong to no request go to the first frontend,
+which is the only one that sends control requests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from sglang_kevlar.worker.interfaces import RankPlugin
 
 
 class FurtherFrontends(NamedTuple):
-    """Where the frontends behind the first one get outputs of an epoch, and where they leave requests for it."""
+    """One epoch's socket addresses at every frontend but the first: for outputs, and for requests."""
 
     outputs: list[str]
     requests: list[str]
@@ -60,10 +60,10 @@ class SharedPortPlugin(RankPlugin):
 
 
 class ToOwners(SenderWrapper):  # type: ignore[misc]
-    """Stands in for upstream's socket to its only frontend, and has one for each."""
+    """Replaces SGLang's sender to its single frontend, and has a socket for each frontend."""
 
     def __init__(self, first: zmq.Socket[bytes], further: FurtherFrontends) -> None:
-        """``first``: upstream's own socket, which leads to the first frontend."""
+        """``first``: SGLang's own socket, which leads to the first frontend."""
         super().__init__(first)
         self._sockets = [first]
         for address in further.outputs:
@@ -81,7 +81,7 @@ class ToOwners(SenderWrapper):  # type: ignore[misc]
 
 
 def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
-    """The batch of outputs that each frontend gets."""
+    """Split a batch of outputs by frontend. ``owners``: the frontend of each row."""
     different = set(owners)
     if len(different) < 2:
         return {owner: batch for owner in different or {0}}
@@ -90,7 +90,7 @@ def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
         try:
             return cut(whole, owners)
         except UnknownShapeError:
-            # A frontend ignores what is not for its own requests.
+            # Each frontend gets the whole batch, and ignores the rows of other frontends' requests.
             return {owner: msgspec.structs.replace(whole) for owner in different}
 
     return outputs_api.split_with_timings(batch, split)

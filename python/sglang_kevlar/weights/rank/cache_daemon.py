@@ -1,9 +1,9 @@
-"""Lets ranks use the weights in upstream's weight cache daemon (``--weight-cache-mode client``) across restarts.
+"""Lets ranks use SGLang's weight cache daemon (``--weight-cache-mode client``) across restarts.
 
-There is one daemon for each device, and it goes on running when a group dies. So a rank that starts maps its weights
-from the daemon instead of loading them, and a spare rank takes no memory for weights. Upstream decides which rank
-attaches to which daemon, and checks that the weights fit (``srt/weight_cache/ipc_loader.py``). This module adds two
-things: a rank waits for a daemon that restarts, and ends at once when its daemon dies.
+There is one daemon per device, and it keeps running when a group crashes. So a starting rank maps its weights from the
+daemon instead of loading them, and a spare rank takes no memory for weights. SGLang decides which rank attaches to
+which daemon, and checks that the weights fit (``srt/weight_cache/ipc_loader.py``). This module adds two things: a rank
+waits for a restarting daemon, and exits at once when its daemon crashes.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from sglang_kevlar.upstream.adapter import kv_api
 
 logger = logging.getLogger(__name__)
 
-#: seconds that a daemon has to answer, and seconds between two tries to find one
-_ANSWERS_WITHIN, _LOOK_EVERY = 5.0, 0.2
-#: seconds between two log lines that say that a rank waits for its daemon
-_SAY_EVERY = 30.0
-#: A rank that ends has so many seconds to write its last log line, in case the log is blocked.
-_LAST_WORDS = 0.1
+#: how long a daemon has to reply, and the interval between attempts to reach one
+_REPLY_TIMEOUT_S, _POLL_INTERVAL_S = 5.0, 0.2
+#: the interval between log lines while a rank waits for its daemon
+_LOG_INTERVAL_S = 30.0
+#: how long an exiting rank waits for its last log line, in case the log is blocked
+_LAST_LOG_TIMEOUT_S = 0.1
 
-#: the pids of daemons that are being watched; this process ends when one of them dies
+#: the pids of the watched daemons; this process exits when one of them does
 _watched: set[int] = set()
 
 
 def prepare(mapped_once: Path) -> None:
-    """Change how upstream finds the daemon. To be called once, before weights are loaded.
+    """Change how SGLang finds the daemon. Call this once, before weights are loaded.
 
-    ``mapped_once`` is a file that exists if this rank has ever had its weights from a daemon. From then on, the rank
-    waits until a daemon answers. (If that takes too long, the supervisor ends the start; a spare waits without a
-    limit.) Upstream would load the weights from disk if no daemon answers. But a daemon that restarts answers only when
-    it has loaded the weights, too. So the device would hold them twice.
+    ``mapped_once`` is a file that exists if this rank has ever mapped its weights from a daemon. From then on, the rank
+    waits until a daemon replies. (If that takes too long, the supervisor aborts the start; a spare rank waits without a
+    limit.) SGLang would load the weights from disk instead. But a restarting daemon replies only after it has loaded
+    the weights too, so the device would hold them twice.
     """
     loader_class = kv_api.weight_cache_loader()
     fetch = loader_class._fetch_from_cache
@@ -59,7 +59,7 @@ def prepare(mapped_once: Path) -> None:
 
     def end_with_daemon(loader: Any, daemon: int | None, *, fatal: bool = True) -> None:
         if fatal:  # otherwise the mapped weights outlive the daemon (--weight-cache-transport vmm_fd)
-            _end_with(loader.socket_path, daemon)
+            _exit_with(loader.socket_path, daemon)
         mapped_once.touch()
 
     loader_class._fetch_from_cache = fetch_again
@@ -67,48 +67,48 @@ def prepare(mapped_once: Path) -> None:
 
 
 def holds(loaded: Any) -> bool:
-    """Whether these weights (upstream's ``LoadedModel``) belong to a daemon, and were not loaded from disk."""
+    """Whether these weights (SGLang's ``LoadedModel``) belong to a daemon, and were not loaded from disk."""
     return bool(loaded.loader.preloaded_weights_bytes)
 
 
 def _wait(path: str) -> None:
-    say_at = time.monotonic()
+    next_log = time.monotonic()
     while _daemon_at(path) is None:
-        if time.monotonic() >= say_at:
+        if time.monotonic() >= next_log:
             logger.warning("Waiting for the weight cache daemon at %s, which had the weights of this rank.", path)
-            say_at += _SAY_EVERY
-        time.sleep(_LOOK_EVERY)
+            next_log += _LOG_INTERVAL_S
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _daemon_at(path: str) -> int | None:
-    """The pid of the daemon that answers at ``path``, as this process sees it, or None if none of this user answers."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
-        line.settimeout(_ANSWERS_WITHIN)
+    """The pid, in this PID namespace, of the daemon at ``path``. None unless a daemon of this user replies."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+        connection.settimeout(_REPLY_TIMEOUT_S)
         try:
-            line.connect(path)
-            pid, user, _ = struct.unpack("3i", line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            connection.connect(path)
+            pid, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if user != os.getuid():
                 return None
-            send_msg(line, {"type": "ping"})
-            answer = recv_msg(line)
+            send_msg(connection, {"type": "ping"})
+            reply = recv_msg(connection)
         except (OSError, ValueError):
             return None
-    return pid if answer.get("status") == "ok" else None
+    return pid if reply.get("status") == "ok" else None
 
 
-def _end_with(path: str, daemon: int | None) -> None:
-    """End this process as soon as the daemon is dead.
+def _exit_with(path: str, daemon: int | None) -> None:
+    """Exit as soon as the daemon exits.
 
-    Upstream checks only every five seconds. Until then, a rank would compute with memory that may belong to another
-    process. Raises RuntimeError if this process could not notice the daemon's death.
+    SGLang checks only every five seconds. Until then, a rank would compute with memory that may belong to another
+    process. Raises RuntimeError if this process cannot watch the daemon.
     """
     seen = _daemon_at(path)
     if seen is None:
-        raise RuntimeError(f"the weight cache daemon at {path} does not answer any more")
+        raise RuntimeError(f"the weight cache daemon at {path} no longer responds")
     if daemon != seen:
         raise RuntimeError(
             f"the weight cache daemon at {path} says that it is process {daemon}, and from here it is {seen}: its "
-            "death would not be seen. Both must be in one PID namespace"
+            "exit would not be noticed. Both must be in one PID namespace"
         )
     if daemon in _watched:
         return
@@ -118,17 +118,15 @@ def _end_with(path: str, daemon: int | None) -> None:
         raise RuntimeError(f"the weight cache daemon (pid {daemon}) cannot be watched: {error}") from error
     _watched.add(daemon)
     threading.Thread(target=_watch, args=(watched, daemon), name="weight-cache", daemon=True).start()
-    logger.info("Weights are those of the weight cache daemon with pid %d.", daemon)
+    logger.info("Mapped the weights from the weight cache daemon (pid %d).", daemon)
 
 
 def _watch(watched: int, daemon: int) -> None:
     dead = select.poll()
     dead.register(watched, select.POLLIN)
     dead.poll()
-    why = (
-        f"The weight cache daemon (pid {daemon}) died. This rank ends, because its weights were in the daemon's memory."
-    )
-    words = threading.Thread(target=logger.critical, args=(why,), daemon=True)
-    words.start()
-    words.join(_LAST_WORDS)
+    why = f"The weight cache daemon (pid {daemon}) died. This rank exits, because its weights were in the daemon's memory."
+    log_thread = threading.Thread(target=logger.critical, args=(why,), daemon=True)
+    log_thread.start()
+    log_thread.join(_LAST_LOG_TIMEOUT_S)
     os._exit(EXIT_WEIGHTS_GONE)

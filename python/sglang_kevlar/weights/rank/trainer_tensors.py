@@ -1,6 +1,6 @@
-"""Tensors that a trainer has broadcast, in memory that all ranks of this host read.
+"""Tensors that a trainer has broadcast, in shared memory that all ranks of this host read.
 
-`trainer_members` has written them there. A rank gives them to SGLang in place of those that it would receive itself.
+A helper process has received them from the trainer. A rank passes them to SGLang instead of receiving them itself.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ import torch
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.weights.trainer_protocol import Broadcast
 
-#: Each tensor begins at a multiple of so many bytes, unless all come as one.
+#: Each tensor begins at a multiple of this many bytes, unless the tensors are flattened into one.
 _ALIGNMENT = 64
 
 
 class TensorPlaces:
-    """Where each tensor lies in the memory."""
+    """The offset of each tensor in the shared memory."""
 
     def __init__(self, broadcast: Broadcast) -> None:
-        """Raises ValueError if there are no such tensors."""
+        """Raises ValueError for an invalid dtype or shape."""
         self._places: list[tuple[int, int, torch.dtype, Sequence[int]]] = []
         end = 0
         for name, shape in zip(broadcast.dtypes, broadcast.shapes, strict=False):
@@ -33,11 +33,11 @@ class TensorPlaces:
             begin = end if broadcast.flattened else -(-end // _ALIGNMENT) * _ALIGNMENT
             end = begin + torch.Size(shape).numel() * dtype.itemsize
             self._places.append((begin, end, dtype, shape))
-        #: Memory cannot be empty.
+        #: in bytes; at least 1, because an empty file cannot be mapped
         self.size = max(1, end)
 
     def map(self, path: str, access: int) -> torch.Tensor:
-        """All bytes. The memory stays as long as a tensor uses it."""
+        """The whole memory as a byte tensor. The mapping lasts as long as a tensor uses it."""
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             return torch.frombuffer(mmap.mmap(file, self.size, access=access), dtype=torch.uint8)

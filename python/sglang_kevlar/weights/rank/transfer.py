@@ -1,9 +1,8 @@
 """A rank's part in copying weights between groups. The scheduler calls these methods on its own thread.
 
-No method waits: a thread copies the bytes, and the scheduler asks in each turn of its loop whether there is an answer.
-The first rank has to answer for all. But ranks must not wait for each other while they handle a request, because a
-later stage of a pipeline may not have got it yet. So each rank writes its result to a file, and the first rank reads
-these files.
+No method blocks: a thread copies the bytes, and the scheduler polls for the result in each loop iteration. The first
+rank replies for all ranks. But ranks must not wait for each other while they handle a request, because a later pipeline
+stage may not have received it yet. So each rank writes its result to a file, which the first rank reads.
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: seconds that all ranks have to report where their weights can be fetched
-OFFER_TIMEOUT = 30.0
-#: seconds that the ranks have to report their result, after the deadline of the transfer
-GRACE = 5.0
-#: seconds between two looks at the files of the other ranks
-_INTERVAL = 0.02
-_CHANGING = "its weights are just being changed"
+#: how long all ranks have to report where their weights can be fetched
+OFFER_TIMEOUT_S = 30.0
+#: how long after the transfer's deadline the ranks may report their results
+REPORT_GRACE_S = 5.0
+#: the interval between polls of the other ranks' files
+_POLL_INTERVAL_S = 0.02
+_CHANGING = "its weights are being updated"
 
 
 class RankWeights:
@@ -68,8 +67,9 @@ class RankWeights:
         offers: Sequence[WeightSource] = (),
         kept: PersistentGpuWeights | None = None,
     ) -> None:
-        """``offers`` send the weights to ranks that start, as long as they are those of the start. ``kept``: what lets
-        the next epoch go on with them, if anything does."""
+        """``offers`` send the weights to starting ranks, and are stopped when the weights change. ``kept``: the GPU
+        memory in which the weights outlive this rank, if any.
+        """
         self._updater = scheduler.weight_updater
         self._flush: Callable[[], bool] = scheduler.flush_cache
         self._plan, self._paths = plan, paths
@@ -79,16 +79,16 @@ class RankWeights:
         self._offers = offers
         self._kept = kept
         self._fetching: _Fetch | None = None
-        #: Only on the first rank: the request to answer when all ranks have reported, and the deadline for that.
-        self._asked: tuple[ServeWeightsReq | FetchWeightsReq, float] | None = None
-        self._look_at = 0.0
-        #: whether a request of the scheduler's current turn changes the weights
+        #: First rank only: the request to reply to once all ranks have reported, and the deadline for that.
+        self._pending: tuple[ServeWeightsReq | FetchWeightsReq, float] | None = None
+        self._next_poll = 0.0
+        #: whether a request in the current loop iteration changes the weights
         self._changing = False
 
     # ---- in the scheduler's loop ---------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """To be called when the epoch is over. A transfer to this rank ends by itself, and its result is not used."""
+        """Call this when the epoch is over. A running fetch ends by itself, and its result is ignored."""
         self._stop_serving("its group is lost")
         self._end_offers("its group is lost")
         if self._network is not None:
@@ -96,10 +96,8 @@ class RankWeights:
             threading.Thread(target=self._network.close, name="weights-end", daemon=True).start()
 
     def before(self, requests: list[Any]) -> None:
-        """To be called before the scheduler acts on new requests.
-
-        If one changes the weights, no one reads them from now.
-        """
+        """Call this before the scheduler dispatches ``requests``. If one changes the weights, all readers are
+        stopped."""
         writers = [request for request in requests if isinstance(request, WRITERS)]
         self._changing = bool(writers)
         if self._changing:
@@ -107,12 +105,12 @@ class RankWeights:
             self._begin_change(named=all(isinstance(request, UPDATES) for request in writers))
 
     def follow(self, content: str) -> None:
-        """The frontend has told the name of the weights. It may have the version of this software behind it."""
+        """Set the name of the weights, as the frontend has sent it. The software version may follow after a space."""
         if self._kept is not None:
             self._kept.follow(WeightsName(content.partition(" ")[0]))
 
     def failed(self) -> None:
-        """An update has failed. What this rank has now may be no weights that have a name."""
+        """An update has failed, so this rank's weights may no longer match any name."""
         self._begin_change(named=False)
 
     def serve(self, request: ServeWeightsReq) -> None:
@@ -136,22 +134,22 @@ class RankWeights:
         except (TransferError, TransportError, NotCopyableError, keys.ClusterKeyError) as error:
             busy = isinstance(error, TransferError) and error.busy
             statement = RankStatement(request.ticket, reason=str(error), busy=busy)
-        self._state(statement)
-        self._expect(request, OFFER_TIMEOUT)
+        self._report(statement)
+        self._expect(request, OFFER_TIMEOUT_S)
 
     def fetch(self, request: FetchWeightsReq) -> None:
         """Replace the weights of this rank by those of another group."""
         self._stop_serving("its weights are being replaced")
         self._begin_change(named=True)
-        self._expect(request, request.timeout + GRACE)
+        self._expect(request, request.timeout + REPORT_GRACE_S)
         if self._fetching is not None:
-            self._state(RankStatement(request.ticket, reason="it is still busy with another transfer", busy=True))
+            self._report(RankStatement(request.ticket, reason="it is still busy with another transfer", busy=True))
             return
         try:
             if get_model().weight_cache_mode != "off":
-                raise TransferError("its weights are those of a weight cache daemon, which others map, too")
+                raise TransferError("its weights belong to a weight cache daemon, and other ranks map them too")
             if get_exec().moe.enable_eplb:
-                raise TransferError("--enable-eplb has moved experts to other places than in the other group")
+                raise TransferError("--enable-eplb has placed the experts differently from the other group")
             if self._rank >= len(request.endpoints):
                 raise TransferError(f"the other group has {len(request.endpoints)} ranks")
             endpoint = request.endpoints[self._rank]
@@ -159,35 +157,32 @@ class RankWeights:
             target = WeightTarget(self._memory(), network, endpoint, request.ticket, request.timeout)
             self._fetching = _Fetch(target, request.ticket)
         except (TransferError, NotCopyableError, keys.ClusterKeyError) as error:
-            self._state(RankStatement(request.ticket, reason=str(error)))
+            self._report(RankStatement(request.ticket, reason=str(error)))
 
     def turn(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
-        """To be called in every turn of the scheduler's loop.
-
-        On the first rank, this returns an answer when it is due.
-        """
+        """Call this in every loop iteration. On the first rank, it returns the reply once that is due."""
         if self._fetching is not None and self._fetching.statement is not None:
             statement, self._fetching = self._fetching.statement, None
             # The cache has KV that was computed with the old weights.
             if not statement.reason and not self._flush():
-                statement = RankStatement(statement.ticket, reason="it still ran requests", busy=True)
-            self._state(statement)
+                statement = RankStatement(statement.ticket, reason="it was still running requests", busy=True)
+            self._report(statement)
         if self._kept is not None and self._kept.are_due:
-            with suppress(TransferError):  # they are not whole
+            with suppress(TransferError):  # the weights are incomplete
                 self._check_servable()
                 self._kept.keep()
         now = time.monotonic()
-        if self._asked is None or now < self._look_at:
+        if self._pending is None or now < self._next_poll:
             return None
-        self._look_at = now + _INTERVAL
-        request, deadline = self._asked
-        said = [self._statement_of(rank, request.ticket) for rank in range(self._plan.tp_size * self._plan.pp_size)]
-        known = [statement for statement in said if statement is not None]
-        if len(known) < len(said) and now < deadline:
+        self._next_poll = now + _POLL_INTERVAL_S
+        request, deadline = self._pending
+        reports = [self._statement_of(rank, request.ticket) for rank in range(self._plan.tp_size * self._plan.pp_size)]
+        known = [statement for statement in reports if statement is not None]
+        if len(known) < len(reports) and now < deadline:
             return None
-        self._asked = None
-        silent = [f"rank {rank} said nothing" for rank, statement in enumerate(said) if statement is None]
-        failed = [f"rank {rank}: {one.reason}" for rank, one in enumerate(said) if one is not None and one.reason]
+        self._pending = None
+        silent = [f"rank {rank} did not report" for rank, statement in enumerate(reports) if statement is None]
+        failed = [f"rank {rank}: {one.reason}" for rank, one in enumerate(reports) if one is not None and one.reason]
         ok = {
             "ticket": request.ticket,
             "success": not failed and not silent,
@@ -226,11 +221,11 @@ class RankWeights:
             self._source = None
 
     def _begin_change(self, named: bool) -> None:
-        """``named``: the frontend will tell the name of the new weights."""
+        """``named``: the frontend will send the name of the new weights."""
         self._end_offers("they have changed since the start")
         if self._kept is None:
             return
-        # Frontends of other hosts may each have a name of their own for them.
+        # Frontends of other hosts may each have their own name for the same weights.
         if named and self._plan.makes_next and self._plan.join is None:
             self._kept.change()
         else:
@@ -246,13 +241,13 @@ class RankWeights:
 
     def _expect(self, request: ServeWeightsReq | FetchWeightsReq, timeout: float) -> None:
         if self._rank == 0:
-            self._asked = request, time.monotonic() + timeout
+            self._pending = request, time.monotonic() + timeout
 
-    def _state(self, statement: RankStatement) -> None:
+    def _report(self, statement: RankStatement) -> None:
         try:
             write_whole(self._paths.weights(self._group, self._epoch, self._rank), msgspec.msgpack.encode(statement))
-        except OSError as error:  # the disk is full, and the requests of this rank have to go on
-            logger.warning("The other group does not learn how the transfer of weights goes here: %s", error)
+        except OSError as error:  # for example a full disk, which must not stop this rank's requests
+            logger.warning("Cannot report this rank's result of the weight transfer: %s", error)
 
     def _statement_of(self, rank: int, ticket: str) -> RankStatement | None:
         try:
