@@ -70,7 +70,7 @@ def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: P
 
 
 @pytest.mark.timeout(600)
-def test_the_next_epoch_goes_on_if_what_is_on_the_gpu_is_good(
+def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
     models: Path, other_weights: Path, tmp_path: Path
 ) -> None:
     pytest.importorskip("cuda.bindings")

@@ -32,7 +32,7 @@ def test_streams() -> None:
     assert on_simulated_gpu("streams_on_device") == {"status": 0}
 
 
-def test_moved_requests_go_on_exactly_from_copies_that_were_made_between_passes(models: Path) -> None:
+def test_requests_resume_exactly_from_kv_replicated_between_passes(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"))
     assert result["unordered"] == ""
     assert result["as in the pool"] == result["copies"] > 5
@@ -41,7 +41,7 @@ def test_moved_requests_go_on_exactly_from_copies_that_were_made_between_passes(
     assert result["checked"] > 5000
 
 
-def test_moved_requests_go_on_exactly_where_passes_run_in_the_stream_of_the_scheduler(models: Path) -> None:
+def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "--disable-overlap-schedule")
     # Upstream's first list of free slots is of another stream, which nobody uses then.
     assert "sglang_kevlar/kv/replication" not in result["unordered"]
@@ -60,7 +60,7 @@ def test_a_missing_wait_is_found_with_its_lines(models: Path, fault: str) -> Non
     assert "replication/pool_rows.py" in result["unordered"]
 
 
-def test_slots_that_are_not_waited_for_are_no_slots(models: Path) -> None:
+def test_a_missing_wait_for_slot_indices_is_found(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "slots_are_not_waited_for")
     assert "IndexError" in result["error"]
 
@@ -84,7 +84,7 @@ def test_memory_of_the_device_outlives_a_process_that_is_killed_while_it_writes(
     assert on_simulated_gpu("kept_memory") == {"killed by": signal.SIGKILL, "missing": [], "wrong": [], "late": []}
 
 
-def test_ranks_go_on_with_the_kv_of_those_that_were_killed_in_the_middle_of_passes(models: Path) -> None:
+def test_ranks_restore_the_kv_of_ranks_killed_during_forward_passes(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "9")
     assert result["wrong"] == 0 and result["unordered"] == ""
@@ -109,7 +109,7 @@ def test_kv_that_was_written_over_is_not_found(models: Path, fault: str | None) 
 
 
 @pytest.mark.slow
-def test_ranks_serve_without_kept_kv_when_nobody_can_keep_it(models: Path) -> None:
+def test_ranks_serve_without_persistent_kv_if_descriptors_cannot_be_kept(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "4", "nobody_keeps_descriptors")
     assert result["wrong"] == 0 and result["answers"] >= 5
@@ -121,7 +121,7 @@ def read_by_others(models: Path, tokens: int, rounds: list[int], *fault: str) ->
     return on_simulated_gpu("read_by_others", str(models / "llama-bf16"), str(tokens), json.dumps(rounds), *fault)
 
 
-def test_what_another_group_has_on_its_gpu_is_not_computed_again(models: Path) -> None:
+def test_kv_on_another_groups_gpu_is_not_recomputed(models: Path) -> None:
     result = read_by_others(models, 1000, [0, 0])
     assert result["wrong"] == 0 and result["unordered"] == ""
     assert result["recomputed"][1] == [1, 1, 1]
@@ -144,7 +144,7 @@ def test_kv_of_another_group_is_not_used_when_that_writes_over_it(models: Path, 
 
 
 @pytest.mark.slow
-def test_a_group_that_cannot_read_another_one_computes(models: Path) -> None:
+def test_a_group_that_cannot_map_another_groups_pool_recomputes(models: Path) -> None:
     result = read_by_others(models, 1000, [0], "others_cannot_be_mapped")
     assert result["wrong"] == 0 and result["copied"] == [0]
 
@@ -154,7 +154,7 @@ def made_ahead(models: Path, *how: str) -> Any:
     return on_simulated_gpu("made_ahead", str(models / "llama-bf16"), "1000", *how)
 
 
-def test_ranks_that_were_made_ahead_go_on_in_the_middle_of_passes(models: Path) -> None:
+def test_a_warm_standby_takes_over_from_a_rank_killed_during_forward_passes(models: Path) -> None:
     result = made_ahead(models, "4")
     assert result["wrong"] == 0 and result["unordered"] == ""
     assert len(result["recomputed"]) > 5 and set(result["recomputed"]) == {1}, result
@@ -175,12 +175,12 @@ def test_a_warm_standby_starts_beside_a_pool_that_is_larger_than_the_mapping_gra
         "the_pool_is_mapped_at_once",
     ],
 )
-def test_a_rank_that_waits_reaches_no_kv_of_another_one(models: Path, fault: str | None) -> None:
+def test_a_warm_standby_cannot_overwrite_the_serving_ranks_kv(models: Path, fault: str | None) -> None:
     result = made_ahead(models, "2", "first_passes_use_any_slot", *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
 
 
-def test_a_rank_does_not_go_on_with_weights_that_have_changed(models: Path) -> None:
+def test_a_warm_standby_is_not_promoted_if_the_weights_have_changed(models: Path) -> None:
     result = made_ahead(models, "3", "weights_change_at_last")
     assert result["weights"] == ["shared memory", "files"] and result["unfit"] == 1
     assert result["wrong"] == 0

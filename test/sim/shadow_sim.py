@@ -342,7 +342,7 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
             (rank_module, "Network", world.ends),
             (rank_module, "listen", world.listen),
             (sender, "WINDOW_BYTES", 0),
-            (exporter, "DECODE_INTERVAL", 1),
+            (exporter, "DECODE_INTERVAL_STEPS", 1),
             (insertion, "evict_from_tree_cache", lambda tree, tokens: tree.evict(tokens)),
             (rank_module, "ShadowSender", Stepped),
             (rank_module, "ShadowServer", SteppedServer),

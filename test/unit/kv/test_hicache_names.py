@@ -107,7 +107,7 @@ def started(weights: float) -> Rank:
     return rank
 
 
-def test_equal_weights_have_one_name_however_they_came() -> None:
+def test_equal_weights_have_one_name_however_they_were_loaded() -> None:
     rank = started(1.0)
     first = rank.name
     assert started(1.0).name == first != started(2.0).name
@@ -121,7 +121,7 @@ def test_equal_weights_have_one_name_however_they_came() -> None:
     assert rank.name == first
 
 
-def test_what_a_cache_has_of_earlier_weights_is_not_stored_as_that_of_later_ones() -> None:
+def test_cached_kv_of_old_weights_is_not_stored_under_the_new_name() -> None:
     rank = started(1.0)
     rank.connector.before_forward(None)
     assert rank.update(2.0, flush=False) not in (started(1.0).name, started(2.0).name)
@@ -130,7 +130,7 @@ def test_what_a_cache_has_of_earlier_weights_is_not_stored_as_that_of_later_ones
     assert rank.name == started(2.0).name
 
 
-def test_kv_has_no_name_while_weights_come_piece_by_piece() -> None:
+def test_the_name_is_random_during_a_multi_part_update() -> None:
     rank = started(1.0)
     rank.process_input_requests([BeginWeightUpdateReqInput()])
     names = {rank.name}
@@ -163,7 +163,7 @@ def test_the_weights_of_all_ranks_count(monkeypatch) -> None:
     assert names[0][0] == names[0][1] != names[1][0] and names[2][0] != names[2][1]
 
 
-def test_an_adapter_of_the_start_with_other_weights_has_other_kv() -> None:
+def test_a_startup_adapter_with_other_weights_changes_the_name() -> None:
     def name(value: float) -> bytes:
         layer = SimpleNamespace(weights={"a": torch.full((2, 2), value)})
         adapter = SimpleNamespace(layers=[layer], scaling=2.0, embedding_layers={}, added_tokens_embeddings={})

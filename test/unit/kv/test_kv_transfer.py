@@ -21,7 +21,7 @@ from sglang.srt.disaggregation.base.conn import KVPoll  # noqa: E402
 from sglang_kevlar.kv.disaggregation import incoming, outgoing, rank, startup  # noqa: E402
 from sglang_kevlar.kv.disaggregation.incoming import Incoming  # noqa: E402
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing  # noqa: E402
-from sglang_kevlar.kv.disaggregation.rank import ROWS  # noqa: E402
+from sglang_kevlar.kv.disaggregation.rank import MAX_TRANSFERS  # noqa: E402
 from sglang_kevlar.kv.messages import TransferKvReq  # noqa: E402
 
 PAGE = 4
@@ -137,10 +137,10 @@ class Comes(World):
         self.group = Incoming(self.rank, End, release_after=20.0)
         self.group.add(order(source))
 
-    def turn(self) -> list[int]:
-        for coming in self.group._comings:
-            coming.receiver.exception()  # waits until the other group was asked
-        return [answer.missing for answer in self.group.turn()]
+    def poll(self) -> list[int]:
+        for transfer in self.group._transfers:
+            transfer.receiver.exception()  # waits until the other group was asked
+        return [answer.missing for answer in self.group.poll()]
 
     def arrive(self, tokens: int, room: int = ROOM) -> None:
         [call] = [call for call in self.end.calls if call[0] == "send_metadata"]
@@ -153,39 +153,39 @@ def test_what_has_come_is_in_the_tree(have: int, eagle: bool, monkeypatch: pytes
     """With EAGLE a token more says what KV is, and there is as much of it."""
     monkeypatch.setattr(Tree, "tree_core", SimpleNamespace(is_eagle=eagle), raising=False)
     world = Comes(have)
-    assert len(world.group._comings[0].key.token_ids) == 40 + eagle
-    assert world.turn() == [] and len(world.group) == 1
+    assert len(world.group._transfers[0].key.token_ids) == 40 + eagle
+    assert world.poll() == [] and len(world.group) == 1
     _, (_, pages, _, _, said) = world.end.calls
     assert pages.dtype == np.int32, "SGLang reads these numbers as such"
     assert len(pages) == (40 - have) // PAGE and said == {"decode_prefix_len": have}
     world.arrive(24)
-    assert world.turn() == [16 - have] and not len(world.group)
+    assert world.poll() == [16 - have] and not len(world.group)
     assert len(world.tree.slots) == have + 24 and not world.tree.locks
     assert sorted([*world.allocator.unused, *world.tree.slots[have:].tolist()]) == list(range(POOL))
-    assert world.called()[-1] == "clear" and len(world.rank.notes._free) == ROWS
+    assert world.called()[-1] == "clear" and len(world.rank.notes._free) == MAX_TRANSFERS
 
 
 @pytest.mark.parametrize("computed", [8, 40])
 def test_what_was_computed_meanwhile_is_not_there_twice(computed: int) -> None:
     world = Comes()
-    world.turn()
+    world.poll()
     world.tree.slots = torch.arange(1000, 1000 + computed)
     world.arrive(40)
-    assert world.turn() == [0]
+    assert world.poll() == [0]
     assert len(world.tree.slots) == 40 and len(world.allocator.unused) == POOL - 40 + computed
 
 
 def test_it_waits_for_the_passes_and_for_the_other_ranks() -> None:
     world = Comes()
     world.passes_ended = False
-    assert world.turn() == [] and world.called() == ["init"]
+    assert world.poll() == [] and world.called() == ["init"]
     world.passes_ended = True
-    world.turn()
+    world.poll()
     world.arrive(40)
-    world.others = incoming._GOING
-    assert world.turn() == [] and not len(world.tree.slots)
-    world.others = incoming._GOING + 36
-    assert world.turn() == [4] and len(world.tree.slots) == 36
+    world.others = incoming._RUNNING
+    assert world.poll() == [] and not len(world.tree.slots)
+    world.others = incoming._RUNNING + 36
+    assert world.poll() == [4] and len(world.tree.slots) == 36
 
 
 def test_a_full_pool_or_a_complete_tree_gets_nothing() -> None:
@@ -195,25 +195,25 @@ def test_a_full_pool_or_a_complete_tree_gets_nothing() -> None:
     group.add(order())
     world.tree.slots = torch.arange(44)
     group.add(order())
-    assert len(group) and [(answer.missing, answer.was_full) for answer in group.turn()] == [(40, True), (0, False)]
-    group._dialler.shutdown()
-    assert not world.tree.locks and len(world.rank.notes._free) == ROWS
+    assert len(group) and [(answer.missing, answer.was_full) for answer in group.poll()] == [(40, True), (0, False)]
+    group._connector.shutdown()
+    assert not world.tree.locks and len(world.rank.notes._free) == MAX_TRANSFERS
     assert [[call[0] for call in end.calls] for end in world.manager.ends] == 2 * [["init", "abort", "clear"]]
 
 
 @pytest.mark.parametrize("how", ["acknowledged", "in time"])
 def test_slots_stay_taken_while_a_failed_sender_may_write(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world = Comes()
-    world.turn()
+    world.poll()
     world.end.state = KVPoll.Failed
-    assert world.turn() == [40] and "ensure_abort_notified" in world.called()
-    assert world.turn() == [] and len(world.group) and len(world.allocator.unused) == POOL - 40
+    assert world.poll() == [40] and "ensure_abort_notified" in world.called()
+    assert world.poll() == [] and len(world.group) and len(world.allocator.unused) == POOL - 40
     if how == "acknowledged":
         world.acknowledged = True
     else:
         now = time.monotonic()
         monkeypatch.setattr(incoming.time, "monotonic", lambda: now + 21)
-    assert world.turn() == [] and not len(world.group)
+    assert world.poll() == [] and not len(world.group)
     assert len(world.allocator.unused) == POOL and not world.tree.locks
 
 
@@ -223,39 +223,39 @@ def test_what_hangs_leaves_room_for_the_groups_own_requests() -> None:
     world = Comes()
     for _ in range(4):
         world.group.add(order())
-    answers = world.group.turn()
+    answers = world.group.poll()
     assert [(answer.missing, answer.was_full) for answer in answers] == 3 * [(40, True)]
     assert len(world.allocator.unused) == POOL - 80
-    world.turn()
+    world.poll()
     world.manager.ends[0].state = KVPoll.Failed
-    world.turn()
+    world.poll()
     world.group.add(order())
-    assert [answer.was_full for answer in world.group.turn()] == [False]
+    assert [answer.was_full for answer in world.group.poll()] == [False]
     world.allocator.size = 60
     alone = Incoming(world.rank, End, 20.0)
     alone.add(order())
-    assert len(alone._comings) == 1, "a request that needs more than that comes alone"
+    assert len(alone._transfers) == 1, "a request that needs more than that comes alone"
 
 
 def test_a_group_that_does_not_answer_cannot_write() -> None:
     world = Comes(source="nobody")
-    assert world.turn() == [40] and world.turn() == []
+    assert world.poll() == [40] and world.poll() == []
     assert not len(world.group) and len(world.allocator.unused) == POOL
 
 
 def test_the_note_of_another_transfer_is_a_failure() -> None:
     world = Comes()
-    world.turn()
+    world.poll()
     world.arrive(40, room=ROOM + 1)
-    assert world.turn() == [40] and not len(world.tree.slots)
+    assert world.poll() == [40] and not len(world.tree.slots)
 
 
 def test_a_transfer_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Comes()
-    world.turn()
+    world.poll()
     now = time.monotonic()
-    monkeypatch.setattr(incoming.time, "monotonic", lambda: now + rank.TIMEOUT + 1)
-    assert world.turn() == [40]
+    monkeypatch.setattr(incoming.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
+    assert world.poll() == [40]
 
 
 class Goes(World):
@@ -270,37 +270,37 @@ class Goes(World):
 def test_only_what_the_other_group_lacks_is_sent() -> None:
     world = Goes()
     world.end.state = KVPoll.Bootstrapping
-    assert world.group.turn() == [] and not world.end.calls and world.tree.locks == 1
+    assert world.group.poll() == [] and not world.end.calls and world.tree.locks == 1
     world.end.state, world.end.had = KVPoll.WaitingForInput, 8
-    world.group.turn()
+    world.group.poll()
     (_, pages, note), (_, sent) = world.end.calls
     assert pages == 8 and sent.tolist() == [page // PAGE for page in range(1008, 1040, PAGE)] and sent.dtype == np.int32
     assert world.rank.notes.read(note, ROOM) == 32
     world.end.state = KVPoll.Success
-    world.group.turn()
-    assert not len(world.group) and not world.tree.locks and len(world.rank.notes._free) == ROWS
+    world.group.poll()
+    assert not len(world.group) and not world.tree.locks and len(world.rank.notes._free) == MAX_TRANSFERS
 
 
 def test_the_other_group_learns_that_there_is_nothing() -> None:
     world = Goes(have=0)
-    world.group.turn()
-    assert world.failures == ["there is none"]
+    world.group.poll()
+    assert world.failures == ["no KV to send"]
 
 
 def test_nobody_waits_for_ever_for_a_group_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Goes()
     now = time.monotonic()
     world.end.state = KVPoll.Bootstrapping
-    monkeypatch.setattr(outgoing.time, "monotonic", lambda: now + rank.TIMEOUT + 1)
-    world.group.turn()
+    monkeypatch.setattr(outgoing.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
+    world.group.poll()
     assert world.called() == ["abort", "clear"] and not len(world.group) and not world.tree.locks
 
 
 def test_transfers_at_a_time_are_bounded() -> None:
     world = Goes()
-    for _ in range(ROWS):
+    for _ in range(MAX_TRANSFERS):
         world.group.add(order())
-    assert len(world.group) == ROWS
+    assert len(world.group) == MAX_TRANSFERS
 
 
 def test_a_long_answer_is_sent_too(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -114,7 +114,7 @@ def test_long_contexts_are_compared_from_their_end_and_lost_requests_not_waited_
     world.prefill(0, 32)
     assert world.found == (2, 0)
     assert world.auditor.choose(1.0) and not world.auditor.choose(1.0)
-    monkeypatch.setattr(promote, "AUDIT_LIFE", -1.0)
+    monkeypatch.setattr(promote, "AUDIT_TIMEOUT_S", -1.0)
     world.auditor._busy_until = 0.0
     assert world.auditor.choose(1.0) and world.auditor.choose(1.0)
 

@@ -12,7 +12,7 @@ import torch
 from scheduler_fakes import TextRequest
 
 import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL, Exporter
+from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
 from sglang_kevlar.kv.replication.link_state import SENT_AGAIN, SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
@@ -171,7 +171,7 @@ def test_prefilled_and_decoded_blocks_are_sent_with_their_own_kv(world: World) -
     req = world.request("a", list(range(100, 140)), row=3)
     world.prefill(req)
     world.assert_holds(req, 2)
-    world.decode(DECODE_INTERVAL * 3, req)
+    world.decode(DECODE_INTERVAL_STEPS * 3, req)
     world.assert_holds(req, 63 // BLOCK)
     assert world.sender.order[0] == b"a"
 
@@ -192,7 +192,7 @@ def test_the_longest_goes_first_and_what_has_no_room_goes_later(world: World) ->
     world.assert_holds(long, 5)
     assert world.counters.lag_tokens == 2 * BLOCK
     world.sender.blocks = 100
-    world.decode(DECODE_INTERVAL, short, long)
+    world.decode(DECODE_INTERVAL_STEPS, short, long)
     world.assert_holds(short, 3)
 
 
@@ -208,7 +208,7 @@ def test_the_longest_goes_first_and_what_has_no_room_goes_later(world: World) ->
 def test_what_cannot_or_must_not_be_shadowed_is_not(world: World, fields: dict[str, Any]) -> None:
     req = world.request("a", list(range(100)), row=0, **fields)
     world.prefill(req)
-    world.decode(DECODE_INTERVAL, req, last=True)
+    world.decode(DECODE_INTERVAL_STEPS, req, last=True)
     assert not world.sender.sent
 
 
@@ -216,7 +216,7 @@ def test_short_contexts_wait_until_they_are_worth_it(world: World) -> None:
     req = world.request("a", list(range(20)), row=0)
     world.prefill(req)
     assert not world.sender.sent
-    world.decode(DECODE_INTERVAL * 2, req)
+    world.decode(DECODE_INTERVAL_STEPS * 2, req)
     world.assert_holds(req, 2)
 
 
@@ -238,10 +238,10 @@ def test_a_new_target_gets_what_runs_and_what_has_finished(world: World) -> None
     world.tree.cached[tuple(range(64))] = list(range(64))
     world.decode(1, done, last=True)
     world.sender.link, world.sender.sent = None, {}
-    world.decode(DECODE_INTERVAL, running)
+    world.decode(DECODE_INTERVAL_STEPS, running)
     assert not world.sender.sent
     world.sender.link = ShadowLink(1 << 20)
-    world.decode(DECODE_INTERVAL, running)
+    world.decode(DECODE_INTERVAL_STEPS, running)
     world.exporter.idle()
     world.assert_holds(done, 4)
     world.assert_holds(running, 4)
@@ -252,10 +252,10 @@ def test_what_the_target_lost_is_sent_again_but_not_for_ever(world: World) -> No
     world.prefill(req)
     for _ in range(SENT_AGAIN):
         world.sender.lose(*world.keys(req)[2:])
-        world.decode(DECODE_INTERVAL * 2, req)
+        world.decode(DECODE_INTERVAL_STEPS * 2, req)
         world.assert_holds(req, len(world.keys(req)))
     world.sender.lose(*world.keys(req)[2:])
-    world.decode(DECODE_INTERVAL * 6, req)
+    world.decode(DECODE_INTERVAL_STEPS * 6, req)
     assert world.keys(req)[2] not in world.sender.sent
 
 

@@ -16,7 +16,7 @@ from sglang_kevlar.kv.persistent import prefetch
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, rank
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
-from sglang_kevlar.kv.replication.lookup import AHEAD_LEAST, Lookups, PromoteReq
+from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT, RankShadow
 from sglang_kevlar.kv.replication.store import ShadowStore
@@ -89,7 +89,7 @@ def world() -> World:
 @pytest.fixture
 def least(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every block is worth being promoted ahead."""
-    monkeypatch.setattr(lookup, "AHEAD_LEAST", 1)
+    monkeypatch.setattr(lookup, "AHEAD_MIN_TOKENS", 1)
 
 
 def test_a_prefix_in_the_store_is_promoted_right_before_its_request(world: World) -> None:
@@ -181,11 +181,11 @@ def test_what_was_declined_or_evicted_is_not_offered_again_until_there_is_more(w
 
 
 def test_a_few_tokens_are_not_worth_a_step_of_all_ranks(world: World) -> None:
-    long = list(range(1000, 1000 + AHEAD_LEAST))
+    long = list(range(1000, 1000 + AHEAD_MIN_TOKENS))
     world.put(long[:-BLOCK], b"long")
     assert world.ahead() == []
     world.put(long, b"long")
-    assert world.ahead() == [(long, 0, AHEAD_LEAST // BLOCK)]
+    assert world.ahead() == [(long, 0, AHEAD_MIN_TOKENS // BLOCK)]
 
 
 def test_only_so_much_is_promoted_ahead_as_there_is_room_and_time_for(world: World, least: None) -> None:
@@ -196,7 +196,7 @@ def test_only_so_much_is_promoted_ahead_as_there_is_room_and_time_for(world: Wor
     world.store.end(b"short")
     world.store.end(b"long")
     world.put(LONG, b"long again")
-    world.rank._lookups._most_ahead = 2 * BLOCK
+    world.rank._lookups._max_ahead_tokens = 2 * BLOCK
     assert world.ahead() == [(LONG[: 2 * BLOCK], 0, 2)]
     world.cached = {tuple(LONG): 2 * BLOCK}
     assert world.ahead() == [(LONG, 2, 2)]

@@ -5,6 +5,6 @@ import time
 
 from sglang_kevlar.weights.rank import cache_daemon
 
-cache_daemon._end_with(sys.argv[1], int(sys.argv[2]))
+cache_daemon._exit_with(sys.argv[1], int(sys.argv[2]))
 print("mapped", flush=True)
 time.sleep(60)

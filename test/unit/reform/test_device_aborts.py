@@ -21,8 +21,11 @@ torchvision_shim.install()
 import torch  # noqa: E402
 
 from sglang_kevlar.reform import device_aborts  # noqa: E402
-from sglang_kevlar.reform.communicators import Group  # noqa: E402
-from sglang_kevlar.reform.device_aborts import DeviceAborts, Rescue  # noqa: E402
+from sglang_kevlar.reform.device_aborts import (  # noqa: E402
+    DeviceAborts,
+    Group,
+    Rescue,
+)
 
 LEAVE = signal.SIGUSR2
 
@@ -118,7 +121,7 @@ class Left(BaseException):
 def stuck_or_not(stuck: bool, pipe: Any) -> None:
     """A loop inside a call that no signal ends, as a CUDA call is, or one that hears signals. It cannot be freed at
     first."""
-    device_aborts.BY_ITSELF = 1.0  # a busy machine is not to be taken for a loop that does not hear
+    device_aborts.LEAVE_TIMEOUT_S = 1.0  # a busy machine is not to be taken for a loop that does not hear
     libc = ctypes.CDLL(None)
     mutex = ctypes.create_string_buffer(64)
     libc.pthread_mutex_init(mutex, None)
@@ -148,9 +151,9 @@ def stuck_or_not(stuck: bool, pipe: Any) -> None:
             time.sleep(0.01)
     except Left:
         loop = None
-    time.sleep(0.5 * device_aborts.BY_ITSELF)
+    time.sleep(0.5 * device_aborts.LEAVE_TIMEOUT_S)
     loop = object()  # of the next epoch
-    time.sleep(1.5 * device_aborts.BY_ITSELF)
+    time.sleep(1.5 * device_aborts.LEAVE_TIMEOUT_S)
     pipe.send(given_up)
 
 

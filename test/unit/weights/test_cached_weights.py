@@ -69,7 +69,7 @@ def test_a_rank_ends_with_its_daemon_at_once(tmp_path: Path) -> None:
         daemon.kill()
         # Upstream would look after up to five seconds, and not see one that nobody has waited for.
         assert rank.wait(4) == EXIT_WEIGHTS_GONE
-        assert f"daemon (pid {daemon.pid}) died" in errors.read()
+        assert f"daemon (pid {daemon.pid}) has exited" in errors.read()
 
 
 def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,10 +87,10 @@ def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch)
 
 def test_weights_of_a_daemon_that_cannot_be_watched_are_not_taken(tmp_path: Path) -> None:
     path = tmp_path / "socket"
-    with pytest.raises(RuntimeError, match="does not answer"):
-        cache_daemon._end_with(str(path), 7)
+    with pytest.raises(RuntimeError, match="no longer responds"):
+        cache_daemon._exit_with(str(path), 7)
     with daemon_at(path) as daemon, pytest.raises(RuntimeError, match=f"process 7, and from here it is {daemon.pid}"):
-        cache_daemon._end_with(str(path), 7)  # as it would be in a PID namespace of its own
+        cache_daemon._exit_with(str(path), 7)  # as it would be in a PID namespace of its own
 
 
 class Loader:
@@ -116,8 +116,8 @@ def test_who_had_a_daemon_waits_for_it_to_be_there_again(
     monkeypatch.setattr(cache_daemon.kv_api, "weight_cache_loader", lambda: Loader)
     for name in ("_fetch_from_cache", "_start_daemon_liveness_watchdog"):
         monkeypatch.setattr(Loader, name, getattr(Loader, name))  # to be as before, in the end
-    monkeypatch.setattr(cache_daemon, "_end_with", lambda path, daemon: None)
-    monkeypatch.setattr(cache_daemon, "_SAY_EVERY", 600.0)  # a busy machine takes long to start the daemon
+    monkeypatch.setattr(cache_daemon, "_exit_with", lambda path, daemon: None)
+    monkeypatch.setattr(cache_daemon, "_LOG_INTERVAL_S", 600.0)  # a busy machine takes long to start the daemon
     cache_daemon.prepare(mapped_once)
     loader = Loader(path)
     device: Any = SimpleNamespace(gpu_id=0)
@@ -198,7 +198,7 @@ def test_weights_of_another_group_are_not_written_into_a_daemons(
     paths: Any = None
     rank = rank_module.RankWeights(scheduler, plan, paths, group=0, epoch=1, rank=0)
     stated: list[Any] = []
-    monkeypatch.setattr(rank, "_state", stated.append)
+    monkeypatch.setattr(rank, "_report", stated.append)
     rank.fetch(FetchWeightsReq(ticket="t", endpoints=["ipc:///nowhere"], timeout=1.0))
     assert "weight cache daemon" in stated[0].reason
     assert not stated[0].busy  # it is no better later

@@ -151,7 +151,7 @@ def test_of_a_rank_that_dies_in_the_middle_nothing_is_left(
     (said,) = caplog.messages
     assert "worker group 0: the connection was lost" in said
     # Its socket is still there, and nobody listens: that takes no time.
-    monkeypatch.setattr(at_start, "_ANSWER", 60.0)
+    monkeypatch.setattr(at_start, "_REPLY_TIMEOUT_S", 60.0)
     began = time.monotonic()
     assert load(tmp_path) == (5.0, "files") and time.monotonic() - began < 30
 

@@ -17,7 +17,7 @@ from sglang_kevlar.runtime.monitor.heartbeat import TURN, HeartbeatReader, Heart
 from sglang_kevlar.worker.detokenizer import _manager_class
 
 
-def test_it_turns_without_output_and_stands_still_in_its_work(tmp_path: Path) -> None:
+def test_the_heartbeat_advances_while_idle_and_stalls_while_a_handler_hangs(tmp_path: Path) -> None:
     context = zmq.Context()
     address, page = f"ipc://{tmp_path}/outputs", str(tmp_path / "page")
     incarnation = SimpleNamespace(

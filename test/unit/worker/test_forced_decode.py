@@ -75,7 +75,7 @@ class Worker:
         (49, None),  # nothing is missing but the last token, which is an input in any case
     ],
 )
-def test_it_goes_on_from_the_token_behind_its_kv(with_kv: int, kept: int | None) -> None:
+def test_forced_decode_starts_at_the_first_token_without_kv(with_kv: int, kept: int | None) -> None:
     assert first_forced(FakeReq(prompt=10, delivered=40), with_kv) == kept  # type: ignore[arg-type]
 
 
@@ -86,7 +86,7 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
     worker = Worker(delayed)
     forced = ForcedDecode(worker)
     req, other = FakeReq(prompt=10, delivered=6), FakeReq(prompt=3, delivered=2)
-    forced.begin(req, kept=3)  # type: ignore[arg-type]
+    forced.begin(req, keep=3)  # type: ignore[arg-type]
     assert list(req.output_ids) == [100, 101, 102]
     for step in range(5):
         batch = SimpleNamespace(
@@ -109,19 +109,19 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
     assert len(req.sampling_mask_rows.view().lengths) == 2, "the masks are not those of the tokens that are sent"
 
 
-def test_a_token_that_was_changed_is_noticed() -> None:
+def test_a_token_that_was_not_forced_fails_the_check() -> None:
     forced = ForcedDecode(Worker(delayed=False))
     req = FakeReq(prompt=10, delivered=6)
-    forced.begin(req, kept=3)  # type: ignore[arg-type]
+    forced.begin(req, keep=3)  # type: ignore[arg-type]
     req.output_ids.append(7)
     with pytest.raises(AssertionError, match="token 3 was changed"):
         forced.check(SimpleNamespace(reqs=[req]))  # type: ignore[arg-type]
 
 
-def test_one_aborted_on_the_way_ends_with_what_was_delivered(sent: list[tuple[int, ...]]) -> None:
+def test_a_request_aborted_during_forced_decode_finishes_with_all_delivered_tokens(sent: list[tuple[int, ...]]) -> None:
     forced = ForcedDecode(Worker(delayed=False))
     req = FakeReq(prompt=10, delivered=6)
-    forced.begin(req, kept=3)  # type: ignore[arg-type]
+    forced.begin(req, keep=3)  # type: ignore[arg-type]
     req.end = "abort"
     stream([req])
     forced.check(SimpleNamespace(reqs=[req]))  # type: ignore[arg-type]

@@ -41,7 +41,7 @@ def start(scheduler: Any, folder: str, **fields: Any) -> Any:
     return scheduler.profiler_manager._profile(request)
 
 
-def test_a_profile_by_stage_without_an_end_is_refused(scheduler: Any) -> None:
+def test_a_profile_by_stage_without_num_steps_is_rejected(scheduler: Any) -> None:
     with pytest.raises(ValueError, match="profile_by_stage needs num_steps"):
         start(scheduler, "fine", profile_by_stage=True)
     assert start(scheduler, "fine", profile_by_stage=True, num_steps=1) == "started"

@@ -52,7 +52,7 @@ class FakeScheduler:
         return "taken"
 
 
-def test_a_request_is_refused_by_its_cause_and_leaves_nothing_behind() -> None:
+def test_a_request_that_raises_is_rejected_with_the_cause_and_dequeued() -> None:
     scheduler = FakeScheduler(OverflowError("too large"), ranks=2)
     answer = scheduler.take(tokenized("bad", [1]))
     assert answer.rid == "bad" and answer.finished_reason["status_code"] == 400
@@ -62,12 +62,12 @@ def test_a_request_is_refused_by_its_cause_and_leaves_nothing_behind() -> None:
     assert scheduler.take(tokenized("good", [1])) == "taken"
 
 
-def test_a_control_request_gets_an_answer_that_names_it() -> None:
+def test_a_control_request_that_raises_gets_a_reply_with_its_type() -> None:
     answer = FakeScheduler(RuntimeError("no such device")).take(ProfileReq())
     assert (answer.request, answer.success) == ("ProfileReq", False) and "no such device" in answer.message
 
 
-def test_what_may_have_changed_the_model_ends_the_scheduler_which_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_model_change_is_reported_and_crashes_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "EXIT_DELAY_S", 0)
     scheduler = FakeScheduler(KeyError("r"))
     with pytest.raises(KeyError):
@@ -109,13 +109,13 @@ def test_tensors_that_cannot_be_read_are_refused_however_often_they_come() -> No
         torch.distributed.destroy_process_group()
 
 
-def test_where_ranks_must_agree_only_what_the_message_itself_causes_is_refused() -> None:
+def test_with_several_ranks_only_deterministic_errors_are_caught() -> None:
     with pytest.raises(MemoryError):
         FakeScheduler(MemoryError(), ranks=2).take(tokenized("any", [1]))
     assert FakeScheduler(MemoryError(), ranks=1).take(tokenized("any", [1])).rid == "any"
 
 
-def test_many_bad_requests_in_a_row_end_nothing() -> None:
+def test_many_bad_requests_in_a_row_do_not_crash_the_scheduler() -> None:
     """As those of one call, whose prompts all have the same mistake."""
     scheduler = FakeScheduler(None)
     take_in = scheduler._take_in
@@ -130,7 +130,7 @@ def test_many_bad_requests_in_a_row_end_nothing() -> None:
     assert [req.rid for req in scheduler.waiting_queue] == ["before"]
 
 
-def test_a_scheduler_that_takes_nothing_in_any_more_ends() -> None:
+def test_a_scheduler_that_rejects_even_a_harmless_request_crashes() -> None:
     scheduler = FakeScheduler(ValueError("broken"))
     for number in range(MAX_REJECTIONS_IN_A_ROW - 1):
         scheduler.take(tokenized(f"r{number}", [1]))

@@ -116,7 +116,7 @@ def test_an_exception_comes_from_one_request_or_from_a_batch() -> None:
 
 
 @pytest.mark.parametrize("tokens", [0, 30])
-def test_the_culprit_is_told_and_nobody_gets_a_token_of_the_trials(tokens: int) -> None:
+def test_the_poison_request_is_aborted_and_trial_outputs_are_discarded(tokens: int) -> None:
     requests = [made_of(tokenized(name, [1, 2]), tokens + n) for n, name in enumerate(("a", "b", "bad", "c"))]
     scheduler = Scheduler(lambda req: req.rid == "bad" and len(req.output_ids) >= tokens)
     (abort,) = search(scheduler, *requests)
@@ -125,14 +125,14 @@ def test_the_culprit_is_told_and_nobody_gets_a_token_of_the_trials(tokens: int) 
     assert scheduler.tried == ["a b", "bad", "harmless bad"]
 
 
-def test_the_suspects_are_halved() -> None:
+def test_the_suspects_are_bisected() -> None:
     requests = [made_of(tokenized(f"{n}", [1, 2])) for n in range(256)]
     scheduler = Scheduler(lambda req: req.rid == "100")
     (abort,) = search(scheduler, *requests)
     assert abort.rid == "100" and len(scheduler.tried) <= 10
 
 
-def test_nobody_is_to_blame_if_all_pass() -> None:
+def test_no_request_is_blamed_if_all_pass() -> None:
     requests = [made_of(tokenized(name, [1, 2]), 9) for name in "abc"]
     scheduler = Scheduler(lambda req: False)
     assert search(scheduler, *requests) == []
@@ -145,13 +145,13 @@ def test_a_fault_may_show_only_beside_another_request() -> None:
     assert abort.rid == "bad"
 
 
-def test_nobody_is_to_blame_if_the_scheduler_computes_nothing_any_more() -> None:
+def test_no_request_is_blamed_if_a_harmless_request_fails_too() -> None:
     scheduler = Scheduler(lambda req: True)
     assert search(scheduler, made_of(tokenized("a", [1])), made_of(tokenized("b", [1]))) == []
     assert scheduler.tried == ["a", "harmless a", "a harmless a", "harmless a"]
 
 
-def test_the_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_search_stops_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(poison_bisect, "SEARCH_TIMEOUT_S", -1.0)
     scheduler = Scheduler(lambda req: True)
     assert search(scheduler, made_of(tokenized("a", [1]))) == [] and scheduler.tried == []
@@ -175,13 +175,13 @@ def test_each_trial_has_the_images_of_its_requests() -> None:
     assert abort.rid == "bad" and "ValueError: fault" in abort.finished_reason["message"]
 
 
-def test_what_cannot_be_computed_again_here_is_not_tried() -> None:
+def test_requests_that_cannot_be_replayed_are_skipped() -> None:
     scheduler = Scheduler(lambda req: True)
     long = made_of(tokenized("a", [1]), poison_bisect._MAX_OUTPUT_TOKENS + 1)
     assert search(scheduler, long, with_image("b", feature=None)) == [] and scheduler.tried == []
 
 
-def test_of_a_trial_that_was_cut_no_result_is_left() -> None:
+def test_an_interrupted_trial_leaves_no_pending_result() -> None:
     """A scheduler that is made ahead could not flush its cache, and SGLang's watchdog would find it stuck while it
     waits. It asks the supervisor to end the group then, which serves."""
     scheduler = Scheduler(lambda _: False)

@@ -21,13 +21,13 @@ INTERVAL = PROGRAMS / "print_stream_interval.py"
 
 
 @pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed")
-def test_what_is_not_sent_as_a_stream_reports_nothing_before_its_end() -> None:
+def test_a_non_streaming_request_sends_no_output_before_it_finishes() -> None:
     done = warm.python(INTERVAL, env=os.environ | {"SGLANG_FORCE_STREAM_INTERVAL": "50"})
     assert done.returncode == 0, done.stderr[-3000:]
     assert int(done.stdout.splitlines()[-1]) > 10**9
 
 
-def test_a_rank_that_is_made_ahead_ends_before_those_that_serve(tmp_path: Path) -> None:
+def test_the_oom_killer_prefers_a_warm_standby_to_serving_ranks(tmp_path: Path) -> None:
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     done = subprocess.run([sys.executable, AHEAD], env=environment, capture_output=True, text=True, timeout=60)
     before, *said, after = done.stdout.splitlines()

@@ -129,9 +129,7 @@ def test_resumed_requests_go_first_in_the_order_they_came(scheduler: Any, monkey
 
 
 @pytest.mark.parametrize("looks_at_sampled", [False, True])
-def test_known_tokens_are_decoded_again_unless_the_model_would_see_others(
-    scheduler: Any, looks_at_sampled: bool
-) -> None:
+def test_forced_decode_is_used_unless_the_model_reads_sampled_tokens(scheduler: Any, looks_at_sampled: bool) -> None:
     scheduler.model_config.dtype, scheduler.use_ngram_embedding = torch.bfloat16, looks_at_sampled
     scheduler.spec_algorithm, scheduler.disable_radix_cache = SimpleNamespace(is_none=lambda: True), False
     tree = SimpleNamespace(match_full_device_prefix=lambda key: (4, None, None))
@@ -170,7 +168,9 @@ def test_a_bad_resume_aborts_that_request_by_name(
     assert not req.output_ids and not req.is_retracted and req.send_token_offset == 0
 
 
-def test_what_can_never_resume_is_answered_at_the_door(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_non_resumable_request_is_aborted_without_being_queued(
+    scheduler: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     arrive(scheduler, monkeypatch, FakeReq("r~1"), ResumeState(output_ids=array("q", [5])), input_embeds=[[0.1]])
     assert not scheduler.waiting_queue
     (answer,) = scheduler.sent
@@ -220,7 +220,7 @@ class Over(BaseException):
     pass
 
 
-def test_what_a_pass_computed_is_copied_when_it_is_done_and_not_when_the_epoch_is_over(
+def test_kv_is_exported_after_the_forward_pass_completes_and_not_if_the_epoch_ends(
     scheduler: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a device the pass may still wait for another rank, and one that is given up leaves anything behind."""

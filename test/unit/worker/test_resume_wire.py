@@ -28,7 +28,7 @@ def tokenized(**changes: Any) -> Any:
 
 
 @pytest.mark.parametrize("pickled", [False, True])
-def test_both_ends_understand_it(pickled: bool) -> None:
+def test_a_resumed_request_survives_encoding_and_decoding(pickled: bool) -> None:
     from sglang_kevlar.features.messages import wire_types
 
     register_wire_types(*wire_types())
@@ -75,12 +75,12 @@ def test_the_journalled_request_stays_as_it_is() -> None:
         ({"return_hidden_states": "last"}, None),
     ],
 )
-def test_what_cannot_be_continued_is_named(changes: dict[str, Any], reason: str | None) -> None:
+def test_a_non_resumable_request_has_a_reason(changes: dict[str, Any], reason: str | None) -> None:
     found = non_resumable_reason(tokenized(**changes))
     assert (found is None) if reason is None else (found is not None and reason in found)
 
 
-def test_some_models_cannot_go_on() -> None:
+def test_requests_of_some_models_cannot_be_resumed() -> None:
     with_image = tokenized(mm_inputs=io_struct.MultimodalProcessorOutput(mm_items=[]))
     has_encoder = ModelFacts(has_encoder=True)
     assert "encoder" in (non_resumable_reason(with_image, has_encoder) or "") and not non_resumable_reason(

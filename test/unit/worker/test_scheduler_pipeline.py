@@ -57,7 +57,7 @@ def test_a_later_stage_waits_for_the_one_before(monkeypatch: pytest.MonkeyPatch,
     assert beats.seen == seen
 
 
-def test_requests_that_come_behind_a_plan_are_computed_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_that_follow_a_plan_are_received_in_the_same_step(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = ShadowPlanReq(content="weights")
     come = [[plan, "first"], ["second"], ["later"]]
     monkeypatch.setattr(Scheduler, "ingest_requests", lambda self: come.pop(0))
@@ -68,7 +68,7 @@ def test_requests_that_come_behind_a_plan_are_computed_with_it(monkeypatch: pyte
     assert rank.ingest_requests() == ["later"]
 
 
-def test_what_the_next_stage_has_got_early_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_relayed_early_are_not_sent_to_the_next_stage_again(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[Any] = []
     monkeypatch.setattr(Scheduler, "_pp_commit_comm_work", lambda self, work: None)
     name, options = (

@@ -56,7 +56,7 @@ def moved(rid: str) -> str:
     return journal.begin_attempt(entry, 1, 1).wire_rid
 
 
-def test_only_new_requests_are_turned_away(scheduler: Any) -> None:
+def test_the_queue_limit_rejects_only_new_requests(scheduler: Any) -> None:
     scheduler.waiting_queue = queue_of(request("waits"))
     assert scheduler._abort_on_queued_limit(request("new")) and scheduler.sent == ["new"]
     assert not scheduler._abort_on_queued_limit(request(moved("a+;")))

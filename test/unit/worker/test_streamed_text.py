@@ -85,7 +85,7 @@ def test_text_is_that_of_all_tokens(tokenizers: dict[str, Any], kind: str) -> No
 
 @pytest.mark.parametrize("how", ["stop", "stop_regex"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_client_has_text_that_a_stop_cuts_off(tokenizers: dict[str, Any], kind: str, how: str) -> None:
+def test_text_that_a_stop_string_removes_is_never_sent(tokenizers: dict[str, Any], kind: str, how: str) -> None:
     tokenizer = tokenizers[kind]
     prompt = tokens_of(tokenizer, "Say: ")
     for seed in range(ANSWERS):

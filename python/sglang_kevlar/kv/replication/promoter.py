@@ -124,8 +124,8 @@ class Auditor:
         if len(wrong):
             first = expected.begin + int(wrong[0]) * self._block
             logger.error(
-                "Shadow audit: the replicated KV of request %s differs from what the model computes: %d of %d blocks, the "
-                "first at token %d, off by %.3g of its norm. The request was recomputed and is not affected.",
+                "Shadow audit: the replicated KV of request %s differs from what the model computes: %d of %d "
+                "blocks, the first at token %d, off by %.3g of its norm. The request was recomputed and is correct.",
                 *(expected.rid, len(wrong), len(computed), first, distances[wrong[0]]),
             )
         else:

@@ -125,7 +125,7 @@ def _watch(watched: int, daemon: int) -> None:
     dead = select.poll()
     dead.register(watched, select.POLLIN)
     dead.poll()
-    why = f"The weight cache daemon (pid {daemon}) died. This rank exits, because its weights were in the daemon's memory."
+    why = f"The weight cache daemon (pid {daemon}) has exited, and this rank's weights with it; exiting too."
     log_thread = threading.Thread(target=logger.critical, args=(why,), daemon=True)
     log_thread.start()
     log_thread.join(_LAST_LOG_TIMEOUT_S)
