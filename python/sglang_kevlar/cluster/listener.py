@@ -62,7 +62,7 @@ class Listener(SessionDriver):
     def unread(self, session: str) -> int:
         """The bytes sent in this session that the peer has not acknowledged."""
         end = self.sessions.session(session)
-        return 0 if end is None else end.link.unseen_bytes
+        return 0 if end is None else end.link.unacked_bytes
 
     def kill(self, session: str, epoch: int, cause: str, *, planned: bool = False) -> None:
         self._act(self.sessions.kill(session, epoch, cause, time.monotonic(), planned=planned))
@@ -83,7 +83,7 @@ class Listener(SessionDriver):
         for arrival in arrivals:
             if isinstance(arrival, Closed):
                 self._act(self.sessions.on_closed(arrival.sender, arrival.reason, now))
-            elif isinstance(arrival, Connected) or self._router.is_left(arrival.sender):
+            elif isinstance(arrival, Connected) or self._router.is_hung_up(arrival.sender):
                 continue
             elif isinstance(arrival, Frame):
                 self._on_frame(arrival, now)

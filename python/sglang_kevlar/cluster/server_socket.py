@@ -147,7 +147,7 @@ class SocketRouter(WatchedSocket):
         if (connection := self._senders.get(sender)) is not None:
             connection.joined = True
 
-    def is_left(self, sender: bytes) -> bool:
+    def is_hung_up(self, sender: bytes) -> bool:
         """Whether we have hung up on this peer, so that its remaining frames must be ignored."""
         connection = self._senders.get(sender)
         return connection is not None and connection.leaving is not None

@@ -319,4 +319,4 @@ def test_unacknowledged_bytes_are_bounded_and_counted(sends: list[tuple[int, int
                 assert sum(sizes[seen:]) + size > 100
             seen = min(len(sizes), seen + taken)
             assert link.on_beat(BeatMessage(session="s", number=0, seen=seen)) is None
-            assert link.unseen_bytes == sum(sizes[seen:]) <= 100
+            assert link.unacked_bytes == sum(sizes[seen:]) <= 100

@@ -69,7 +69,7 @@ def test_new_request_has_the_clients_fields_and_no_defaults() -> None:
         "sampling_params": expected | {"temperature": 0.7, "sampling_seed": 3},
     }
     assert json.loads(json.dumps(made.body)) == made.body
-    assert made.behind == 0 and not made.approximate and made.last
+    assert made.offset == 0 and not made.approximate and made.last
 
 
 def test_every_api_field_is_sent_under_its_own_name() -> None:
@@ -89,7 +89,7 @@ def test_greedy_response_resumes_after_its_tokens() -> None:
     assert made.body["input_ids"] == [*PROMPT, 97, 98]
     assert made.body["sampling_params"]["max_new_tokens"] == 98
     assert made.body["sampling_params"]["min_new_tokens"] == 3
-    assert (made.behind, made.approximate) == (2, "")
+    assert (made.offset, made.approximate) == (2, "")
 
 
 @pytest.mark.parametrize(("late", "counted"), [(True, {9: 1, 97: 2}), (False, {97: 2, 98: 1})])
@@ -105,12 +105,12 @@ def test_frequency_penalty_is_sent_as_logit_bias(late, counted) -> None:
 def test_non_additive_penalty_replays_a_deterministic_request(penalty) -> None:
     for repeats in ({"temperature": 0}, {"temperature": 1.0, "sampling_seed": 5}):
         made = part(request(penalty | repeats), "ab")
-        assert made.body["input_ids"] == PROMPT and made.behind == 0 and not made.approximate
-        other = part(request(penalty | repeats), "ab", not_again="it differed")
-        assert other.behind == 2 and "it differed" in other.approximate
+        assert made.body["input_ids"] == PROMPT and made.offset == 0 and not made.approximate
+        other = part(request(penalty | repeats), "ab", no_replay_reason="it differed")
+        assert other.offset == 2 and "it differed" in other.approximate
     for drawn, server in (({"temperature": 1.0}, SERVER), ({"temperature": 1.0, "sampling_seed": 5}, DREW)):
         made = part(request(penalty | drawn), "ab", server)
-        assert made.behind == 2 and made.approximate.startswith(next(iter(penalty)))
+        assert made.offset == 2 and made.approximate.startswith(next(iter(penalty)))
 
 
 def test_grammar_resumes_mid_response() -> None:
@@ -118,7 +118,7 @@ def test_grammar_resumes_mid_response() -> None:
     given = made.body["sampling_params"]
     assert "regex" not in given and given["ebnf"].startswith("root ::= ")
     unread = ServerFacts("0.5.23", 1000, {}, reads_ebnf=False)
-    assert part(request({"regex": "abc*"}), "ab", unread).behind == 0
+    assert part(request({"regex": "abc*"}), "ab", unread).offset == 0
     with pytest.raises(CannotResumeError, match="cannot read the remaining grammar"):
         part(request({"regex": "abc*", "temperature": 1.0}), "ab", unread)
 
@@ -129,14 +129,14 @@ def test_grammar_applies_once_reasoning_has_ended() -> None:
     assert within.body["require_reasoning"] and within.body["sampling_params"]["regex"] == "abc*"
     assert within.body["sampling_params"]["custom_params"] == {"thinking_budget": 8}
     behind = part(message, ["x", *THINK_END, "a"])
-    assert "require_reasoning" not in behind.body and behind.thought == 3
+    assert "require_reasoning" not in behind.body and behind.reasoning_tokens == 3
     assert "ebnf" in behind.body["sampling_params"]
 
 
 def test_partial_reasoning_end_marker_is_generated_again() -> None:
     message = request({"regex": "abc*"}, require_reasoning=True)
-    assert part(message, ["x", THINK_END[0]]).behind == 1
-    assert part(message, ["x", THINK_END[0], "y"]).behind == 3
+    assert part(message, ["x", THINK_END[0]]).offset == 1
+    assert part(message, ["x", THINK_END[0], "y"]).offset == 3
 
 
 def test_a_grammar_may_end_before_min_new_tokens() -> None:
@@ -155,7 +155,7 @@ def test_a_grammar_may_end_before_min_new_tokens() -> None:
 
 def test_state_lost_with_the_worker_gives_a_clear_error() -> None:
     message = request(return_routed_experts=True)
-    assert part(message).behind == 0
+    assert part(message).offset == 0
     with pytest.raises(CannotResumeError, match="return_routed_experts"):
         part(message, "a")
 

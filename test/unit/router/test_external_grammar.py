@@ -10,7 +10,7 @@ import pytest
 import torch
 import xgrammar
 
-from sglang_kevlar.router.external.grammar import NotExpressibleError, Rules, rest_of
+from sglang_kevlar.router.external.grammar import NotExpressibleError, Rules, remaining_grammar
 
 _LETTERS = [*map(chr, range(32, 127)), "\n", "é", "ü", "中", "<f=", "a>", '{"', '": ', "red", "</f>", "123", "th", "ab"]
 VOCABULARY = ["</s>", *_LETTERS]
@@ -49,7 +49,7 @@ def mask_of(matcher) -> torch.Tensor:
 @pytest.mark.parametrize("name", GRAMMARS)
 def test_remaining_grammar_allows_the_same_tokens(name) -> None:
     grammar = params(**GRAMMARS[name])
-    whole = COMPILER.compile_grammar(rest_of(grammar, "", {}))
+    whole = COMPILER.compile_grammar(remaining_grammar(grammar, "", {}))
     chance = random.Random(name)
     compared = 0
     for _ in range(4):
@@ -57,7 +57,7 @@ def test_remaining_grammar_allows_the_same_tokens(name) -> None:
         for step in range(60):
             mask = mask_of(matcher)
             if step % 7 == 3 or text.endswith(("<", "<f")):
-                rest = xgrammar.GrammarMatcher(COMPILER.compile_grammar(rest_of(grammar, text, {})))
+                rest = xgrammar.GrammarMatcher(COMPILER.compile_grammar(remaining_grammar(grammar, text, {})))
                 assert torch.equal(mask_of(rest), mask), f"behind {text!r}"
                 compared += 1
             allowed = [i for i in range(1, len(VOCABULARY)) if mask[0][i // 32].item() >> (i % 32) & 1]
@@ -76,19 +76,19 @@ def test_whole_grammar_matches_xgrammar() -> None:
         (COMPILER.compile_json_schema(json.dumps(SCHEMA)), GRAMMARS["schema"]),
         (COMPILER.compile_structural_tag(json.dumps(TAGS)), GRAMMARS["tags in free text"]),
     ):
-        rest = COMPILER.compile_grammar(rest_of(params(**given), "", {}))
+        rest = COMPILER.compile_grammar(remaining_grammar(params(**given), "", {}))
         assert torch.equal(mask_of(xgrammar.GrammarMatcher(rest)), mask_of(xgrammar.GrammarMatcher(compiled)))
 
 
 def test_inexpressible_grammar_gives_a_reason() -> None:
     with pytest.raises(NotExpressibleError, match="inside a character"):
-        rest_of(params(regex="a*"), "a\N{REPLACEMENT CHARACTER}", {})
+        remaining_grammar(params(regex="a*"), "a\N{REPLACEMENT CHARACTER}", {})
     with pytest.raises(NotExpressibleError, match="character 2"):
-        rest_of(params(regex="a*"), "ab", {})
+        remaining_grammar(params(regex="a*"), "ab", {})
     with pytest.raises(NotExpressibleError, match="left-recursive"):
         Rules('root ::= (("a") | (root "b"))\n').behind("ab")
     with pytest.raises(NotExpressibleError, match="cannot be compiled in the router"):
-        rest_of(params(regex="(a"), "a", {})
+        remaining_grammar(params(regex="(a"), "a", {})
 
 
 def test_long_text_is_matched_quickly() -> None:

@@ -87,7 +87,7 @@ def rows(tokenizer, prompt: list[int], before: list[int], rest: list[int], size:
     if before:
         message = as_resumed(message, ResumeState(output_ids=array("q", before)))
     answer = WorkerResponse(message, Model(tokenizer))
-    answer.begin(Segment({}, behind=len(before)))
+    answer.begin(Segment({}, offset=len(before)))
     made = []
     texts, count = server(tokenizer, [*prompt, *before], rest, size), 0
     for ids, new in zip(steps(rest, size), texts, strict=True):

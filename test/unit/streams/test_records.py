@@ -20,7 +20,7 @@ from sglang_kevlar.streams.peers.protocol import (
     why_not_recorded,
     without_content,
 )
-from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, make_room, preferred_group
+from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, make_room, successor_of
 from steps import exponent
 
 
@@ -149,10 +149,8 @@ def test_record_that_peers_accept_is_not_withheld() -> None:
 
 
 def test_successor_is_the_next_frontend_by_name() -> None:
-    assert (
-        preferred_group("b", "abc") == "c" and preferred_group("c", "abc") == "a" and preferred_group("b", "a") == "a"
-    )
-    assert preferred_group("a", "a") is None and preferred_group("a", "") is None
+    assert successor_of("b", "abc") == "c" and successor_of("c", "abc") == "a" and successor_of("b", "a") == "a"
+    assert successor_of("a", "a") is None and successor_of("a", "") is None
     for _ in range(20):
         names = random.sample("abcdefgh", 5)
-        assert preferred_group(names[0], names) == preferred_group(names[0], sorted(names))
+        assert successor_of(names[0], names) == successor_of(names[0], sorted(names))

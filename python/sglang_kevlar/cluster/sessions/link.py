@@ -150,7 +150,7 @@ class Link:
         self._beat_at = now
         #: Sizes of the unacknowledged messages, oldest first.
         self._unacknowledged: deque[int] = deque()
-        self.unseen_bytes = 0
+        self.unacked_bytes = 0
 
     def tick(self, now: float, to: bytes) -> list[Effect] | None:
         """Returns the effects that are due, or None if the lease has expired. ``to``: see `Send`."""
@@ -191,19 +191,19 @@ class Link:
         if not seen <= beat.seen <= self.next:
             return f"the peer acknowledges {beat.seen} messages; {self.next} were sent, {seen} already acknowledged"
         for _ in range(beat.seen - seen):
-            self.unseen_bytes -= self._unacknowledged.popleft()
+            self.unacked_bytes -= self._unacknowledged.popleft()
         return None
 
     def number(self, size: int) -> int:
         """Allocate the sequence number for an outgoing message of about ``size`` bytes. Raises BacklogFullError."""
         if len(self._unacknowledged) >= MAX_UNACKED_MESSAGES or (
-            self._unacknowledged and self.unseen_bytes + size > MAX_UNACKED_BYTES
+            self._unacknowledged and self.unacked_bytes + size > MAX_UNACKED_BYTES
         ):
             raise BacklogFullError(
-                f"the peer has left {len(self._unacknowledged)} messages of {self.unseen_bytes} bytes unread"
+                f"the peer has left {len(self._unacknowledged)} messages of {self.unacked_bytes} bytes unread"
             )
         number = self.next
         self.next += 1
         self._unacknowledged.append(size)
-        self.unseen_bytes += size
+        self.unacked_bytes += size
         return number

@@ -30,7 +30,7 @@ def ended(rid: str, status: int, message: str) -> Row:
 
 def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
     """Build one batch. A request may have only one row, because SGLang appends each output to the request's state."""
-    usage = [(row.meta.prompt_tokens - row.behind, row.meta.cached_tokens, row.meta.num_retractions) for row in rows]
+    usage = [(row.meta.prompt_tokens - row.offset, row.meta.cached_tokens, row.meta.num_retractions) for row in rows]
     fields: dict[str, Any] = {
         "rids": [row.rid for row in rows],
         "finished_reasons": [row.reason for row in rows],
@@ -38,7 +38,7 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
         **outputs_api.token_fields([row.tokens for row in rows]),
         **outputs_api.usage_fields(usage),
         "completion_tokens": [row.count for row in rows],
-        "reasoning_tokens": [row.thought for row in rows],
+        "reasoning_tokens": [row.reasoning_tokens for row in rows],
         "weight_versions": [_versions(row) for row in rows],
     }
     if any(row.logprobs for row in rows):
@@ -60,11 +60,11 @@ _PASSED_THROUGH = ("routed_experts", "indexer_topk")
 
 def _versions(row: Row) -> list[WeightVersionSpan] | None:
     """The weight versions of this segment's tokens. The frontend does not know when the worker's weights change."""
-    generated = row.count - row.behind
+    generated = row.count - row.offset
     if row.meta.weight_version is None or not generated:
         return None
     spans = row.meta.weight_versions or [Version(row.meta.weight_version, 0, generated)]
-    offset = row.behind
+    offset = row.offset
     return [WeightVersionSpan(version=one.version, start=offset + one.start, end=offset + one.end) for one in spans]
 
 

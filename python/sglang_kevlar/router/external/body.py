@@ -140,7 +140,7 @@ _MEDIA = """
 """.split()  # noqa: SIM905
 
 
-def without_media(message: TokenizedGenerateReqInput) -> list[int]:
+def with_media_placeholders(message: TokenizedGenerateReqInput) -> list[int]:
     """The prompt with the tokens of each media item collapsed into one placeholder."""
     prompt = list(message.input_ids or ())
     spans = [span for item in message.mm_inputs.mm_items for span in item.offsets or ()]

@@ -154,7 +154,7 @@ class ExternalWorkerChannel(QueuedChannel):
                 params = message.sampling_params = copy.copy(message.sampling_params)
                 params.stream_interval = max(NON_STREAMING_INTERVAL_TOKENS, params.stream_interval or 0)
             if generates and (rank := self.choose_rank(message.input_ids or ())) is not None:
-                body.setdefault(self.server.names_rank, rank)
+                body.setdefault(self.server.dp_rank_field, rank)
             self._runs[message.rid] = asyncio.get_running_loop().create_task(self._handle(message, body, client))
         elif isinstance(message, AbortReq):
             # The worker's other clients keep their requests, even when all of ours are aborted.
@@ -232,7 +232,7 @@ class ExternalWorkerChannel(QueuedChannel):
                     if await self._run(response, segment, wire_rid, headers):
                         return
                     full_since = None
-                    if segment.behind == 0:
+                    if segment.offset == 0:
                         no_replay_reason = "min_new_tokens with a grammar takes two requests"
                 except DivergedError:
                     no_replay_reason = "a replay from the start produced different tokens"
@@ -290,7 +290,7 @@ class ExternalWorkerChannel(QueuedChannel):
         """Run one segment. Returns whether the whole response has finished."""
         # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
         streams, rid, reader = response.message.stream, response.message.rid, EventReader()
-        self._prompts[rid] = len(response.message.input_ids or ()) + segment.behind
+        self._prompts[rid] = len(response.message.input_ids or ()) + segment.offset
         sink: TokenSink | None = None
 
         def take(data: bytes) -> bool | None:
@@ -325,7 +325,7 @@ class ExternalWorkerChannel(QueuedChannel):
                 self._end(rid, status, content)
                 return True
             if response.lacks_input_logprobs and (prefilled := await prompt.computed()) is not None:
-                response.of_prompt = msgspec.convert(prefilled["meta_info"], Meta)
+                response.prefill_meta = msgspec.convert(prefilled["meta_info"], Meta)
             self._accepted.setdefault(rid, False)
             self._report_started()
             ended = await connection.give(take) if streams else take(b"data: " + await connection.read() + b"\n\n")
@@ -418,7 +418,7 @@ class ExternalWorkerChannel(QueuedChannel):
 
     def _put_recomputed(self, response: WorkerResponse, segment: Segment, cached: int) -> None:
         if resume_of(response.message) is not None:
-            recomputed = max(0, len(response.message.input_ids or ()) + segment.behind - cached)
+            recomputed = max(0, len(response.message.input_ids or ()) + segment.offset - cached)
             self.put(StartedReqOutput(rid=response.message.rid, recomputed_tokens=recomputed))
 
     async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:

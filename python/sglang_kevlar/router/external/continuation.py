@@ -15,7 +15,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
 from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
 from sglang_kevlar.router.external import grammar, penalties, reasoning
-from sglang_kevlar.router.external.body import sampling, without_media
+from sglang_kevlar.router.external.body import sampling, with_media_placeholders
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.server_info import ServerFacts
 
@@ -36,9 +36,9 @@ class Segment:
 
     body: Mapping[str, Any]
     #: The offset in the response at which the segment starts. Existing tokens after that offset are generated again.
-    behind: int = 0
+    offset: int = 0
     #: How many of the tokens before that offset are reasoning.
-    thought: int = 0
+    reasoning_tokens: int = 0
     #: A clause that says why the response may differ from a failure-free run; empty if it is exact.
     approximate: str = ""
     #: Whether the response is complete when this segment reaches its length limit.
@@ -59,23 +59,25 @@ def next_segment(
     tokens: Sequence[int],
     model: Model,
     server: ServerFacts,
-    not_again: str = "",
+    no_replay_reason: str = "",
 ) -> Segment:
     """The next segment of a response that already has ``tokens``. Raises CannotResumeError.
 
-    ``asked``: the body without tokens and sampling parameters (`body.asked`). ``not_again``: if not empty, why the
-    request must not be replayed from its start.
+    ``asked``: the body without tokens and sampling parameters (`body.asked`). ``no_replay_reason``: if not empty, why
+    the request must not be replayed from its start.
     """
     if tokens and (message.sampling_params.beam_width or 1) > 1:
         raise CannotResumeError("beam search keeps unsent candidates in the worker")
     if tokens and (lost := next((name for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER if getattr(message, name)), None)):
         raise CannotResumeError(f"{lost}: the data for the delivered tokens was lost with the worker")
     params = message.sampling_params
-    deterministic = not not_again and (params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None))
+    deterministic = not no_replay_reason and (
+        params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None)
+    )
     if not tokens or (deterministic and _non_additive_parameter(message)):
         return _from_the_start(message, asked, model, server)
     try:
-        return _after_tokens(message, asked, tokens, model, server, not_again)
+        return _after_tokens(message, asked, tokens, model, server, no_replay_reason)
     except grammar.NotExpressibleError as why:
         if not deterministic:
             raise CannotResumeError(str(why)) from why
@@ -112,35 +114,35 @@ def _after_tokens(
     tokens: Sequence[int],
     model: Model,
     server: ServerFacts,
-    not_again: str,
+    no_replay_reason: str,
 ) -> Segment:
     params, prompt = message.sampling_params, list(message.input_ids or ())
     given, body = sampling(params), dict(asked)
     body.pop("logprob_start_len", None)  # the client already has the input logprobs
     if message.mm_inputs is not None:
-        prompt = without_media(message)
+        prompt = with_media_placeholders(message)
         body.pop("text", None)
     reasoning_state = None
     if message.require_reasoning:
         end = reasoning.end_of(params.custom_params, model.think_end)
-        reasoning_state = reasoning.thinking_in(tokens, end)
+        reasoning_state = reasoning.reasoning_state_of(tokens, end)
         if reasoning_state.ended:
             del body["require_reasoning"]
-        elif not not_again:
+        elif not no_replay_reason:
             # The worker recognizes the end of reasoning only if it generates all tokens of the end marker itself.
-            tokens = tokens[: len(tokens) - reasoning.begun_end(tokens, end)]
+            tokens = tokens[: len(tokens) - reasoning.partial_end_length(tokens, end)]
         if not reasoning_state.ended and params.custom_params:
-            given["custom_params"] = reasoning.with_less_to_think(params.custom_params, reasoning_state.tokens)
+            given["custom_params"] = reasoning.with_reduced_budget(params.custom_params, reasoning_state.tokens)
     _shorten_grammar(message, tokens, reasoning_state, given, model, server)
     if params.max_new_tokens is not None:
         given["max_new_tokens"] = params.max_new_tokens - len(tokens)
     counts = penalties.counted(prompt, tokens, server.counts_late)
     if params.frequency_penalty:
-        penalties.with_bias(given, ((token, -params.frequency_penalty * n) for token, n in counts.items()))
+        penalties.add_bias(given, ((token, -params.frequency_penalty * n) for token, n in counts.items()))
     approximate, refresh_after = "", None
     if parameter := _non_additive_parameter(message):
         refresh_after = penalties.near(given, params, counts, server.caches)
-        approximate = f"{parameter}: {not_again or 'tokens from before the failover count only approximately'}"
+        approximate = f"{parameter}: {no_replay_reason or 'tokens from before the failover count only approximately'}"
     last = _apply_min_new_tokens(message, given, len(tokens), model, server)
     if refresh_after is not None and (given["max_new_tokens"] is None or refresh_after < given["max_new_tokens"]):
         given["max_new_tokens"], last = refresh_after, False
@@ -166,7 +168,7 @@ def _shorten_grammar(
         tokens = tokens[reasoning_state.tokens :]
     if not server.reads_ebnf or params.ebnf_full_assistant:
         raise grammar.NotExpressibleError("the worker cannot read the remaining grammar")
-    rest = grammar.rest_of(params, model.decode(tokens), dict(server.json_flags))
+    rest = grammar.remaining_grammar(params, model.decode(tokens), dict(server.json_flags))
     for name in GRAMMARS:
         given.pop(name, None)
     given["ebnf"] = rest
@@ -188,7 +190,7 @@ def _apply_min_new_tokens(
     if remaining and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
         given["min_new_tokens"] = remaining
     elif remaining:
-        penalties.with_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*model.ends, *(params.stop_token_ids or ()))))
+        penalties.add_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*model.ends, *(params.stop_token_ids or ()))))
         if given["max_new_tokens"] is None or remaining < given["max_new_tokens"]:
             given["max_new_tokens"] = remaining
             return False

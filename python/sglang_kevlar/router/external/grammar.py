@@ -305,7 +305,7 @@ def _without_root(line: str) -> str:
     return f"{_Rule(name).written()} ::= {''.join(parts)}{right[at:]}"
 
 
-def rest_of(params: Any, text: str, json_flags: dict[str, Any]) -> str:
+def remaining_grammar(params: Any, text: str, json_flags: dict[str, Any]) -> str:
     """The EBNF for what may follow ``text`` under the grammar of these sampling parameters. Raises NotExpressibleError.
 
     ``json_flags``: the xgrammar arguments with which the worker compiles JSON schemas.

@@ -52,7 +52,7 @@ class ServerConnection(asyncio.Protocol):
         #: Whether the response declares no length, and so ends when the connection closes.
         self._has_no_length = True
         #: Whether the connection can carry another request.
-        self.may_go_on = False
+        self.is_reusable = False
         self.is_lost = False
         #: Called when the connection is lost, and when a response completes, even if its consumer has stopped reading.
         self.on_change: Callable[[ServerConnection], None] = lambda _: None
@@ -65,7 +65,7 @@ class ServerConnection(asyncio.Protocol):
         self._parser = httptools.HttpResponseParser(self)
         self._began, self._ended = loop.create_future(), loop.create_future()
         self._consumer, self._buffered = None, []
-        self.is_complete = self.may_go_on = False
+        self.is_complete = self.is_reusable = False
         self._has_no_length = True
         if self.is_lost:
             raise ConnectionResetError("the worker closed the connection")
@@ -124,7 +124,7 @@ class ServerConnection(asyncio.Protocol):
             self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.is_lost, self.may_go_on = True, False
+        self.is_lost, self.is_reusable = True, False
         if error is None and self._has_no_length and hasattr(self, "_began") and self._began.done():
             self.on_message_complete()
             return
@@ -155,7 +155,7 @@ class ServerConnection(asyncio.Protocol):
         if not self._began.done():  # an interim response, such as 103 Early Hints
             return
         self.is_complete = True
-        self.may_go_on = not self.is_lost and self._parser.should_keep_alive()  # the parser knows this only now
+        self.is_reusable = not self.is_lost and self._parser.should_keep_alive()  # the parser knows this only now
         if self._consumer is not None and not self._ended.done():
             self._ended.set_result(None)
         self.on_change(self)
@@ -260,7 +260,7 @@ class WorkerHttp:
 
     def _release(self, connection: ServerConnection) -> None:
         """Return the connection to the pool as soon as its response is complete."""
-        if connection.may_go_on and len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed:
+        if connection.is_reusable and len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed:
             self._idle.append(connection)
             connection.on_change = self._idle.remove
         elif connection.is_complete or connection.is_lost:

@@ -30,7 +30,7 @@ class Model:
         size = len(self.tokenizer)
         return [token if 0 <= token < size else 0 for token in tokens]
 
-    def may_end_within(self, tokens: Sequence[int]) -> bool:
+    def may_end_mid_character(self, tokens: Sequence[int]) -> bool:
         """Whether any of ``tokens`` may end inside a character. Decodes each token separately, and fills the cache."""
         if self.whole.issuperset(tokens):
             return False

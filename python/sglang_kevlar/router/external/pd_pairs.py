@@ -179,7 +179,7 @@ class PdPairs:
         if (rank := body.get("disagg_prefill_dp_rank")) is None:
             rank = worker.choose_rank(tokens)
         if rank is not None:
-            request[worker.server.names_rank] = bootstrap["disagg_prefill_dp_rank"] = rank
+            request[worker.server.dp_rank_field] = bootstrap["disagg_prefill_dp_rank"] = rank
         self._router.started(group, len(tokens), blocks)
         request = {"rid": f"kevlar-{uuid.uuid4().hex}", **request, **bootstrap, "stream": False}
         prefilling = asyncio.ensure_future(worker.compute(path, request))

@@ -23,7 +23,7 @@ def counted(prompt: Sequence[int], tokens: Sequence[int], late: bool) -> Counter
     return Counter([*prompt[-1:], *tokens[:-1]] if late else tokens)
 
 
-def with_bias(given: dict[str, Any], more: Iterable[tuple[int, float]]) -> None:
+def add_bias(given: dict[str, Any], more: Iterable[tuple[int, float]]) -> None:
     """Add to the ``logit_bias`` of sampling parameters."""
     bias = {int(token): float(value) for token, value in (given.get("logit_bias") or {}).items()}
     for token, value in more:
@@ -47,12 +47,12 @@ def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool)
     repetition_bias = _TYPICAL_LOGIT * (1 - 1 / repetition)
     if presence and caches:
         given.pop("presence_penalty", None)
-        with_bias(
+        add_bias(
             given,
             ((token, -presence - repetition_bias * (count <= _MAX_RARE_COUNT)) for token, count in counts.items()),
         )
         return _REFRESH_INTERVAL_TOKENS
-    with_bias(
+    add_bias(
         given, ((token, -presence - repetition_bias) for token, count in counts.items() if count <= _MAX_RARE_COUNT)
     )
     return None

@@ -58,7 +58,7 @@ async def server_info(http: WorkerHttp) -> ServerInfo:
     try:
         status, info = await http.ask(*SERVER_INFO_PATHS, seconds=PROBE_TIMEOUT_S)
     except OSError as error:
-        raise await why_unreached(http, error) from None
+        raise await connection_error(http, error) from None
     if status in (401, 403):
         needed = "a different API key" if http.key else "an API key"
         raise UnusableWorkerError(f"requires {needed}: set --worker-api-key, or --api-key if clients send it")
@@ -69,7 +69,7 @@ async def server_info(http: WorkerHttp) -> ServerInfo:
     return info
 
 
-async def why_unreached(http: WorkerHttp, error: OSError) -> NotReadyError | UnusableWorkerError:
+async def connection_error(http: WorkerHttp, error: OSError) -> NotReadyError | UnusableWorkerError:
     if isinstance(error, ssl.SSLCertVerificationError):
         untrusted = f"has a certificate that this host does not trust ({error.verify_message})"
         return UnusableWorkerError(f"{untrusted}; --ca-cert-paths FILE adds trusted certificates")

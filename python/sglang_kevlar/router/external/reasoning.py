@@ -21,7 +21,7 @@ class ReasoningState:
     ended: bool
 
 
-def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
+def reasoning_state_of(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
     """``end``: the end marker. Without one, SGLang counts the whole response as reasoning."""
     size = len(end)
     first = list(end)
@@ -31,7 +31,7 @@ def thinking_in(tokens: Sequence[int], end: Sequence[int]) -> ReasoningState:
     return ReasoningState(len(tokens), ended=False)
 
 
-def begun_end(tokens: Sequence[int], end: Sequence[int]) -> int:
+def partial_end_length(tokens: Sequence[int], end: Sequence[int]) -> int:
     """The length of the longest suffix of ``tokens`` that is a proper prefix of the end marker."""
     lengths = range(min(len(tokens), len(end) - 1), 0, -1)
     return next((length for length in lengths if list(tokens[-length:]) == list(end[:length])), 0)
@@ -47,7 +47,7 @@ def is_in_grammar(custom_params: dict[str, Any] | None) -> bool:
     return (custom_params or {}).get(_IN_GRAMMAR) is True
 
 
-def with_less_to_think(custom_params: dict[str, Any] | None, used: int) -> dict[str, Any] | None:
+def with_reduced_budget(custom_params: dict[str, Any] | None, used: int) -> dict[str, Any] | None:
     """The parameters for resuming inside reasoning: the budget is reduced by the ``used`` tokens."""
     budget = (custom_params or {}).get(_BUDGET)
     if custom_params is None or not isinstance(budget, int) or budget < 0:

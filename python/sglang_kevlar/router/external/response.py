@@ -36,9 +36,9 @@ class Row:
     tokens: array[int]
     #: The response's total token count so far.
     count: int
-    thought: int
+    reasoning_tokens: int
     #: How many of those tokens precede this segment.
-    behind: int
+    offset: int
     meta: Meta
     reason: dict[str, Any] | None
     #: Logprobs of the new tokens, and in the first row of the prompt too, under their names in ``meta_info``.
@@ -65,13 +65,13 @@ class WorkerResponse:
         #: Text not yet passed to the frontend, and the number of characters already passed in this attempt.
         self._text = ""
         self._characters = 0
-        self._local_decoder: text.RestOfText | None = None
+        self._local_decoder: text.ResumedDecoder | None = None
         #: How many of this attempt's characters the worker will send again.
         self._repeated_characters = 0
         self._logprobs: dict[str, list[Any]] = {}
         params = message.sampling_params
         #: The prefill worker's ``meta_info``, with PD disaggregation.
-        self.of_prompt: Meta | None = None
+        self.prefill_meta: Meta | None = None
         self._constrained = any(getattr(params, name) for name in GRAMMARS)
         self._special = not params.skip_special_tokens
         self._stop_regexes = text.StopRegexes(params, self._decode)
@@ -83,14 +83,14 @@ class WorkerResponse:
 
     def begin(self, segment: Segment) -> None:
         """Start a new segment."""
-        self._segment, self._offset, self._local_decoder, self._fast_path = segment, segment.behind, None, False
+        self._segment, self._offset, self._local_decoder, self._fast_path = segment, segment.offset, None, False
         existing = ""
-        if segment.behind:
-            tokens = [*self._context, *self.tokens[: segment.behind]]
+        if segment.offset:
+            tokens = [*self._context, *self.tokens[: segment.offset]]
             end = text.complete(tokens, self._decode)
             existing = self._decode(tokens[:end])[len(self._decode(self._context)) :]
-            if text.may_end_within(tokens, self._decode):
-                self._local_decoder = text.RestOfText(tokens, end, self._decode)
+            if text.may_end_mid_character(tokens, self._decode):
+                self._local_decoder = text.ResumedDecoder(tokens, end, self._decode)
         self._text, self._repeated_characters = existing[self._characters :], max(0, self._characters - len(existing))
 
     def _decode(self, tokens: Sequence[int]) -> str:
@@ -106,7 +106,7 @@ class WorkerResponse:
         if (
             not self._fast_path
             or event.meta_info.finish_reason is not None
-            or (not self._model.whole.issuperset(new) and self._model.may_end_within(new))
+            or (not self._model.whole.issuperset(new) and self._model.may_end_mid_character(new))
             or not sink.write(event.text, new, len(tokens))
         ):
             return False
@@ -133,7 +133,7 @@ class WorkerResponse:
         if reason is not None and self._offset < len(self.tokens):
             raise DivergedError  # the replay ended before it reproduced all existing tokens
         new = len(ids) - len(known)
-        if self._segment.behind and new and (match := self._stop_regexes.match(self.tokens, new, self._segment.behind)):
+        if self._segment.offset and new and (match := self._stop_regexes.match(self.tokens, new, self._segment.offset)):
             return self._stopped(meta, *match)
         self._text += self._text_of(event, reason)
         if self._logprobs_wanted:
@@ -146,7 +146,7 @@ class WorkerResponse:
     def _with_absolute_positions(self, reason: dict[str, Any]) -> dict[str, Any]:
         """This segment's finish reason "length", with positions that count from the response's first token."""
         whole, params = {**reason, "length": self._offset}, self.message.sampling_params
-        if "ignored_stop" in reason and params.ignore_eos and self._segment.behind:
+        if "ignored_stop" in reason and params.ignore_eos and self._segment.offset:
             stops = self._model.ends.union(params.stop_token_ids or ())
             positions = ({"position": at} for at, token in enumerate(self.tokens, 1) if token in stops)
             whole["ignored_stop"] = next(positions, None)
@@ -158,10 +158,10 @@ class WorkerResponse:
         In that case SGLang sends part of the text, retracts it internally, and then sends it again.
         """
         ids, decoder = event.output_ids, self._local_decoder
-        if decoder is None and self._model.may_end_within(ids):
+        if decoder is None and self._model.may_end_mid_character(ids):
             tokens = [*self._context, *self.tokens[: self._offset]]
             if text.complete(tokens, self._decode) < len(tokens):
-                decoder = self._local_decoder = text.RestOfText(
+                decoder = self._local_decoder = text.ResumedDecoder(
                     tokens[: -len(ids)], len(tokens) - len(ids), self._decode
                 )
         if decoder is None:
@@ -192,8 +192,8 @@ class WorkerResponse:
             self._text,
             fresh,
             self._delivered,
-            self._segment.thought + meta.reasoning_tokens,
-            self._segment.behind,
+            self._segment.reasoning_tokens + meta.reasoning_tokens,
+            self._segment.offset,
             meta,
             reason,
             self._logprobs,
@@ -210,7 +210,7 @@ class WorkerResponse:
         return (
             self._constrained
             and decoder is not None
-            and decoder.ends_within
+            and decoder.ends_mid_character
             and len(fresh) < text.MAX_TOKENS_PER_CHARACTER
         )
 
@@ -221,5 +221,5 @@ class WorkerResponse:
             of_output = getattr(meta, f"output_{name}") or []
             self._logprobs.setdefault(f"output_{name}", []).extend(of_output[-new:] if new else [])
             if not self._input_logprobs_sent:
-                self._logprobs[f"input_{name}"] = getattr(self.of_prompt or meta, f"input_{name}") or []
+                self._logprobs[f"input_{name}"] = getattr(self.prefill_meta or meta, f"input_{name}") or []
         self._input_logprobs_sent = True

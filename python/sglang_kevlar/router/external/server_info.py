@@ -52,7 +52,7 @@ class ServerFacts:
     info: ServerInfo = field(default_factory=dict, repr=False)
 
     @property
-    def names_rank(self) -> str:
+    def dp_rank_field(self) -> str:
         """The request field that selects a DP rank."""
         known = self.fields.get("/generate", ())
         return "data_parallel_rank" if known and "routed_dp_rank" not in known else "routed_dp_rank"

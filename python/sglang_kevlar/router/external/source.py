@@ -40,9 +40,9 @@ from sglang_kevlar.router.external.probe import (
     NotReadyError,
     ServerInfo,
     UnusableWorkerError,
+    connection_error,
     model_names,
     server_info,
-    why_unreached,
 )
 from sglang_kevlar.router.external.published_prefixes import PublishedPrefixes
 from sglang_kevlar.router.external.server_info import ServerFacts, facts_of, first_difference
@@ -137,7 +137,7 @@ class ExternalWorkers(GroupSource):
         try:
             g = self.table.add(named)
         except TooManyWorkersError:
-            if (gone := self.table.longest_away()) is None:
+            if (gone := self.table.longest_unreachable()) is None:
                 raise
             self.forget(gone)
             g = self.table.add(named)
@@ -210,7 +210,7 @@ class ExternalWorkers(GroupSource):
             try:
                 idle = await http.connect()
             except OSError as error:
-                self.table.is_away(g, f"the worker {await why_unreached(http, error)}", time.monotonic())
+                self.table.mark_unreachable(g, f"the worker {await connection_error(http, error)}", time.monotonic())
             else:
                 g.away_since = None
                 try:
@@ -239,7 +239,7 @@ class ExternalWorkers(GroupSource):
         except UnusableWorkerError as why:
             self._exclude(g, f"the worker {why}")
             return None
-        if g.in_doubt and not await _generates_tokens(http):
+        if g.needs_token_check and not await _generates_tokens(http):
             self._exclude(g, f"the worker responds, but generates no token: {g.lifecycle.cause}")
             return None
         if (own := self.own_model) is not None and not model_names(info) & model_names(own):

@@ -55,7 +55,7 @@ class ExternalWorker(KnownGroup):
         #: Why the worker cannot serve, according to this process's last probe; empty if it can.
         self.unfit = ""
         #: Whether the worker must generate a token before it serves again. Set after a hang.
-        self.in_doubt = False
+        self.needs_token_check = False
         #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)
 
@@ -83,7 +83,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         g.lifecycle.epoch = self._epochs.pop(group, 0)
         return g
 
-    def longest_away(self) -> ExternalWorker | None:
+    def longest_unreachable(self) -> ExternalWorker | None:
         away = [(g.away_since, g.id) for g in self.groups.values() if g.away_since is not None]
         return self.groups[min(away)[1]] if away else None
 
@@ -96,10 +96,10 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def answers(self, g: ExternalWorker, capacity: int, now: float, half: Half = "") -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
-        g.role, g.away_since, g.unfit, g.in_doubt, g.half = "active", None, "", False, half
+        g.role, g.away_since, g.unfit, g.needs_token_check, g.half = "active", None, "", False, half
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
-    def is_away(self, g: ExternalWorker, why: str, now: float) -> None:
+    def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""
         g.away_since = now if g.away_since is None else g.away_since
         g.unfit = g.lifecycle.cause or why
@@ -108,7 +108,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def ends(self, g: ExternalWorker, epoch: int, loss: Loss, now: float) -> list[Event]:
         if events := super().ends(g, epoch, loss, now):
-            g.in_doubt = loss.kind == "hang"  # a hung worker may still respond over HTTP
+            g.needs_token_check = loss.kind == "hang"  # a hung worker may still respond over HTTP
         return events
 
     def suspect(self, g: ExternalWorker, why: str) -> list[Event]:

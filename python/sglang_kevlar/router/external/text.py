@@ -30,7 +30,7 @@ def complete(tokens: Sequence[int], decode: Decode) -> int:
     return begin if len(tokens) - begin < _MAX_SEARCH_TOKENS else len(tokens)
 
 
-def may_end_within(tokens: Sequence[int], decode: Decode) -> bool:
+def may_end_mid_character(tokens: Sequence[int], decode: Decode) -> bool:
     """Whether the last token is not valid text by itself, so that a decoder needs the tokens before it."""
     return REPLACEMENT_CHARACTER in decode(tokens[-1:])
 
@@ -69,7 +69,7 @@ class StopRegexes:
         return None
 
 
-class RestOfText:
+class ResumedDecoder:
     """Decodes the tokens after an incomplete character, where the worker's own text starts mid-character."""
 
     def __init__(self, tokens: Sequence[int], end: int, decode: Decode) -> None:
@@ -80,14 +80,14 @@ class RestOfText:
         self._decoded = end - begin
 
     @property
-    def ends_within(self) -> bool:
+    def ends_mid_character(self) -> bool:
         """Whether the last character is incomplete."""
         return self._decoded < len(self._tokens)
 
     @property
     def is_over(self) -> bool:
         """Whether any text that the worker sends from here on is correct."""
-        return not may_end_within(self._tokens, self._decode)
+        return not may_end_mid_character(self._tokens, self._decode)
 
     def add(self, tokens: Sequence[int], reason: dict[str, Any] | None, keeps_stop: bool) -> str:
         """Decode more tokens, and return the new text. ``keeps_stop``: keep the matched stop token or string."""

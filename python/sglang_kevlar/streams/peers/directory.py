@@ -1,6 +1,6 @@
 """Locates a resumable stream: at this frontend, at a peer, or in the records of a lost peer.
 
-All frontends choose the same successor for a lost frontend's streams (`record_store.preferred_group`), and the next one
+All frontends choose the same successor for a lost frontend's streams (`record_store.successor_of`), and the next one
 if that successor cannot resume a stream. Two partitioned frontends may both resume the same stream. That wastes work
 but stays exact: each event id names the frontend that produced it, and only a frontend with the same events resumes
 after it (`streams.resumable.lineage`). When two frontends that run the same request connect, one of them drops its run,
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from sglang_kevlar.streams.peers.protocol import CompleteMessage, Name, OpenedMessage, Record, name_of
-from sglang_kevlar.streams.peers.record_store import Source, StreamRecord, make_room, preferred_group
+from sglang_kevlar.streams.peers.record_store import Source, StreamRecord, make_room, successor_of
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 #: (principal, key)
@@ -290,7 +290,7 @@ class Directory:
         candidates = [
             name for name, tag in source.witnesses.items() if connected.get(name) == tag and name not in refused
         ]
-        found = preferred_group(source.name, candidates)
+        found = successor_of(source.name, candidates)
         assert found is not None
         return found
 

@@ -124,7 +124,7 @@ class Source:
         self.bytes -= stream.give_up(why)
 
 
-def preferred_group(lost: str, alive: Iterable[str]) -> str | None:
+def successor_of(lost: str, alive: Iterable[str]) -> str | None:
     """The frontend in ``alive`` that adopts the streams of ``lost``: the next by name, wrapping around."""
     others = sorted(name for name in alive if name != lost)
     return next((name for name in others if name > lost), others[0] if others else None)
