@@ -1,6 +1,6 @@
 """Remembers the weights and adapters that were changed at run time, so that a group that starts again gets them, too.
 
-A new group starts with the weights of the command line. Before it serves, `server.control_requests` sends it the
+A new group starts with the weights of the command line. Before it serves, `weights.control_replay` sends it the
 changes that this module remembers. That works for weights from disk, adapters, the weight version's name, settings of
 ``/set_internal_state``, a pause, and memory that was released.
 Other updates are received by the running processes only (from tensors, a distributed group or IPC). After such an
