@@ -1,4 +1,4 @@
-"""An upstream engine in this process, with our scheduler, that can be given half-finished requests."""
+"""An SGLang engine in this process, with `KevlarScheduler`, to which tests submit requests to resume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SGLang's scheduler with the product's shadow, in this process, where a script takes the place of its clients."""
+"""The scheduler with the product's KV cache replication, in this process, driven by a script instead of clients."""
 
 from __future__ import annotations
 

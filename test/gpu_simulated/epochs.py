@@ -1,4 +1,4 @@
-"""A rank leaves its epoch twice and serves in a third one: what `worker/rank.py` does, without its supervisor."""
+"""A rank leaves its epoch twice and serves a third one, as in `reform/rank.py` but without a supervisor."""
 
 from __future__ import annotations
 

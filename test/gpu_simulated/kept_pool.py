@@ -1,4 +1,4 @@
-"""Ranks are killed while passes run. Each next one goes on with the requests, and with the KV that it finds."""
+"""Ranks are killed during forward passes. Each successor resumes the requests from the persistent KV cache."""
 
 from __future__ import annotations
 

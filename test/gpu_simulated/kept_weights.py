@@ -1,4 +1,4 @@
-"""A rank loads its weights, and the next one finds them. What has changed since then is loaded again."""
+"""A rank loads its weights, and the next rank reuses them. Weights that have changed meanwhile are loaded again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""While a rank serves, the next one is made. It goes on when the first one was killed, in the middle of passes."""
+"""A warm standby is prepared while a rank serves, and is promoted when that rank is killed during forward passes."""
 
 from __future__ import annotations
 

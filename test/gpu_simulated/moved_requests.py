@@ -1,5 +1,4 @@
-"""Requests run, their KV is copied as for the shadow, and then they come again, half done, as requests that have lost
-their group. Meanwhile the pool was filled with what is no number."""
+"""Requests run while their KV is replicated. The pool is then filled with NaNs, and the requests resume halfway."""
 
 from __future__ import annotations
 

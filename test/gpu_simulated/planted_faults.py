@@ -1,4 +1,4 @@
-"""What is missing in the code for GPUs, each of which the simulated one has to find."""
+"""Bugs that are planted in the GPU code, each of which the simulated GPU must find."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Two groups, each with a GPU of its own. What only one of them has computed, the other one copies.
+"""Two groups, each with its own GPU: one copies the KV that the other has computed.
 
-In some rounds the one that has it is killed while it is read, and has begun to write over it.
+In some rounds the source has begun to overwrite that KV, and is killed while it is read.
 """
 
 from __future__ import annotations

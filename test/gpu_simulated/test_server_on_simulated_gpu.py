@@ -1,4 +1,4 @@
-"""A whole server on the simulated GPU. Its next epoch is made ahead, and goes on with what is on the GPU."""
+"""A whole server on the simulated GPU, with a warm standby that takes over the weights and KV on the device."""
 
 from __future__ import annotations
 

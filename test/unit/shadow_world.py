@@ -1,4 +1,5 @@
-"""A source and a store of shadows, with their real threads, sockets and window, and who does harm in between."""
+"""A sender and a store of KV replicas, with their real threads, sockets and window, and fault injection between
+them."""
 
 from __future__ import annotations
 

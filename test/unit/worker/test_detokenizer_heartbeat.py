@@ -1,4 +1,4 @@
-"""The loop of a detokenizer shows that it turns, also while no output comes."""
+"""A detokenizer writes heartbeats even while no output arrives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which part of a group gets a request, where attention is data-parallel."""
+"""Which DP rank of a group gets a request, with DP attention."""
 
 from __future__ import annotations
 

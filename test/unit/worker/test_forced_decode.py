@@ -1,4 +1,4 @@
-"""Decoding delivered tokens again: which, what replaces what was sampled, and what is not sent."""
+"""Forced decode: which tokens are forced, how they replace sampled tokens, and that they are not sent again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client asked of the profiler ends the profile, and not the scheduler."""
+"""A profile that fails is stopped, and does not crash the scheduler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An exception while a scheduler takes in a message ends the message, and not the scheduler."""
+"""An exception in a message's handler rejects the message, and does not crash the scheduler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A scheduler that ends of an exception finds out which request was the cause."""
+"""A scheduler that crashes with an exception identifies the request that caused it."""
 
 from __future__ import annotations
 
@@ -182,8 +182,9 @@ def test_requests_that_cannot_be_replayed_are_skipped() -> None:
 
 
 def test_an_interrupted_trial_leaves_no_pending_result() -> None:
-    """A scheduler that is made ahead could not flush its cache, and SGLang's watchdog would find it stuck while it
-    waits. It asks the supervisor to end the group then, which serves."""
+    """With a pending result, a warm standby could not flush its cache. SGLang's watchdog would then report a hang while
+    the standby waits, and the supervisor would end the serving group.
+    """
     scheduler = Scheduler(lambda _: False)
     pending = "result_queue" if IS_0_5 else "inflight_steps"
     getattr(scheduler, pending).append("of the last pass")

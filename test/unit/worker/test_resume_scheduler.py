@@ -1,4 +1,4 @@
-"""What KevlarScheduler adds to upstream's: the way of a resume into the waiting queue, and the heartbeat's phases."""
+"""How `KevlarScheduler` queues resumed requests, and the phases of its heartbeat."""
 
 from __future__ import annotations
 

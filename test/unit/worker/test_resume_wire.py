@@ -1,4 +1,4 @@
-"""The wire message of a continued request."""
+"""The wire message of a resumed request."""
 
 from __future__ import annotations
 

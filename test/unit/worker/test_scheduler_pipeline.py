@@ -1,4 +1,4 @@
-"""The heartbeat of a pipeline stage: what it does itself has a deadline, what it waits for has not."""
+"""The heartbeat of a pipeline stage: its own work has a deadline, and waiting for the previous stage has none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""--max-queued-requests is for new requests: what some group accepted before is not turned away by another."""
+"""--max-queued-requests limits new requests: a request that one group has accepted is not rejected by another."""
 
 from __future__ import annotations
 

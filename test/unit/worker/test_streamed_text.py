@@ -1,4 +1,4 @@
-"""An answer's text is what its tokens decode to, in whichever steps and over however many groups they came."""
+"""A response's text is what its tokens decode to, however they are split into steps and across groups."""
 
 from __future__ import annotations
 
