@@ -76,8 +76,9 @@ class Server:
         env: dict[str, str] | None = None,
         host: Host | None = None,
         apart: bool = False,
+        cold: bool = False,
     ) -> None:
-        """``apart``: with shared memory of its own, as another host has."""
+        """``apart``: with shared memory of its own, as another host has. ``cold``: not forked from `warm`."""
         self.port = free_port()
         #: in which it can be asked
         self.network = contextlib.nullcontext if host is None else host.network
@@ -99,7 +100,7 @@ class Server:
             # It would take a third of the machine from tests in which another group goes on with the requests.
             command += ("--next-epoch", "off")
         self._output = log.open("wb")
-        start = functools.partial(warm.popen, apart=apart)
+        start = subprocess.Popen if cold else functools.partial(warm.popen, apart=apart)
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             command,
             stdout=self._output,

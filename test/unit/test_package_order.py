@@ -65,6 +65,14 @@ def test_no_package_imports_a_later_one():
     ("missing", "packages"),
     [
         pytest.param("sglang,torch,zmq,fastapi,starlette", ["core"], id="core"),
+        pytest.param(
+            "sglang,torch",
+            [
+                *("router.discovery", "router.external.table", "core.routing", "observability", "config.keys"),
+                *("server.limits", "server.admin_key", "server.probe_paths", "server.request_ids"),
+            ],
+            id="parts-of-a-router",
+        ),
     ],
 )
 def test_packages_import_without_sglang(missing, packages):
