@@ -25,8 +25,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "python"))
 
 from sglang_kevlar.config.support_matrix import fields_of, option
-from sglang_kevlar.config.support_served import SERVED
-from sglang_kevlar.config.support_table import REFUSED
+from sglang_kevlar.config.support_table import REFUSED, SERVED
 from sglang_kevlar.upstream import patches, state
 from sglang_kevlar.upstream.contract import Seam, declarations, judge
 from sglang_kevlar.upstream.releases import PATCHES, SUPPORTED, UpstreamMismatchError

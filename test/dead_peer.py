@@ -25,7 +25,7 @@ from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.layers.sampler import Sampler  # noqa: E402
 
 from sglang_kevlar.reform import communicators, device_aborts  # noqa: E402
-from sglang_kevlar.reform.policy import LEAVE, LEAVE_WITHIN  # noqa: E402
+from sglang_kevlar.reform.policy import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
 from sglang_kevlar.runtime.supervisor.free_port import free_port  # noqa: E402
 
 PATIENCE = 120.0
@@ -184,7 +184,7 @@ class Pair:
         process.kill()
         process.join()
         pipe.close()
-        self._hear(other, "left", LEAVE_WITHIN, asking=True)
+        self._hear(other, "left", LEAVE_TIMEOUT_S, asking=True)
         assert self._members[other][0].pid == pid
         self._members[rank] = self._start(rank)
 
@@ -197,7 +197,7 @@ class Pair:
         for pid in pids:
             os.kill(pid, LEAVE)
         for rank in range(2):
-            self._hear(rank, "left", LEAVE_WITHIN)
+            self._hear(rank, "left", LEAVE_TIMEOUT_S)
         assert [process.pid for process, _ in self._members] == pids
 
     def end(self) -> None:

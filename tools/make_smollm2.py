@@ -10,10 +10,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from sglang_kevlar.demo import MODEL, PATIENCE, SILENCE
+from sglang_kevlar.demo import CONNECT_TIMEOUT_S, MODEL, STALL_TIMEOUT_S
 
 if __name__ == "__main__":
-    command = [sys.executable, "-m", "sglang_kevlar.demo.fetch", MODEL, str(PATIENCE), str(SILENCE)]
+    command = [sys.executable, "-m", "sglang_kevlar.demo.fetch", MODEL, str(CONNECT_TIMEOUT_S), str(STALL_TIMEOUT_S)]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
     last_line = done.stdout.strip().rpartition("\n")[2]  # the folder, or why there is none
     if done.returncode != 0:

@@ -46,7 +46,7 @@ _SERVER_FLAGS = ("--worker-groups", "--stock", "--listen")
 
 def run(argv: Sequence[str]) -> int:
     """Serve with these flags until shutdown. Returns the exit status."""
-    signals.end_at_once()  # this comes before the other imports, which take a while
+    signals.exit_on_signal()  # this comes before the other imports, which take a while
     if {"-h", "--help"} & {*argv}:
         print(_HELP, end="")
         return 0

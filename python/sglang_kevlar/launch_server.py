@@ -53,7 +53,7 @@ def run(argv: Sequence[str]) -> int:
     """Serve with these flags until shutdown. Returns the exit status."""
     from sglang_kevlar.runtime.launcher import signals
 
-    signals.end_at_once()  # this comes before the other imports, which take a while
+    signals.exit_on_signal()  # this comes before the other imports, which take a while
     if "--version" not in argv:
         engine_required.exit_without_engine()
     from sglang_kevlar.config import cli, given_flags

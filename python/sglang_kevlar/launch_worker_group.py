@@ -11,7 +11,7 @@ from sglang_kevlar.runtime.launcher import signals
 
 def run(argv: Sequence[str]) -> int:
     """Run one worker group until shutdown. Returns the exit status."""
-    signals.end_at_once()  # this comes before the other imports, which take a while
+    signals.exit_on_signal()  # this comes before the other imports, which take a while
     if not {"-h", "--help", "--version"} & set(argv):
         engine_required.exit_without_engine()
     from sglang_kevlar.cluster import join

@@ -54,7 +54,7 @@ def _with_cookbook(flags: list[str]) -> list[str]:
 
 def run(argv: Sequence[str]) -> int:
     """Serve until shutdown. Returns the exit status."""
-    signals.end_at_once()  # this comes before the other imports, which take a while
+    signals.exit_on_signal()  # this comes before the other imports, which take a while
     from sglang_kevlar import demo, launch_server
 
     given = [token for token in argv if token != "--dry-run"]

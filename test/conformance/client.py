@@ -1,4 +1,4 @@
-"""One request over HTTP, whatever the endpoint and its framing, read into one kind of record: an `Answer`.
+"""One request over HTTP, whatever the endpoint and its framing, read into one kind of record: an `RequestResult`.
 
 Knows the wire formats and nothing of the system behind them. Nothing a server sends or fails to send raises here: what
 went wrong is part of the answer.

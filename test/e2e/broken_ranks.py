@@ -89,4 +89,4 @@ def on_simulated_gpu() -> None:
         return 1 << 20 if os.path.exists(full) else free, total
 
     torch.cuda.mem_get_info = memory
-    persistent_gpu._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny

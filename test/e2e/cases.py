@@ -1,6 +1,6 @@
 """The catalogue of what a request can carry, as HTTP requests whose answers can be compared.
 
-A case is run undisturbed and again while its group dies; `Answer.difference` says in which way the two differ.
+A case is run undisturbed and again while its group dies; `RequestResult.difference` says in which way the two differ.
 """
 
 from __future__ import annotations

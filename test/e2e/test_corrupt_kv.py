@@ -18,8 +18,8 @@ from streams import Streams
 from test_chaos import run_chaos
 from test_shadow import tokens, wait_linked
 
-from sglang_kevlar.chaos.processes import ask
-from sglang_kevlar.chaos.protocol import CorruptOrder
+from sglang_kevlar.chaos.processes import send_command
+from sglang_kevlar.chaos.protocol import CorruptKVCommand
 from sglang_kevlar.config.plan import Paths
 
 PREFIX = "def main():\n    return the value of a list\n" * 40
@@ -70,7 +70,7 @@ def corrupt(server: Server, group: int) -> None:
     pids = server.group(group)["pids"]
     arguments = Path(f"/proc/{pids['supervisor']}/cmdline").read_bytes().decode().split("\0")
     paths = Paths(arguments[arguments.index("--run-dir") + 1])
-    ask(paths.channel(group, server.group(group)["epoch"], "chaos0"), CorruptOrder())
+    send_command(paths.channel(group, server.group(group)["epoch"], "chaos0"), CorruptKVCommand())
 
 
 def discards(server: Server) -> float:

@@ -1,6 +1,6 @@
 """Flags for deployment and for extra outputs behave through a failover as the flag support table says.
 
-`sglang_kevlar/config/support_served.py` names this file for each flag that it starts.
+`sglang_kevlar/config/support_table.py` names this file for each flag that it starts.
 """
 
 from __future__ import annotations

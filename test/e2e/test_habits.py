@@ -185,7 +185,7 @@ def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Cal
         with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
             while True:
                 file.write(bytes(4096))
-        server.says(f"{SHARED_MEMORY} is full: a process that dies may not start again")
+        server.says(f"{SHARED_MEMORY} is full: crashed processes may not restart")
         server.wait(lambda status: str(SHARED_MEMORY) in status["full_disks"], "full disk in the status", PATIENCE)
         # None of these was counted before.
         for path, body in {

@@ -14,14 +14,14 @@ from test_lone_group import run_through_a_kill
 from test_neighbour_kv import check as check_moved
 from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 
-from sglang_kevlar.kv.persistent.recurrent_states import INTERVAL
+from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 
 PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"
 OTHERS = ("qwen3.5", "falcon-h1", "nemotron-h", "granite-hybrid")
 #: A moved request computes so many tokens again, and one more. Outputs of the last passes may not have been sent.
-MOST = INTERVAL + 2
+MOST = SNAPSHOT_INTERVAL_TOKENS + 2
 
 CONFIGURATIONS: list[Any] = [
     pytest.param(("qwen3-next", {}), id="qwen3-next"),

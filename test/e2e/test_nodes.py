@@ -205,7 +205,7 @@ def test_incompatible_nodes_are_refused_with_the_mismatch_named(world: World) ->
     try:
         assert other.end() == 78
         assert "max_running_requests" in other.log_end() and "the first node (here)" in other.log_end()
-        said = "a node named node1 is joined already, from host n1"
+        said = "a node named node1 has already joined from host n1"
         eventually(lambda: said in second.log_end(), PATIENCE, second.log_end)
     finally:
         for process in (other, second):

@@ -229,7 +229,7 @@ def test_rolling_update_gives_each_response_one_weight_version(
     assert server.status()["weights"]["state"] == "done"
 
     refused = ctl(server, "weights", "/nowhere")
-    assert refused.returncode == 1 and "no group has the weights" in refused.stderr, refused.stderr
+    assert refused.returncode == 1 and "no group has the new weights" in refused.stderr, refused.stderr
     assert [group["weight_version"] for group in server.status()["groups"]] == ["one", "one"]
     assert answers() == one
 

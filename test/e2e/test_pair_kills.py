@@ -89,7 +89,7 @@ def test_responses_survive_prefill_and_decode_worker_crashes(models: Path, tmp_p
         router.stop()
         for server in servers:
             server.stop()
-    prompts = (tmp_path / "log").read_text(errors="replace").count("has its prompt computed anew")
+    prompts = (tmp_path / "log").read_text(errors="replace").count("Retrying the prefill of request")
     print(f"{kills} deaths, {clients.moved} moves, and {prompts} prompts were computed anew")
     print(f"silent for {clients.silence:.1f} s at most: {dict(clients.results)}")
     print("\n".join(clients.problems))

@@ -155,5 +155,5 @@ def test_a_training_framework_starts_a_router(plain: PlainServer) -> None:
 def test_the_log_reports_how_the_flags_were_handled(client: httpx.Client, logs: Path) -> None:
     (copy,) = (logs / "copies").iterdir()
     log = (logs / "log").read_text()
-    assert "--history-backend: keeps no conversations (without effect)" in log
-    assert "SGLang's code is loaded" in log and "SGLang's code is loaded" in copy.read_text()
+    assert "--history-backend: conversations are not stored (without effect)" in log
+    assert "importing SGLang" in log and "importing SGLang" in copy.read_text()

@@ -336,7 +336,7 @@ def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, na
             assert recomputed and max(recomputed) <= RECOMPUTED, recomputed
         wait_linked(server)
         log = server.log.read_text(errors="replace")
-        assert log.count("KV is not shadowed") == 0 and log.count("KV is shadowed") == log.count(f" by {name}")
+        assert log.count("KV is not shadowed") == 0 and log.count("KV is replicated to") == log.count(f" by {name}")
 
 
 @pytest.mark.parametrize(

@@ -353,7 +353,17 @@ def _import_all() -> None:
     template._import_the_rest()
     for module in MODULES:
         importlib.import_module(module)
-    for module in ("launch_server", "support_matrix", "runtime.launcher.main", "cluster.join", "upstream.saved_args"):
+    for module in (
+        "launch_server",
+        "support_matrix",
+        "runtime.launcher.main",
+        "cluster.join",
+        "upstream.saved_args",
+        "kv.server_plugin",
+        "router.server_plugin",
+        "streams.peers.server_plugin",
+        "streams.shared_port.server_plugin",
+    ):
         importlib.import_module(f"sglang_kevlar.{module}")
     importlib.import_module("sglang_kevlar.features.preparation").plugins()  # for the imports
     for module in ("endpoints", "middleware", "admin_port", "engine_launch"):

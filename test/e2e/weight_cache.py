@@ -113,7 +113,7 @@ def check_death_of_the_daemon(world: World, daemon: Daemon) -> None:
     now = [group["pids"]["ranks"] for group in server.status()["groups"]]
     assert all(one != other for one, other in zip(before, now, strict=True))
     assert _said(server, "This rank ends, because its weights were in the daemon's memory") >= server.groups
-    assert _said(server, "ended because the weight cache daemon died, which held its weights") >= server.groups
+    assert _said(server, "exited because the weight cache daemon that held its weights crashed") >= server.groups
     assert _said(server, FROM_DISK) == from_disk
 
 

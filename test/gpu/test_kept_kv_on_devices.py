@@ -49,7 +49,7 @@ def test_the_warm_standby_takes_over(models: Path, other_weights: Path, tmp_path
         cases = [request(tokens(length, length), 200) for length in (40, 900)]
         update(server, other_weights)
         expected = run_all(server, cases)
-        found = "The next rank finds the changed weights"
+        found = "Persisted the updated weights"
         server.wait(lambda _: found in server.log.read_text(), "the changed weights", 60)
         for _ in range(3):
             server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 200)

@@ -194,7 +194,7 @@ def kept_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
     """A run directory, where this process does what the launcher does for the memory of ranks."""
     with tempfile.TemporaryDirectory() as run_dir:
         paths = Paths(run_dir)
-        persistent_memory.create(paths.pools, plan.lasting_memory)
+        persistent_memory.create(paths.pools, plan.persistent_memory_names)
         keeper = DescriptorKeeper(paths.kept_descriptors)
         threading.Thread(target=keep, args=[keeper], daemon=True).start()
         yield run_dir

@@ -21,7 +21,7 @@ HARMS = ("", "", "value", "places", "")
 
 
 def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
-    persistent_gpu._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny
     weights = StartWeights(PLAN, Paths(run_dir), 0, 0, files_first=False)
 
     class Rank(DrivenScheduler):

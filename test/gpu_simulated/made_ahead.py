@@ -77,7 +77,7 @@ class Child:
 
 
 def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int) -> None:
-    persistent_gpu._LARGE = 1 << 14  # the model is tiny
+    persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny
     args = server_args(model, max_total_tokens=tokens)
     paths, turn = Paths(run_dir), Turn(ahead)
     weights = StartWeights(msgspec.structs.replace(PLAN, makes_next=True), paths, 0, 0, files_first=False)

@@ -97,7 +97,7 @@ def others_cannot_be_mapped() -> None:
     """As between GPUs that do not reach each other."""
 
     def refuse(*_: Any) -> None:
-        raise OSError("CUDA's driver refuses memory for KV: CUDA_ERROR_NOT_SUPPORTED")
+        raise OSError("a CUDA driver call for persistent GPU memory failed: CUDA_ERROR_NOT_SUPPORTED")
 
     DeviceMemory.adopt = refuse  # type: ignore[method-assign, assignment]
 

@@ -52,7 +52,7 @@ def differences(expected: list[Answer], answers: list[Answer]) -> list[str | Non
 def run_with_new_weights(server: Server, cases: list[Case], updates: int) -> list[Answer]:
     """The answers, and the next epoch can go on with these weights."""
     answers = run_all(server, cases)
-    found = "The next rank finds the changed weights"
+    found = "Persisted the updated weights"
     server.wait(lambda _: server.log.read_text().count(found) == updates, "the changed weights", 30)
     return answers
 
@@ -85,7 +85,7 @@ def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
         server.wait(lambda s: s["groups"][0]["state"] == "ready", "a group")
         full.touch()
         server.wait_ready()
-        no_room = "the next epoch is not made ahead now: it may take 1.0 GiB of its GPU, of which 0.0 are free"
+        no_room = "no warm standby for now: it may take 1.0 GiB of its GPU, of which 0.0 are free"
         server.wait(lambda _: no_room in server.log.read_text(), "word of the full GPU", 60)
         full.unlink()
         cases = [request(tokens(length, length), 100) for length in (40, 300)]

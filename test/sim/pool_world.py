@@ -24,8 +24,8 @@ from sglang_kevlar.kv.persistent import page_hashes
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written
 from sglang_kevlar.kv.persistent.page_paths import Path
 
-page_hashes._COMPARED = 4
-page_hashes._FEW_BITS = 6
+page_hashes._PAGES_PER_CHECKSUM = 4
+page_hashes._FILTER_BITS = 6
 STEPS = 12
 _MEMORY = 1 << 12
 _LONGEST = 14

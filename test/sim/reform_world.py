@@ -12,7 +12,7 @@ from reform_process import BINDS, LOADS, SPARES, Process, Warmth
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.reform.controller import ReformingGroup
-from sglang_kevlar.reform.policy import LEAVE_WITHIN
+from sglang_kevlar.reform.policy import LEAVE_TIMEOUT_S
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 ARGS = KevlarArgs(
@@ -25,7 +25,9 @@ FOUND_WITHIN = 3.5
 #: within which a group serves when nothing fails any more: what hangs in an epoch that serves or starts is found, what
 #: does not leave is killed, the back-off is over, and an epoch of new processes begins, or the third, where weights
 #: could be loaded first and have to be loaded in place
-READY_WITHIN = FOUND_WITHIN + ARGS.start_timeout + 3 * (LEAVE_WITHIN + ARGS.restart_backoff_max + LOADS + BINDS + 1.0)
+READY_WITHIN = (
+    FOUND_WITHIN + ARGS.start_timeout + 3 * (LEAVE_TIMEOUT_S + ARGS.restart_backoff_max + LOADS + BINDS + 1.0)
+)
 #: in which a group that serves has its spares, one of which may just have died
 HAS_SPARES_WITHIN = 2 * (LOADS + 1.0) + 6.0
 

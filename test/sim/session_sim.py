@@ -27,9 +27,9 @@ from sglang_kevlar.cluster.protocol import (
     to_group,
 )
 from sglang_kevlar.cluster.sessions import group_session
-from sglang_kevlar.cluster.sessions.frontend_session import RETRY, Sessions
+from sglang_kevlar.cluster.sessions.frontend_session import JOIN_RETRY_S, Sessions
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
-from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Ended, HangUp, Joined, NotJoined, Send
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Ended, HangUp, Joined, NotJoined, Send
 
 FRONTENDS, GROUPS = 2, 3
 STEPS = 400
@@ -37,7 +37,14 @@ LEASE = 1.5
 #: seconds in which it runs, until an end has learned that the other has no such session any more
 LEARN = 2 * LEASE + 1.0
 #: seconds after which everything is joined once nothing fails
-QUIET = LEARN + group_session.CONNECT_TIME + group_session.JOIN_TIME + group_session.BACKOFF_CAP + RETRY + 5.0
+QUIET = (
+    LEARN
+    + group_session.CONNECT_TIMEOUT_S
+    + group_session.JOIN_TIMEOUT_S
+    + group_session.BACKOFF_CAP_S
+    + JOIN_RETRY_S
+    + 5.0
+)
 SAME = Configuration(
     version="1", upstream="1", model="m", model_digest="d", tp=1, pp=1, dtype="float32", kv_cache_dtype="auto",
     page_size=1, context_length=100,
@@ -214,7 +221,9 @@ class SessionWorld:
         assert event.since <= self.now
         if event.kind == "silent":
             # The first look after a pause may count for a little more than we do here.
-            assert account.silent > LEASE - 8 * TICK, f"silent for {account.silent:.2f} s of watched time only"
+            assert account.silent > LEASE - 8 * TICK_INTERVAL_S, (
+                f"silent for {account.silent:.2f} s of watched time only"
+            )
             assert connection.hindered, "a session ended by silence where nothing was held up"
         elif event.kind == "protocol":
             assert connection.harmed, f"nothing was wrong: {event.reason}"
@@ -240,7 +249,7 @@ class SessionWorld:
 
     def step(self) -> None:
         self.faults.next_step()
-        passed = TICK
+        passed = TICK_INTERVAL_S
         if self.faults.strike("clock jumps", 0.01):
             passed = self.faults.random.choice([0.0, 0.4, 20.0])
             self.network.hinder_all()
@@ -368,7 +377,7 @@ class SessionWorld:
                     continue
                 # As much as one look may count.
                 account.silent += min(passed, 0.1)
-                account.alone = 0.0 if self.is_held_there(process, account.session) else account.alone + TICK
+                account.alone = 0.0 if self.is_held_there(process, account.session) else account.alone + TICK_INTERVAL_S
                 assert account.alone < LEARN, f"{process.name} does not learn of the end of {account.session}"
 
     def is_held_there(self, process: Process, session: str) -> bool:

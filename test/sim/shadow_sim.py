@@ -36,7 +36,7 @@ from sglang_kevlar.kv.transport import choose
 GROUPS = 3
 STEPS = 300
 #: virtual seconds after which a shadow is whole once nothing fails: a silent session, and a pause for a refused one
-QUIET = 3 * (sender.SILENCE + sender.RETRY)
+QUIET = 3 * (sender.ACK_TIMEOUT_S + sender.RECONNECT_DELAY_S)
 #: steps between two looks at all that is stored
 LOOK = 8
 

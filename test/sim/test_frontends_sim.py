@@ -46,7 +46,11 @@ def test_invariants_hold_for_the_seeds_of_this_run() -> None:
 
 
 def caught(first: int = 0) -> None:
-    find_out(simulate, "continued behind|unknown|went on with it before|had sent more|without an end", first)
+    find_out(
+        simulate,
+        "continued behind|unknown|resumed the request from an earlier event|had sent more|without an end",
+        first,
+    )
 
 
 def test_an_output_that_is_told_before_its_peers_have_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from sglang_kevlar.cluster.sessions.found_addresses import LOOK_UP_INTERVAL, STAYS, FoundAddresses
+from sglang_kevlar.cluster.sessions.found_addresses import LOOKUP_INTERVAL_S, STALE_ADDRESS_TTL_S, FoundAddresses
 
 MOST = 6
 NAMES = ["other:1", "frontends:1"]
@@ -32,7 +32,7 @@ class World:
             self.known = {*self.live}
 
     def look_up(self) -> None:
-        self.now += LOOK_UP_INTERVAL
+        self.now += LOOKUP_INTERVAL_S
         fails = self.chance.random() < 0.2
         self.found.found("frontends:1", [] if fails else self.known, self.now)
         before = self.connected & self.live
@@ -49,7 +49,7 @@ def test_group_follows_the_live_frontends(seed: int) -> None:
         w.frontends_change()
         w.look_up()
     w.known = {*w.live}
-    ends = w.now + 2 * STAYS + 10 * LOOK_UP_INTERVAL
+    ends = w.now + 2 * STALE_ADDRESS_TTL_S + 10 * LOOKUP_INTERVAL_S
     while w.now < ends:
         w.look_up()
     assert w.connected == w.live

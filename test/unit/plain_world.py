@@ -19,7 +19,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import named_by_flags
+from sglang_kevlar.router.external.table import addresses_from_flags
 from sglang_kevlar.router.frontend import FrontendWorkerRegistry
 from sglang_kevlar.router.relay.targets import RelayTargets
 from sglang_kevlar.server.failover import ResponseSink
@@ -70,7 +70,7 @@ class PlainWorld(ResponseSink):
         self.approximate = 0
         metrics.approximate = self._count_approximate  # type: ignore[method-assign]
         self.events = FailoverEvents(metrics)
-        named = named_by_flags(args, key)
+        named = addresses_from_flags(args, key)
         #: the id and the headers that the client of each request has given
         self.client_rid: str | None = None
         self.headers: list[tuple[bytes, bytes]] = []

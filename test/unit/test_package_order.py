@@ -6,6 +6,7 @@ Imports inside functions and imports for type checkers count too.
 from __future__ import annotations
 
 import ast
+import graphlib
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,8 +22,6 @@ BASE = ["version", "core", "upstream", "config", "observability", "runtime", "wo
 FEATURES = ["kv", "weights", "cluster", "streams", "router", "reform"]
 #: Each package imports only those before it. Commands, tools and public aliases come last, in any order.
 ORDER = [*BASE, *FEATURES]
-#: Imports that still point the wrong way, as ``importer -> imported``. The list may only shrink.
-EXCEPTIONS = Path(__file__).with_name("import_exceptions.txt")
 
 
 def name_of(file: Path) -> str:
@@ -58,7 +57,11 @@ def wrong_imports() -> set[str]:
 
 
 def test_no_package_imports_a_later_one():
-    assert wrong_imports() - set(EXCEPTIONS.read_text().splitlines()) == set()
+    assert wrong_imports() == set()
+
+
+def test_no_import_is_part_of_a_cycle():
+    graphlib.TopologicalSorter(GRAPH).prepare()  # raises CycleError, which lists the modules
 
 
 @pytest.mark.parametrize(

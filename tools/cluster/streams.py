@@ -22,7 +22,7 @@ import msgspec
 
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.report import Report
-from sglang_kevlar.chaos.responses import Answer, Reference
+from sglang_kevlar.chaos.responses import Reference, RequestResult
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.chaos.verdict import Tally
 
@@ -53,7 +53,7 @@ async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -
             tally = Tally(report.record)
             come = asyncio.Event()
 
-            def take(answer: Answer) -> None:
+            def take(answer: RequestResult) -> None:
                 tally.add(answer)
                 come.set()
 

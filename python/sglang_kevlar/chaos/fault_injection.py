@@ -20,13 +20,13 @@ import zmq
 
 from sglang_kevlar.chaos.protocol import (
     HARMS,
-    CorruptOrder,
-    HarmFramesOrder,
-    Obeyed,
-    Order,
-    RaiseOrder,
-    ReportOrder,
-    SleepOrder,
+    Command,
+    CommandReply,
+    CorruptFramesCommand,
+    CorruptKVCommand,
+    HangCommand,
+    RaiseCommand,
+    ReportCommand,
 )
 from sglang_kevlar.worker.interfaces import RankPlugin
 from sglang_kevlar.worker.kv_pools import is_plain_pool
@@ -69,9 +69,9 @@ class FaultInjectionServer:
 
     def __init__(self, endpoint: str) -> None:
         self.frames = FrameFaults()
-        self._decoder = msgspec.json.Decoder(Order)
+        self._decoder = msgspec.json.Decoder(Command)
         #: The newest command for the scheduler's loop. It replaces an earlier one that was not executed yet.
-        self._waiting: RaiseOrder | SleepOrder | CorruptOrder | None = None
+        self._waiting: RaiseCommand | HangCommand | CorruptKVCommand | None = None
         self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_ORDER_BYTES)
@@ -87,11 +87,11 @@ class FaultInjectionServer:
     def obey(self, allocator: Any = None) -> None:
         """Execute the pending command. The scheduler's loop calls this in each iteration, with its KV allocator."""
         order, self._waiting = self._waiting, None
-        if isinstance(order, RaiseOrder):
+        if isinstance(order, RaiseCommand):
             raise InjectedError("the scheduler's loop was ordered to raise (--allow-chaos)")
-        if isinstance(order, SleepOrder):
+        if isinstance(order, HangCommand):
             time.sleep(order.seconds)
-        if isinstance(order, CorruptOrder):
+        if isinstance(order, CorruptKVCommand):
             _corrupt(allocator)
 
     def _run(self) -> None:
@@ -105,14 +105,14 @@ class FaultInjectionServer:
             except msgspec.MsgspecError as problem:
                 error = f"not an order: {problem}"
             harmed, to_harm = self.frames.account()
-            self._socket.send(msgspec.json.encode(Obeyed(error=error, harmed=harmed, to_harm=to_harm)))
+            self._socket.send(msgspec.json.encode(CommandReply(error=error, harmed=harmed, to_harm=to_harm)))
         self._socket.close()
 
-    def _take(self, order: Order) -> None:
-        if isinstance(order, ReportOrder):
+    def _take(self, order: Command) -> None:
+        if isinstance(order, ReportCommand):
             return
         logger.warning("CHAOS: ordered: %s", msgspec.json.encode(order).decode())
-        if isinstance(order, HarmFramesOrder):
+        if isinstance(order, CorruptFramesCommand):
             self.frames.begin(order)
         else:
             self._waiting = order
@@ -152,7 +152,7 @@ class FrameFaults:
         #: a message that is held back until the next one is sent
         self._held: list[bytes] | None = None
 
-    def begin(self, order: HarmFramesOrder) -> None:
+    def begin(self, order: CorruptFramesCommand) -> None:
         with self._lock:
             self._left, self._harm, self._random = order.count, order.harm, random.Random(order.seed)
 

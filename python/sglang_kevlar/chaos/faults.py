@@ -14,8 +14,14 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Processes, ask, send
-from sglang_kevlar.chaos.protocol import CorruptOrder, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
+from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Processes, send, send_command
+from sglang_kevlar.chaos.protocol import (
+    CorruptFramesCommand,
+    CorruptKVCommand,
+    HangCommand,
+    RaiseCommand,
+    ReportCommand,
+)
 from sglang_kevlar.chaos.scenario import (
     DISRUPTIVE,
     IN_RANK_FAULTS,
@@ -280,13 +286,15 @@ class Faults:
         for target in targets:
             endpoint = self._processes.paths.channel(target.group, target.epoch, f"chaos{target.rank}")
             if isinstance(fault, Error):
-                await asyncio.to_thread(ask, endpoint, RaiseOrder())
+                await asyncio.to_thread(send_command, endpoint, RaiseCommand())
             elif isinstance(fault, Corrupt):
-                await asyncio.to_thread(ask, endpoint, CorruptOrder())
+                await asyncio.to_thread(send_command, endpoint, CorruptKVCommand())
             elif isinstance(fault, Hang):
-                await asyncio.to_thread(ask, endpoint, SleepOrder(seconds=fault.seconds))
+                await asyncio.to_thread(send_command, endpoint, HangCommand(seconds=fault.seconds))
             else:
-                await asyncio.to_thread(ask, endpoint, HarmFramesOrder(count=fault.count, harm=fault.harm, seed=seed))
+                await asyncio.to_thread(
+                    send_command, endpoint, CorruptFramesCommand(count=fault.count, harm=fault.harm, seed=seed)
+                )
                 self._start_background(self._poll_corrupted_frames(endpoint, target, fault))
 
     async def _poll_corrupted_frames(self, endpoint: str, target: Target, fault: Frames) -> None:
@@ -295,7 +303,7 @@ class Faults:
         while True:
             await asyncio.sleep(0.5)
             try:
-                reply = await asyncio.to_thread(ask, endpoint, ReportOrder())
+                reply = await asyncio.to_thread(send_command, endpoint, ReportCommand())
             except InjectionError as error:
                 known = self._corrupted_frames.get(target.process, {})
                 self._record("frames", group=target.group, harmed=known, reason=str(error))

@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from sglang_kevlar.chaos.responses import Answer, End, Reference, judge
+from sglang_kevlar.chaos.responses import End, Reference, RequestResult, judge
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.config.files import text_of
 
@@ -124,7 +124,7 @@ class Clients:
         references: list[Reference] | None,
         tie: float,
         lost_with_frontend: Callable[[float, float], bool],
-        on_end: Callable[[Answer], None],
+        on_end: Callable[[RequestResult], None],
     ) -> None:
         """
         Args:
@@ -200,7 +200,7 @@ class Clients:
     async def _arrival(self, rng: random.Random) -> None:
         await self._run_request(rng)
 
-    async def _run_request(self, rng: random.Random) -> Answer:
+    async def _run_request(self, rng: random.Random) -> RequestResult:
         # Always sample all numbers in the same order, so that a seed gives the same requests in every run.
         number = rng.randrange(len(self._prompts))
         tokens = rng.randint(*self._load.output_tokens)
@@ -212,7 +212,7 @@ class Clients:
         if opted_out < self._load.no_shadow:
             request["sampling_params"]["custom_params"] = {"kevlar_shadow": False}
         request["stream"] = stream < self._load.stream
-        result = Answer(prompt=number, asked=tokens, started=time.monotonic(), streamed=request["stream"])
+        result = RequestResult(prompt=number, asked=tokens, started=time.monotonic(), streamed=request["stream"])
         leaves = request["stream"] and leave < self._load.leave
         try:
             await self._send(request, result, leave_at if leaves else None)
@@ -228,7 +228,7 @@ class Clients:
         self._on_end(result)
         return result
 
-    async def _send(self, request: dict[str, Any], result: Answer, leave_at: int | None) -> None:
+    async def _send(self, request: dict[str, Any], result: RequestResult, leave_at: int | None) -> None:
         async with self._http.post(f"{self._url}/generate", json=request) as response:
             if response.status != 200:
                 message = (await response.read())[:MAX_ERROR_CHARS].decode(errors="replace")
@@ -263,7 +263,7 @@ class Clients:
                         return
         raise BrokenResponseError("cut", f"ended without [DONE] after {len(result.output)} tokens")
 
-    def _process_event(self, content: bytes, result: Answer) -> None:
+    def _process_event(self, content: bytes, result: RequestResult) -> None:
         """Process one event. It has all tokens so far, or only new ones with ``--incremental-streaming-output``."""
         try:
             event = _EVENT.decode(content)
@@ -292,6 +292,6 @@ class Clients:
         else:
             result.output = event.output_ids
 
-    def _finish(self, result: Answer) -> None:
+    def _finish(self, result: RequestResult) -> None:
         baseline = self._references[result.prompt] if self._references is not None else None
         result.end, result.detail = judge(result.output, result.asked, baseline, self._tie)

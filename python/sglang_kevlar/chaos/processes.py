@@ -14,7 +14,7 @@ import msgspec
 import psutil
 import zmq
 
-from sglang_kevlar.chaos.protocol import Obeyed, Order
+from sglang_kevlar.chaos.protocol import Command, CommandReply
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths, member_record
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, open_pidfd
@@ -95,14 +95,14 @@ def _run_dir(supervisor: int) -> str:
 
 
 #: Timeout for the reply of a rank, in milliseconds.
-PATIENCE = 5000
+REPLY_TIMEOUT_MS = 5000
 
 
 class InjectionError(Exception):
     """A rank did not carry out a fault injection command. The message says why."""
 
 
-def ask(endpoint: str, order: Order) -> Obeyed:
+def send_command(endpoint: str, order: Command) -> CommandReply:
     """Send a fault injection command to a rank, and block until it replies. Raises InjectionError.
 
     The server must run with ``--allow-chaos``.
@@ -112,9 +112,9 @@ def ask(endpoint: str, order: Order) -> Obeyed:
         socket.setsockopt(zmq.LINGER, 0)
         socket.connect(endpoint)
         socket.send(msgspec.json.encode(order))
-        if not socket.poll(PATIENCE):
-            raise InjectionError(f"no reply within {PATIENCE / 1000:g} s from {endpoint}")
-        reply = msgspec.json.decode(socket.recv(), type=Obeyed)
+        if not socket.poll(REPLY_TIMEOUT_MS):
+            raise InjectionError(f"no reply within {REPLY_TIMEOUT_MS / 1000:g} s from {endpoint}")
+        reply = msgspec.json.decode(socket.recv(), type=CommandReply)
     if reply.error:
         raise InjectionError(reply.error)
     return reply

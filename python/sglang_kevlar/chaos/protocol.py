@@ -11,17 +11,17 @@ Harm = Literal["flip", "truncate", "drop", "double", "swap", "replay", "any"]
 HARMS = tuple(harm for harm in get_args(Harm) if harm != "any")
 
 
-class RaiseOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="error"):
+class RaiseCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="error"):
     """Raise an exception in the scheduler loop."""
 
 
-class SleepOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="hang"):
+class HangCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="hang"):
     """Hang the scheduler loop; the rank's other threads keep running."""
 
     seconds: Annotated[float, Meta(gt=0, le=86_400)]
 
 
-class HarmFramesOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="frames"):
+class CorruptFramesCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="frames"):
     """Corrupt the next ``count`` KV frames that the rank sends. ``seed`` determines which bytes, and how."""
 
     count: Annotated[int, Meta(ge=1, le=1000)]
@@ -29,18 +29,18 @@ class HarmFramesOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, t
     seed: int
 
 
-class CorruptOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="corrupt"):
+class CorruptKVCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="corrupt"):
     """Overwrite the rank's whole KV cache with NaN, as a faulty kernel might."""
 
 
-class ReportOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="report"):
+class ReportCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="report"):
     """Report the counters without changing anything."""
 
 
-Order = RaiseOrder | SleepOrder | HarmFramesOrder | CorruptOrder | ReportOrder
+Command = RaiseCommand | HangCommand | CorruptFramesCommand | CorruptKVCommand | ReportCommand
 
 
-class Obeyed(msgspec.Struct, frozen=True):
+class CommandReply(msgspec.Struct, frozen=True):
     """The rank's reply. ``error`` says why the command was rejected, and is empty on success."""
 
     error: str = ""

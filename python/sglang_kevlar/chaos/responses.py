@@ -30,7 +30,7 @@ class Reference(msgspec.Struct, frozen=True):
     gaps: list[float]
 
 
-class Answer(msgspec.Struct, kw_only=True):
+class RequestResult(msgspec.Struct, kw_only=True):
     """The result of a request. Times are in monotonic seconds. ``stall`` is the longest inter-token latency."""
 
     prompt: int

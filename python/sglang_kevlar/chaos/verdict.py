@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 import psutil
 
-from sglang_kevlar.chaos.responses import BROKEN, Answer
+from sglang_kevlar.chaos.responses import BROKEN, RequestResult
 from sglang_kevlar.chaos.scenario import Checks
 from sglang_kevlar.runtime.processes.process import ProcessId
 
@@ -82,7 +82,7 @@ class Tally:
         self.moved_stalls = Durations()
         self.first_tokens = Durations()
 
-    def add(self, result: Answer) -> None:
+    def add(self, result: RequestResult) -> None:
         self.ends[result.end] += 1
         self.tokens += len(result.output)
         self.redirects += result.redirects

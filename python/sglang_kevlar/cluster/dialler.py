@@ -11,7 +11,7 @@ import zmq
 from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.protocol import BadFrameError, GroupState, decode, encode, to_group
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
-from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, NotJoined, Send
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Event, HangUp, NotJoined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Malformed
 from sglang_kevlar.config.keys import ClusterKey
 
@@ -32,7 +32,7 @@ class Dialler(SessionDriver):
         end: GroupSession,
         on_event: Callable[[Event], None],
         whom: str = "frontend",
-        tick: float = TICK,
+        tick: float = TICK_INTERVAL_S,
     ) -> None:
         """``address``: the peer's HOST:PORT. ``key``: the cluster key; None works only on loopback and Unix sockets.
         ``end``: the session's state machine. ``whom``: the peer's role, for log lines. See `SessionDriver` for the

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 import zmq
 
-from sglang_kevlar.cluster.sessions.link import TICK, Effect, Event
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Effect, Event
 from sglang_kevlar.cluster.sockets import wait
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.rare_log import RareLog
@@ -23,7 +23,7 @@ class Driver:
     ``step`` returns whether more work may be pending. The loop's other tasks run before the next call.
     """
 
-    def __init__(self, step: Callable[[], bool], log: RareLog, interval: float = TICK) -> None:
+    def __init__(self, step: Callable[[], bool], log: RareLog, interval: float = TICK_INTERVAL_S) -> None:
         self._step = step
         self._interval = interval
         self._log = log

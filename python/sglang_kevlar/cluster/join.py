@@ -114,11 +114,11 @@ def run(argv: Sequence[str]) -> int:
     if "--version" in argv:
         print(main.version_text())
         return 0
-    signals.end_at_once()
+    signals.exit_on_signal()
     owned, argv = split_internal(argv)
-    in_file = given_flags.in_file(given_flags.named_fully(argv))
+    in_file = given_flags.in_file(given_flags.with_canonical_names(argv))
     flags, upstream_argv = join_config.split_args(argv, in_file)
-    upstream_argv = given_flags.named_fully(upstream_argv)
+    upstream_argv = given_flags.with_canonical_names(upstream_argv)
     flag_errors.exit_on_mistake(upstream_argv, needs_model=False)
     os.environ.pop(PARENT_ENV, None)
     try:

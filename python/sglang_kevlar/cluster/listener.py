@@ -12,7 +12,7 @@ from sglang_kevlar.cluster.driver import SessionDriver
 from sglang_kevlar.cluster.protocol import BadFrameError, RefusedMessage, decode, encode, from_group, version_of
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
-from sglang_kevlar.cluster.sessions.link import TICK, Dial, Effect, Event, HangUp, Joined, Send
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Event, HangUp, Joined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Frame
 from sglang_kevlar.config.keys import ClusterKey
 
@@ -29,7 +29,7 @@ class Listener(SessionDriver):
         key: ClusterKey | None,
         sessions: Sessions,
         on_event: Callable[[Event], object],
-        tick: float = TICK,
+        tick: float = TICK_INTERVAL_S,
     ) -> None:
         """Listen on ``address`` with the cluster ``key`` (see `SocketRouter`), and drive ``sessions``.
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from ipaddress import ip_address
 from typing import Any
 
-from sglang_kevlar.cluster.sessions.found_addresses import LOOK_UP_INTERVAL, FoundAddresses
+from sglang_kevlar.cluster.sessions.found_addresses import LOOKUP_INTERVAL_S, FoundAddresses
 from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.observability.rare_log import RareLog
 
@@ -77,7 +77,7 @@ class Lookup:
                     found = []
                 self._found.found(name, found, time.monotonic())
             self._publish()
-            await asyncio.sleep(LOOK_UP_INTERVAL)
+            await asyncio.sleep(LOOKUP_INTERVAL_S)
 
     def _publish(self) -> None:
         now = time.monotonic()

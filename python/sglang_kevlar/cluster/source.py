@@ -241,7 +241,7 @@ class GroupSessions(GroupSource):
         if channel is None or channel.lifecycle is not g.lifecycle or channel.closed:
             return
         try:
-            message = wire.decode_answer(event.payload)
+            message = wire.decode_output(event.payload)
         except wire.NotEncodableError as problem:
             self.listener.end(event.session, f"an output that cannot be read: {problem}")
             return

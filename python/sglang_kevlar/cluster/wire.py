@@ -113,7 +113,7 @@ def reads(message: Any) -> bool:
     return type(message) in READS
 
 
-def read_answered_by(reply: Any) -> type | None:
+def expected_reply_type(reply: Any) -> type | None:
     """If ``reply`` belongs to a read-only control request, the reply type that its sender awaits; else None."""
     if isinstance(reply, RefusedReqOutput):
         return next((expected for request, expected in READS.items() if tag_of(request) == reply.request), None)
@@ -144,7 +144,7 @@ def decode_request(payload: bytes) -> Any:
     return _decode(_request_decoder, payload)
 
 
-def decode_answer(payload: bytes) -> Any:
+def decode_output(payload: bytes) -> Any:
     """Decode what a group sent to a frontend. Raises NotEncodableError."""
     return _decode(_output_decoder, payload)
 

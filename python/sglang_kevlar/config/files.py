@@ -11,7 +11,7 @@ import msgspec
 _Content = TypeVar("_Content")
 
 
-def write_whole(path: str, content: bytes) -> None:
+def write_atomically(path: str, content: bytes) -> None:
     """Create or replace a file atomically, so that a reader never sees a partial write."""
     with open(f"{path}.new", "wb") as file:
         file.write(content)

@@ -100,7 +100,7 @@ def _suggestion(name: str) -> str:
     return f"; did you mean {' or '.join(similar)}?" if similar else "; --help lists all flags"
 
 
-def is_whole(name: str) -> bool:
+def is_full_flag_name(name: str) -> bool:
     """Whether ``name`` is the full name of one of our flags or SGLang's, rather than an abbreviation."""
     try:
         return name in ours() or name in options()
@@ -121,7 +121,7 @@ def _unknown(names: Collection[str]) -> list[str]:
 
 
 @contextmanager
-def more_accepted(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
+def accepting_extra_flags(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list[str]]:
     """Within this context, SGLang's parser also accepts the flags that SGLang has removed, and ours.
 
     Ours can appear in the --config file, from which they have already been read. The yielded list receives a message

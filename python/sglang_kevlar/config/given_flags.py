@@ -68,7 +68,7 @@ def in_file(argv: Sequence[str]) -> list[str]:
             flags.append(f"{flag}={json.dumps(entry)}")
         elif entry:
             flags.append(flag)
-    return named_fully(flags)
+    return with_canonical_names(flags)
 
 
 def read_file(file: str) -> dict[str, Any]:
@@ -93,7 +93,7 @@ def read_file(file: str) -> dict[str, Any]:
     return {key: entry for key, entry in content.items() if entry is not None}
 
 
-def named_fully(argv: Sequence[str]) -> list[str]:
+def with_canonical_names(argv: Sequence[str]) -> list[str]:
     """``argv`` with each SGLang option under its canonical name, which is the name that our code looks for.
 
     SGLang's parser also accepts aliases and prefixes, such as ``--tp 2``. ``--config=FILE`` is split into two words,

@@ -22,15 +22,15 @@ EXIT_FAILED_START = 79
 EXIT_WEIGHTS_GONE = 80
 
 #: Default number of seconds that requests may keep running on a draining group before they are migrated.
-DRAIN_GRACE = 60.0
+DRAIN_GRACE_S = 60.0
 #: Default number of seconds that a rolling weight update waits for requests that cannot migrate. They then fail.
-WEIGHTS_GRACE = 600.0
+WEIGHTS_GRACE_S = 600.0
 #: Seconds that the final responses have to reach their clients at shutdown.
-LAST_ANSWERS = 5.0
+FINAL_RESPONSES_TIMEOUT_S = 5.0
 
 #: Default of --hold-timeout with a single worker group, in seconds. Requests have no other group to go to, and a large
 #: model takes minutes to restart. It matches the timeout of OpenAI's clients.
-HOLD_FOR_ONLY_GROUP = 600.0
+SINGLE_GROUP_HOLD_TIMEOUT_S = 600.0
 
 
 class Unparsed(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,7 +164,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
         return not self.on_device and self.kevlar.worker_groups + self.makes_next > 1
 
     @property
-    def lasting_memory(self) -> list[str]:
+    def persistent_memory_names(self) -> list[str]:
         """Names of all persistent memory, which outlives the ranks: KV pools and weights."""
         groups, ranks = range(self.kevlar.worker_groups), range(self.tp_size * self.pp_size)
         weights = [weights_name(group, rank) for group in groups for rank in ranks]
@@ -237,7 +237,7 @@ class Paths:
         """Glob pattern for the sockets at which ranks with this number offer their weights to starting ranks."""
         return f"{glob.escape(self.run_dir)}/g*e*.offer{rank}"
 
-    def files_took(self, rank: int) -> str:
+    def disk_load_seconds(self, rank: int) -> str:
         """Records how many seconds a rank with this number took to load the model from disk."""
         return f"{self.run_dir}/rank{rank}.files"
 

@@ -76,7 +76,7 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
     return text + (f"; requests that use {error} fail with an error" if (error := named(ERROR)) else "")
 
 
-def never_ran(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
+def untested_warning(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
     """A warning that lists the untested flags and model classes in use. Empty if there are none."""
     names = [option(row.field) for row in used if not row.ran]
     names += [kind.name.lower() for kind in kinds if not kind.ran]

@@ -12,7 +12,7 @@ from typing import Any
 
 from sglang_kevlar import shadow_sizing
 from sglang_kevlar.config.flag_table import url
-from sglang_kevlar.config.plan import DRAIN_GRACE, WEIGHTS_GRACE
+from sglang_kevlar.config.plan import DRAIN_GRACE_S, WEIGHTS_GRACE_S
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Maintenance
 from sglang_kevlar.ctl.server import CommandError, Server
@@ -37,7 +37,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     common.add_argument("--admin-api-key", metavar="KEY", help=f"The server's --admin-api-key, or {ADMIN_API_KEY}.")
     common.add_argument("--json", action="store_true", help="Print machine-readable JSON.")
-    timeouts = _timeout_flags(DRAIN_GRACE, "Seconds that in-flight requests may keep running before they migrate.")
+    timeouts = _timeout_flags(DRAIN_GRACE_S, "Seconds that in-flight requests may keep running before they migrate.")
     parser = argparse.ArgumentParser(
         prog="python -m sglang_kevlar.ctl",
         description="Inspect and maintain a running server.",
@@ -76,7 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     weights = commands.add_parser(
         "weights",
-        parents=[common, _timeout_flags(WEIGHTS_GRACE, weights_grace_help)],
+        parents=[common, _timeout_flags(WEIGHTS_GRACE_S, weights_grace_help)],
         help="Rolling weight update: load new weights from disk into one group at a time.",
     )
     weights.add_argument(

@@ -16,9 +16,9 @@ from sglang_kevlar.runtime.processes.process import PARENT_ENV
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 #: Timeout for the Hub's first response.
-PATIENCE = 8
+CONNECT_TIMEOUT_S = 8
 #: Timeout for a stalled download. The Hub client itself would keep retrying for minutes.
-SILENCE = 30
+STALL_TIMEOUT_S = 30
 
 #: The built-in model was trained with reasoning and tool calls.
 BUILT_IN = (
@@ -33,7 +33,7 @@ ON_CPU = ("--dtype", "float32", "--max-total-tokens", "16384")
 def flags() -> list[str]:
     """Return the flags that serve the demo model. Downloads the model if needed, and warns on stderr if that fails."""
     # Download in a subprocess, because this process becomes the launcher, which must stay small.
-    fetch = [sys.executable, "-m", "sglang_kevlar.demo.fetch", MODEL, str(PATIENCE), str(SILENCE)]
+    fetch = [sys.executable, "-m", "sglang_kevlar.demo.fetch", MODEL, str(CONNECT_TIMEOUT_S), str(STALL_TIMEOUT_S)]
     # With Xet, the Hub's newer storage, the client reports no progress while it waits, and some networks block Xet.
     environment = {"HF_HUB_DISABLE_XET": "1", **os.environ, PARENT_ENV: str(os.getpid())}
     done = subprocess.run(fetch, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)

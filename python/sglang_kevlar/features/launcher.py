@@ -13,7 +13,7 @@ def run(argv: Sequence[str], internal: Internal | None = None) -> int:
     """Run a server with these flags until it shuts down. Returns the exit status."""
     if "--version" in argv or not is_installed("cluster"):
         return main.run(argv, internal)  # the preparation refuses --nnodes
-    signals.end_at_once()  # before the import, which takes a while
+    signals.exit_on_signal()  # before the import, which takes a while
     from sglang_kevlar.cluster.multinode import launch
 
     return main.run(argv, internal, multinode=launch)

@@ -15,7 +15,7 @@ from sglang_kevlar.reform.policy import (
     CRASH_VISIBLE_S,
     HEALTHY_AFTER_S,
     LEAVE_RETRY_INTERVAL_S,
-    LEAVE_WITHIN,
+    LEAVE_TIMEOUT_S,
     Reforming,
 )
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, MemberState
@@ -237,7 +237,7 @@ class ReformingGroup(EpochController[L]):
 
     def _dismiss(self, now: float) -> None:
         """Ask survivors to leave the epoch, and kill the other members. Those whose loop failed have left already."""
-        self._leave_deadline, self._ask_at = now + LEAVE_WITHIN, now + LEAVE_RETRY_INTERVAL_S
+        self._leave_deadline, self._ask_at = now + LEAVE_TIMEOUT_S, now + LEAVE_RETRY_INTERVAL_S
         for member in self._members.values():
             if member.name not in self._survivors:
                 member.process.kill()

@@ -28,7 +28,7 @@ LEAVE = signal.SIGUSR2
 IN_PLACE = "--in-place"
 #: How long a rank has to leave its epoch. It first releases its CUDA graphs and NCCL resources, which has taken a
 #: second.
-LEAVE_WITHIN = 10.0
+LEAVE_TIMEOUT_S = 10.0
 #: the interval at which the request to leave is repeated, because a rank may have been unable to receive it
 LEAVE_RETRY_INTERVAL_S = 0.2
 #: After a rank's loop has failed, wait this long before concluding that no other rank's crash was the cause.

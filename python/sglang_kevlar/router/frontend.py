@@ -23,7 +23,7 @@ from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress, named_by_flags
+from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress, addresses_from_flags
 from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.router.relay.targets import RelayTargets
 from sglang_kevlar.server.failover import SglangFailover
@@ -42,7 +42,7 @@ def source_of(
     if os.path.exists(paths.servers):
         named = read_json(paths.servers, list[WorkerAddress])
     else:
-        named = named_by_flags(args, server_args.api_key)
+        named = addresses_from_flags(args, server_args.api_key)
     servers = ExternalWorkers(args, args.worker_groups, named, on_event, model, client_request)
     if not args.only_routes:
         servers.own_model = {"model_path": server_args.model_path, "served_model_name": server_args.served_model_name}

@@ -69,4 +69,4 @@ def split(argv: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def _is_theirs(name: str) -> bool:
     begun = len(name) > 2 and any(each.startswith(name) for each in _NAMES)
-    return name in _NAMES or (begun and not flag_errors.is_whole(name))
+    return name in _NAMES or (begun and not flag_errors.is_full_flag_name(name))

@@ -14,7 +14,7 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.router.discovery import routes
-from sglang_kevlar.router.discovery.pod_watch import watches_of
+from sglang_kevlar.router.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.external import tls
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
@@ -93,7 +93,7 @@ class RouterPlugin(ServerPlugin):
             manager.served_model_name,
         )
         routes.install(app, registry)
-        self._pod_watches = watches_of(plan.kevlar, registry)
+        self._pod_watches = pod_watches(plan.kevlar, registry)
 
     def discovery_services(self) -> Sequence[Service]:
         return self._pod_watches

@@ -103,7 +103,7 @@ class Incarnation:
 
     def begin_ahead(self) -> None:
         """Call this before a rank of a warm standby allocates memory."""
-        self._until_turn.enter_context(more_expendable())  # the OOM killer spares the serving epoch
+        self._until_turn.enter_context(raised_oom_score())  # the OOM killer spares the serving epoch
 
     def wait_for_turn(self) -> None:
         """Report that this warm standby is ready, and block until it is promoted."""
@@ -213,7 +213,7 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     known_warnings.silence()
     patches.install()
     torchvision_shim.install()
-    missing_files.believe_mirrors()
+    missing_files.accept_bare_404()
     server_args = saved_args.load(plan.server_args_file)
 
     from sglang.srt.plugins import load_plugins
@@ -277,7 +277,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
 
     The exit does not wait for threads: those of a broken engine could keep the process and its group alive.
     """
-    end_before_others()
+    raise_oom_score()
     faulthandler.register(DUMP_STACKS)  # works while another thread holds the GIL
     status = 1
     try:
@@ -296,7 +296,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
         os._exit(status)
 
 
-def end_before_others() -> None:
+def raise_oom_score() -> None:
     """Raise the OOM score, so that the kernel kills this process rather than one that all clients depend on."""
     with contextlib.suppress(OSError):
         _OOM_SCORE_FILE.write_text(
@@ -306,10 +306,10 @@ def end_before_others() -> None:
 
 
 @contextlib.contextmanager
-def more_expendable() -> Iterator[None]:
+def raised_oom_score() -> Iterator[None]:
     """Raise the OOM score by one more step for the duration of the block, above that of ordinary members."""
     before = _OOM_SCORE_FILE.read_text(encoding="utf-8")
-    end_before_others()
+    raise_oom_score()
     yield
     with contextlib.suppress(OSError):
         _OOM_SCORE_FILE.write_text(before, encoding="utf-8")

@@ -18,5 +18,5 @@ if __name__ == "__main__":
     from sglang_kevlar.config import flag_errors
 
     os.environ.update(cuda_toolkit.variables(os.environ))
-    with flag_errors.more_accepted(dropped=()):
+    with flag_errors.accepting_extra_flags(dropped=()):
         runpy.run_module("sglang.launch_server", run_name="__main__")

@@ -14,11 +14,11 @@ from fastapi.responses import JSONResponse, Response
 from sglang.srt.environ import envs
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 
-from sglang_kevlar.config.plan import DRAIN_GRACE
+from sglang_kevlar.config.plan import DRAIN_GRACE_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.probe_paths import FRONTEND_READY as FRONTEND_READY
+from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
@@ -232,7 +232,7 @@ def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
         routes.remove(route)
 
 
-def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE) -> float:
+def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE_S) -> float:
     """How many seconds requests may end where they are. ``deadline`` is an older name. Raises HTTPException."""
     value = given.get("grace", given.get("deadline"))
     try:

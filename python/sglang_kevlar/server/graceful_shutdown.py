@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from sglang.srt.managers.io_struct import AbortReq
 
-from sglang_kevlar.config.plan import LAST_ANSWERS
+from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.failover import SglangFailover
@@ -63,7 +63,7 @@ class GracefulShutdown:
             passing.refuse(_ENDING)
         if not await self._ended_within(self._seconds):
             await self._cut()
-            await self._ended_within(LAST_ANSWERS / 2)
+            await self._ended_within(FINAL_RESPONSES_TIMEOUT_S / 2)
         self._hand_over()
         for plugin in self._plugins:
             await plugin.end_drain()

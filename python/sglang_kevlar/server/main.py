@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
-from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, more_expendable, name_semaphores
+from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores, raised_oom_score
 from sglang_kevlar.runtime.processes.port_probe import reach
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
@@ -83,7 +83,7 @@ def wait_for_promotion(turn_fd: int | None) -> None:
     """In a standby frontend, block until the launcher promotes it (`runtime.launcher.standby_frontend`)."""
     if turn_fd is None:
         return
-    with more_expendable():  # the OOM killer should prefer the standby to the active frontend
+    with raised_oom_score():  # the OOM killer should prefer the standby to the active frontend
         may_serve = os.read(turn_fd, 1)
     if not may_serve:
         os._exit(0)  # the launcher has exited

@@ -36,5 +36,5 @@ def common_hooks(req: str) -> list[Hook]:
         Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{req}._check_str_based_finish", slow_requests.check_stop_regex, AROUND),
-        Hook(f"{req}.check_match_stop_str_prefix", stop_prefix.may_be_cut_off, AROUND),
+        Hook(f"{req}.check_match_stop_str_prefix", stop_prefix.should_hold_back_text, AROUND),
     ]

@@ -28,7 +28,7 @@ RETRY = 10.0
 LOG_INTERVAL_S = 600.0
 
 
-class RoomyMetricsFile:
+class PreallocatedMetricsFile:
     """Replaces prometheus_client's `MmapedDict`, of which each process has one per metric type.
 
     An entry without space is not written. Its metric keeps counting in memory and writes the whole value at each
@@ -75,8 +75,8 @@ class RoomyMetricsFile:
             self._values = self._values or _MmapedDict(self._name)
         except OSError as error:
             self._try_at = now + RETRY
-            if now >= RoomyMetricsFile._log_at:
-                RoomyMetricsFile._log_at = now + LOG_INTERVAL_S
+            if now >= PreallocatedMetricsFile._log_at:
+                PreallocatedMetricsFile._log_at = now + LOG_INTERVAL_S
                 logger.warning(
                     "The disk with %s is full (%s). /metrics lacks this process's new series "
                     "until space is freed. Requests are not affected.",
@@ -90,7 +90,7 @@ class RoomyMetricsFile:
 
 def install() -> None:
     """Make prometheus_client use these files. Call this before the first metric is created."""
-    values.MmapedDict = RoomyMetricsFile  # type: ignore[assignment, attr-defined]
+    values.MmapedDict = PreallocatedMetricsFile  # type: ignore[assignment, attr-defined]
 
 
 def _open(name: str) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 
-def believe_mirrors() -> None:
+def accept_bare_404() -> None:
     """Patch the Hub client. Call this before SGLang reads a model's configuration."""
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HfHubHTTPError

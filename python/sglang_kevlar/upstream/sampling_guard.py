@@ -51,7 +51,7 @@ _CLIENT_SUPPLIED_INPUTS = ("input_embeds", "lora_id")
 # --- in the logits
 
 
-def tame(params: SamplingParams) -> None:
+def clamp_sampling_params(params: SamplingParams) -> None:
     """Clamp sampling parameters that would make ordinary logits overflow."""
     params.temperature = min(params.temperature, _MAX_TEMPERATURE)
     params.repetition_penalty = max(params.repetition_penalty, _MIN_REPETITION_PENALTY)
@@ -61,7 +61,7 @@ def tame(params: SamplingParams) -> None:
 
 def check_parameters(req: Req) -> None:
     """Clamp and validate the request's sampling parameters. Call this before the request is queued."""
-    tame(req.sampling_params)
+    clamp_sampling_params(req.sampling_params)
     if contract.holds("logit-processor-guard"):
         refuse_unreadable(req)
 

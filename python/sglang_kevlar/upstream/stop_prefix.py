@@ -17,7 +17,7 @@ _REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 _MAX_CONTINUATION_BYTES = 3
 
 
-def may_be_cut_off(_original: Callable[[Req], bool], req: Req) -> bool:
+def should_hold_back_text(_original: Callable[[Req], bool], req: Req) -> bool:
     """Whether the output so far ends with a prefix of a stop string.
 
     This hook replaces ``Req.check_match_stop_str_prefix``. SGLang misses two cases, in which the detokenizer later

@@ -31,7 +31,7 @@ class VersionConstraint:
         return f"version {self.exact}" if self.exact is not None else f"version {self.least} or a later one"
 
 
-def wish_of(field: object) -> VersionConstraint | None:
+def parse_constraint(field: object) -> VersionConstraint | None:
     """Parse the ``weight_version`` field of a request body. Raises ValueError."""
     if field is None:
         return None

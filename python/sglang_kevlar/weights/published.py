@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
-from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
 from sglang_kevlar.weights.pulled import VERSION, is_delta
 
 if TYPE_CHECKING:
@@ -144,7 +144,7 @@ class PublishedWeights:
         return None if done else reason
 
     async def _one_by_one(self, update: UpdateWeightFromDiskReqInput) -> str | None:
-        await self._admin.roll_weights(update, WEIGHTS_GRACE)
+        await self._admin.roll_weights(update, WEIGHTS_GRACE_S)
         while self._admin.rolling.under_way:
             await asyncio.sleep(LOOK)
         status = self._admin.rolling.status()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
-from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -95,7 +95,7 @@ class RollingWeights(RollingState):
         self._others = others
         #: what the other frontends need, by their last answers
         self._elsewhere = InUse()
-        self._grace = WEIGHTS_GRACE
+        self._grace = WEIGHTS_GRACE_S
         self._began = self._ended = 0.0
         self._doing = ""
         #: how many groups were lost while they loaded the new weights

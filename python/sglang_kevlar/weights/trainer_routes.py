@@ -17,7 +17,7 @@ from sglang.srt.managers.io_struct import (
 )
 from starlette.responses import JSONResponse, Response
 
-from sglang_kevlar.config.plan import WEIGHTS_GRACE
+from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
 from sglang_kevlar.server.endpoints import error_response, grace_of
 from sglang_kevlar.upstream.adapter import http_api
 from sglang_kevlar.weights.pulled import PullError, pull
@@ -64,7 +64,7 @@ def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
         raise HTTPException(400, f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
         raise HTTPException(400, "the body must be a JSON object")
-    grace = grace_of(fields, WEIGHTS_GRACE)
+    grace = grace_of(fields, WEIGHTS_GRACE_S)
     known = ("model_path", "load_format", "weight_version")
     if unknown := sorted(fields.keys() - {*known, "grace", "deadline"}):
         raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there are {', '.join(known)} and grace")

@@ -39,7 +39,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightVersionReqInput,
 )
 
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
@@ -104,7 +104,7 @@ class AddedCorpora:
             self._corpora[name] = corpus
         if self._file is not None:
             try:
-                write_whole(self._file, pickle.dumps(self._corpora))
+                write_atomically(self._file, pickle.dumps(self._corpora))
             except OSError as error:
                 logger.error("the next frontend will not know which corpora there are: %s", error)
 
@@ -250,7 +250,7 @@ class UpdateLog:
             for group, lifecycle in known.items()
             if lifecycle.has_changes and not lifecycle.is_over
         }
-        write_whole(self._file, pickle.dumps((changes, having, self._doubtful)))
+        write_atomically(self._file, pickle.dumps((changes, having, self._doubtful)))
 
     def record(self, request: Any) -> None:
         """Remember a request that is being sent to the groups. It is ignored if it changes nothing, or is known.

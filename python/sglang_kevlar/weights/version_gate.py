@@ -12,11 +12,11 @@ from typing import Any, NoReturn
 
 import fastapi
 
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, wish_of
+from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, parse_constraint
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class PolicyVersions:
             self._changed = asyncio.Event()
             if self._writes:
                 try:
-                    write_whole(self._file, json.dumps(self._versions.order).encode())
+                    write_atomically(self._file, json.dumps(self._versions.order).encode())
                 except OSError as error:
                     logger.error("the next frontend will not know in which order versions came: %s", error)
 
@@ -64,7 +64,7 @@ class PolicyVersions:
         if not isinstance(body, dict) or body.get(FIELD) is None:
             return None
         try:
-            wish = wish_of(body[FIELD])
+            wish = parse_constraint(body[FIELD])
         except ValueError as error:
             self._refuse(request, Failure(HTTPStatus.BAD_REQUEST, str(error), "invalid"))
         if wish is not None and not self._versions.grants(wish):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import zmq
 
 from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, argument_parser, name_group, run_member
-from sglang_kevlar.runtime.monitor.heartbeat import TURN
+from sglang_kevlar.runtime.monitor.heartbeat import IDLE_INTERVAL_S
 
 if TYPE_CHECKING:
     from sglang.srt.managers.detokenizer_manager import DetokenizerManager
@@ -20,7 +20,7 @@ MakeOutputRouter = Callable[[Incarnation, zmq.Socket[bytes]], Callable[[Any], No
 
 
 class HeartbeatSocket(zmq.Socket[bytes]):
-    """Calls a function before each receive, and every `TURN` seconds while no message arrives."""
+    """Calls a function before each receive, and every `IDLE_INTERVAL_S` seconds while no message arrives."""
 
     # Declared here, because ZMQ would take an unknown attribute for a socket option.
     _on_poll: Callable[[], None]
@@ -31,7 +31,7 @@ class HeartbeatSocket(zmq.Socket[bytes]):
         """Wrap ``socket``, which stays open as long as the wrapper exists."""
         wrapper = cls(shadow=socket.underlying)
         wrapper._on_poll, wrapper._socket = on_poll, socket
-        wrapper.setsockopt(zmq.RCVTIMEO, int(TURN * 1000))
+        wrapper.setsockopt(zmq.RCVTIMEO, int(IDLE_INTERVAL_S * 1000))
         return wrapper
 
     def recv(self, *args: Any, **kwargs: Any) -> Any:

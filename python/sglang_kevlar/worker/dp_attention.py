@@ -18,7 +18,7 @@ from sglang.srt.utils import broadcast_pyobj
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
-from sglang_kevlar.runtime.monitor.loads import of_parts
+from sglang_kevlar.runtime.monitor.loads import of_dp_ranks
 from sglang_kevlar.worker.messages import REQUESTS
 
 logger = logging.getLogger(__name__)
@@ -70,4 +70,4 @@ class DpAttentionRouter:
     def _published_loads(self) -> Iterator[DpRankLoad]:
         if self._loads is None:
             self._loads = ShmLoadSnapshotReader(self._loads_file, self._dp_size)
-        return of_parts(self._loads.read_all())
+        return of_dp_ranks(self._loads.read_all())

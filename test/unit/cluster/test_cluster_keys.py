@@ -102,7 +102,7 @@ def test_what_is_no_key_is_refused_by_name_and_not_repeated(tmp_path: Path) -> N
     for text in ("", "too short", "x" * 41, "\x00" * 40):
         file.write_text(text)
         file.chmod(0o600)
-        with pytest.raises(keys.ClusterKeyError, match="is no cluster key"):
+        with pytest.raises(keys.ClusterKeyError, match="is not a valid cluster key"):
             keys.load(str(file))
     file.chmod(0o640)
     with pytest.raises(keys.ClusterKeyError, match="chmod 600"):

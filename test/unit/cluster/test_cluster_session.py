@@ -26,7 +26,7 @@ from sglang_kevlar.cluster.protocol import (
 from sglang_kevlar.cluster.sessions import group_session
 from sglang_kevlar.cluster.sessions import link as session_module
 from sglang_kevlar.cluster.sessions.frontend_session import MAX_GROUPS, Sessions
-from sglang_kevlar.cluster.sessions.group_session import BACKOFF_CAP, CONNECT_TIME, JOIN_TIME, GroupSession
+from sglang_kevlar.cluster.sessions.group_session import BACKOFF_CAP_S, CONNECT_TIMEOUT_S, JOIN_TIMEOUT_S, GroupSession
 from sglang_kevlar.cluster.sessions.link import (
     BacklogFullError,
     Dial,
@@ -234,7 +234,7 @@ def test_attempts_back_off_up_to_a_cap() -> None:
         assert effects == [Dial()]
         (failed,) = of(NotJoined, end.on_closed("cannot connect", now))
         waits.append(failed.retry_s or 0.0)
-    assert waits == sorted(waits) and waits[0] < 0.2 and waits[-1] == BACKOFF_CAP
+    assert waits == sorted(waits) and waits[0] < 0.2 and waits[-1] == BACKOFF_CAP_S
 
 
 def test_join_times_out_on_a_silent_frontend(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,7 +244,7 @@ def test_join_times_out_on_a_silent_frontend(monkeypatch: pytest.MonkeyPatch) ->
     while not failed:
         now += 0.05
         failed = of(NotJoined, end.tick(now))
-    assert "no connection" in failed[0].reason and now == pytest.approx(CONNECT_TIME, abs=0.2)
+    assert "no connection" in failed[0].reason and now == pytest.approx(CONNECT_TIMEOUT_S, abs=0.2)
     while end.phase == "apart":
         now += 0.05
         end.tick(now)
@@ -253,7 +253,7 @@ def test_join_times_out_on_a_silent_frontend(monkeypatch: pytest.MonkeyPatch) ->
     while not failed:
         now += 0.05
         failed = of(NotJoined, end.tick(now))
-    assert "no reply" in failed[0].reason and now - began == pytest.approx(JOIN_TIME, abs=0.2)
+    assert "no reply" in failed[0].reason and now - began == pytest.approx(JOIN_TIMEOUT_S, abs=0.2)
 
 
 def test_chunked_request_is_reassembled(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -58,7 +58,7 @@ def test_blocks_of_a_shadow(network: shadow_sockets.Network, block: int, monkeyp
 @pytest.mark.parametrize("over", ["tcp", "ipc"])
 def test_weights(network: shadow_sockets.Network, over: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shadow_sockets, "MAX_FRAME_BYTES", LIMIT)
-    monkeypatch.setattr(weight_sockets, "LARGEST", 2 * LIMIT)
+    monkeypatch.setattr(weight_sockets, "MAX_MESSAGE_BYTES", 2 * LIMIT)
     source, endpoint = weight_sockets.listen(network, "127.0.0.1" if over == "tcp" else f"ipc://{tmp_path}/weights")
     check(source, network.dial(endpoint), 2 * LIMIT)
 

@@ -261,7 +261,7 @@ def test_a_second_node_that_dies_is_waited_for(both: Group) -> None:
     down = both.report("down")
     assert "node 1 (h1)" in down.cause and down.kind == "network"
     eventually(lambda: gone(*pids))
-    assert both.report("down", cause="its connection ended; node 1: its connection ended")
+    assert both.report("down", cause="the connection closed; node 1: the connection closed")
     both.nodes[1].start()
     assert both.report("ready").epoch > before.epoch
 

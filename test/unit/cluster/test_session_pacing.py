@@ -87,7 +87,7 @@ def test_a_turn_cannot_begin_in_the_middle_of_an_image() -> None:
     finish(earlier)
     earlier.multimodal_inputs = SimpleNamespace(mm_items=[SimpleNamespace(offsets=[(1, 4)])])
     for inside in (1, 4, -4):
-        with pytest.raises(ValueError, match="behind the media of the session, which end at token 4"):
+        with pytest.raises(ValueError, match="after the media of the session, which end at token 4"):
             create(session, "two", rid="one", offset=inside)
     assert list(session.req_nodes) == ["one"]
     for behind in (5, -3):

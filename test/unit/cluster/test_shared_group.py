@@ -435,8 +435,8 @@ def test_a_leaving_group_does_not_wait_for_a_frontend_that_cannot_use_it(play) -
 
 def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None:
     port, there = free_port(), ["127.0.0.3", "127.0.0.4"]
-    monkeypatch.setattr(lookup, "LOOK_UP_INTERVAL", 0.05)
-    monkeypatch.setattr(found_addresses, "STAYS", 0.5)
+    monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.05)
+    monkeypatch.setattr(found_addresses, "STALE_ADDRESS_TTL_S", 0.5)
 
     look_up = socket.getaddrinfo
 

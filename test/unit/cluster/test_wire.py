@@ -43,7 +43,7 @@ def test_requests_and_outputs_survive_a_round_trip() -> None:
         AbortReq(rid="r"),
         StartedReqOutput(rid="r", recomputed_tokens=3),
     ):
-        assert wire.decode_answer(wire.encode(output)) == output
+        assert wire.decode_output(wire.encode(output)) == output
 
 
 def test_pickled_fields_are_refused_in_both_directions() -> None:
@@ -56,9 +56,9 @@ def test_pickled_fields_are_refused_in_both_directions() -> None:
         batch = str_batch(("r", [7], "x", None))
         setattr(batch, field, pickled)
         with pytest.raises(wire.NotEncodableError, match=field):
-            wire.decode_answer(msgspec.msgpack.Encoder(enc_hook=wire.enc_hook).encode(batch))
+            wire.decode_output(msgspec.msgpack.Encoder(enc_hook=wire.enc_hook).encode(batch))
     for payload in (msgspec.msgpack.encode(pickled), pickle.dumps(tokenized("r", [1])), b"", b"\xc1"):
-        for decode in (wire.decode_request, wire.decode_answer):
+        for decode in (wire.decode_request, wire.decode_output):
             with pytest.raises(wire.NotEncodableError):
                 decode(payload)
 
@@ -75,7 +75,7 @@ def test_host_local_handles_are_not_opened(code: int) -> None:
 
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_decoded_or_refused(payload: bytes) -> None:
-    for decode in (wire.decode_request, wire.decode_answer):
+    for decode in (wire.decode_request, wire.decode_output):
         try:
             decode(payload)
         except wire.NotEncodableError:
@@ -84,7 +84,7 @@ def test_arbitrary_bytes_are_decoded_or_refused(payload: bytes) -> None:
 
 def test_only_listed_types_travel_and_only_in_their_direction() -> None:
     with pytest.raises(wire.NotEncodableError):
-        wire.decode_answer(wire.encode(FlushCacheReqInput()))
+        wire.decode_output(wire.encode(FlushCacheReqInput()))
     with pytest.raises(wire.NotEncodableError, match="UpdateWeightsFromIPCReqInput is not sent"):
         wire.encode(io_struct.UpdateWeightsFromIPCReqInput(zmq_handles={}))
     with pytest.raises(wire.NotEncodableError, match="is not sent"):

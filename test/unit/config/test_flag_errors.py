@@ -69,7 +69,7 @@ def test_flags_in_a_config_file_are_read_before_sglang_is_imported(
     file = tmp_path / "flags.yaml"
     file.write_text(FILE, "utf-8-sig")
     for given in (["--config", str(file)], [f"--config={file}"]):
-        argv = given_flags.named_fully([*given, "--tp", "4"])
+        argv = given_flags.with_canonical_names([*given, "--tp", "4"])
         flags = (
             "--model-path=m --device=cpu --tp-size=2 --enable-metrics --load-format=false --numa-node 0 1 --keep-kv=off"
         )
@@ -119,7 +119,7 @@ def test_possibly_valid_flags_are_left_to_sglangs_parser(tmp_path: Path) -> None
 def test_aliases_and_prefixes_get_their_canonical_names() -> None:
     given = "--tp 2 --model=m --dty half --nccl-init-addr h:1 --worker-groups 1 --no --d -- --tp"
     named = "--tp-size 2 --model-path=m --dtype half --dist-init-addr h:1 --worker-groups 1 --no --d -- --tp"
-    assert given_flags.named_fully(given.split()) == named.split()
+    assert given_flags.with_canonical_names(given.split()) == named.split()
 
 
 def test_options_read_from_source_match_sglangs_parser() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.config.start_summary import fates, never_ran, summary
+from sglang_kevlar.config.start_summary import fates, summary, untested_warning
 from sglang_kevlar.config.support_table import AGAIN, ERROR, Kind, Served
 
 
@@ -68,9 +68,9 @@ def test_recovery_modes_and_untested_features_are_listed() -> None:
         "After a failover, requests resume with their KV cache recomputed, because of --dcp-size; requests that use "
         "--dllm-algorithm, strange models fail with an error"
     )
-    assert never_ran([exact], []) == ""
+    assert untested_warning([exact], []) == ""
     line = "Accepted, but untested with SGLang-Kevlar: --dcp-size, --dllm-algorithm, strange models"
-    assert never_ran([exact, again, *twice], [kind]) == line
+    assert untested_warning([exact, again, *twice], [kind]) == line
 
 
 def test_summary_mentions_the_warm_standby_of_a_single_group() -> None:

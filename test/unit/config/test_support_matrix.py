@@ -11,7 +11,7 @@ from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix
 from sglang_kevlar.config.checks import LaunchRefusedError
-from sglang_kevlar.config.start_summary import never_ran
+from sglang_kevlar.config.start_summary import untested_warning
 from sglang_kevlar.config.support_table import (
     AGAIN,
     DROPPED,
@@ -64,7 +64,7 @@ def test_a_new_flag_of_a_later_release_is_served_with_a_warning(server_args_clas
         prepare._check_supported(server_args, None)
     monkeypatch.setattr(prepare, "is_untested", lambda: True)
     prepare._check_supported(server_args, None)
-    assert "--decode-log-interval" in never_ran(*prepare._served(server_args))
+    assert "--decode-log-interval" in untested_warning(*prepare._served(server_args))
 
 
 def test_the_tables_name_only_existing_flags_by_their_real_spelling(server_args_class):

@@ -32,6 +32,7 @@ from sglang_kevlar.kv.replication.keys import KeyChain
 from sglang_kevlar.kv.replication.protocol import CopyOrder, ShadowCounters, StoreAddress
 from sglang_kevlar.kv.replication.rank import CopierOrders
 from sglang_kevlar.runtime.processes import persistent_memory
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext
 from waiting import eventually
 
 PAGES, RUNNING = 200, 4
@@ -294,8 +295,12 @@ def test_killed_copier_is_restarted_and_exits_with_its_epoch(tmp_path, monkeypat
         to = StoreAddress("9", 1, store.endpoint)
         order = CopyOrder(pool=rank.memory.path, layout=shadow_world.LAYOUT, ranks=1, content="weights", store=to)
         Path(paths.copy_order(0, 1, 0)).write_bytes(msgspec.json.encode(order))
-        copiers = Copiers(paths, 0, said.append, handlers.__setitem__, handlers.pop)
-        copiers.begin(1, range(2))
+        copiers = Copiers(
+            SupervisorContext(
+                paths, msgspec.structs.replace(launch, tp_size=2), 0, said.append, handlers.__setitem__, handlers.pop
+            )
+        )
+        copiers.on_epoch_ready(1)
 
         def looked_after(count: int, copiers: Copiers = copiers, store: Store = store) -> bool:
             copiers.step()
@@ -310,7 +315,7 @@ def test_killed_copier_is_restarted_and_exits_with_its_epoch(tmp_path, monkeypat
             if blocks < 15:
                 os.kill(pid, signal.SIGKILL)
         assert len(said) == 2 and "killed by SIGKILL" in said[0]
-        copiers.end()
+        copiers.on_group_empty()
         assert not copiers.pids and not handlers and copiers.next_deadline == float("inf")
         assert not Path(f"/proc/{pid}").exists()
     os.close(descriptor)

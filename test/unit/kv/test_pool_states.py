@@ -14,7 +14,7 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 pytest.importorskip("sglang")
 
-from sglang_kevlar.kv.persistent.recurrent_states import INTERVAL, RecurrentStates  # noqa: E402
+from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS, RecurrentStates  # noqa: E402
 
 REQUESTS, LENGTH, PAGES = 3, 200, 500
 
@@ -97,19 +97,19 @@ class Rank:
 def test_restarted_rank_finds_the_last_two_snapshots_of_a_request() -> None:
     memory = Memory()
     rank = Rank(memory)
-    for seen in range(41, 41 + 3 * INTERVAL):
+    for seen in range(41, 41 + 3 * SNAPSHOT_INTERVAL_TOKENS):
         rank.decode(1, seen)
         found = Rank(memory).take_over(1)
         assert all(end == value for end, value in found.items())
-        assert seen - max(found) < INTERVAL
-    assert sorted(found) == [41 + INTERVAL, 41 + 2 * INTERVAL]
+        assert seen - max(found) < SNAPSHOT_INTERVAL_TOKENS
+    assert sorted(found) == [41 + SNAPSHOT_INTERVAL_TOKENS, 41 + 2 * SNAPSHOT_INTERVAL_TOKENS]
 
 
 def test_snapshot_is_valid_only_after_its_forward_pass() -> None:
     memory = Memory()
     rank = Rank(memory)
     rank.decode(0, 50)
-    rank.decode(0, 50 + INTERVAL, ends=False)
+    rank.decode(0, 50 + SNAPSHOT_INTERVAL_TOKENS, ends=False)
     assert Rank(memory).take_over(0) == {50: 50}
 
 
@@ -117,9 +117,9 @@ def test_next_request_in_a_row_overwrites_one_snapshot_at_a_time() -> None:
     memory = Memory()
     rank = Rank(memory)
     rank.decode(0, 50)
-    rank.decode(0, 50 + INTERVAL)
+    rank.decode(0, 50 + SNAPSHOT_INTERVAL_TOKENS)
     rank.decode(0, 20, "other", ends=False)
-    assert Rank(memory).take_over(0) == {50 + INTERVAL: 50 + INTERVAL}
+    assert Rank(memory).take_over(0) == {50 + SNAPSHOT_INTERVAL_TOKENS: 50 + SNAPSHOT_INTERVAL_TOKENS}
 
 
 def test_restore_stops_when_state_slots_run_out() -> None:

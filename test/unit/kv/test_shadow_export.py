@@ -14,7 +14,7 @@ from scheduler_fakes import TextRequest
 import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
-from sglang_kevlar.kv.replication.link_state import SENT_AGAIN, SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 BLOCK = 16
@@ -250,7 +250,7 @@ def test_a_new_target_gets_what_runs_and_what_has_finished(world: World) -> None
 def test_what_the_target_lost_is_sent_again_but_not_for_ever(world: World) -> None:
     req = world.request("a", list(range(64)), row=0)
     world.prefill(req)
-    for _ in range(SENT_AGAIN):
+    for _ in range(MAX_RESENDS):
         world.sender.lose(*world.keys(req)[2:])
         world.decode(DECODE_INTERVAL_STEPS * 2, req)
         world.assert_holds(req, len(world.keys(req)))
@@ -324,7 +324,7 @@ def test_a_target_that_keeps_nothing_of_a_finished_request_is_not_sent_it_for_ev
         world.exporter.idle()
         sent += len(world.sender.sent)
         world.sender.lose(*list(world.sender.sent))
-    assert sent == 4 * (1 + SENT_AGAIN)
+    assert sent == 4 * (1 + MAX_RESENDS)
     assert not world.exporter._behind and world.counters.dropped_tokens == 160
 
 
@@ -360,7 +360,7 @@ def test_copies_that_failed_are_nobodys_loss_at_the_target(world: World, monkeyp
     long, short = (world.request(name, shared + [number] * more, row) for name, number, more, row in PAIR)
     with monkeypatch.context() as without:
         without.setattr(Rows, "read", lambda *_: None)
-        for _ in range(2 * SENT_AGAIN):
+        for _ in range(2 * MAX_RESENDS):
             world.exporter._not_before = 0.0
             world.decode(8, long, short)
     assert world.counters.saved_tokens == 0

@@ -52,7 +52,7 @@ HARMS = {
     indirect=["world"],
 )
 def test_link_recovers_from_any_parcel_fault_and_no_corrupt_byte_is_found(world, monkeypatch, harm):
-    monkeypatch.setattr(sender_module, "SILENCE", 1.0)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 1.0)
     store = world.store()
     proxy = world.proxy(store)
     source = world.source().to(proxy).linked()
@@ -179,7 +179,7 @@ def test_failed_write_ends_the_session_and_the_next_one_recovers(world, harm):
 
 @pytest.mark.parametrize("world", ["mooncake"], indirect=True)
 def test_repeated_write_failures_are_retried_with_backoff(world, monkeypatch):
-    monkeypatch.setattr(sender_module, "RETRY", 0.2)
+    monkeypatch.setattr(sender_module, "RECONNECT_DELAY_S", 0.2)
 
     def fail(*_):
         raise TransportError("no route")

@@ -35,7 +35,7 @@ def new_key() -> keys.ClusterKey:
 
 @pytest.fixture(params=["tcp", "mooncake"])
 def world(request, tmp_path, monkeypatch) -> Iterator[World]:
-    monkeypatch.setattr(sender_module, "SILENCE", 2.0)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 2.0)
     monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 0.2)
     yield from make_world(request.param, tmp_path, monkeypatch)
 
@@ -82,7 +82,7 @@ def test_blocks_arrive_over_tcp(world, networks):
 @only_tcp
 @pytest.mark.parametrize("whose", ["nobody's", "another cluster's"])
 def test_peer_without_the_cluster_key_is_rejected(world, networks, whose, monkeypatch):
-    monkeypatch.setattr(sender_module, "SILENCE", 0.1)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 0.1)
     store = world.store(network=networks.one())
     stranger = world.source(network=networks.one(None if whose == "nobody's" else new_key()))
     stranger.to(store)
@@ -264,7 +264,7 @@ def test_link_recovers_from_a_disconnect_while_idle(cable):
 @only_tcp
 @pytest.mark.parametrize("busy", [True, False])
 def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch):
-    monkeypatch.setattr(sender_module, "SILENCE", 0.5)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 0.5)
     store, cable, source = cable
     keys = sequence(1, 60)
     cable.passes.clear()

@@ -80,7 +80,7 @@ def test_bandwidth_limit_is_enforced(world):
 
 
 def test_source_may_be_idle_for_longer_than_the_ack_timeout(world, monkeypatch):
-    monkeypatch.setattr(sender_module, "SILENCE", 0.3)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 0.3)
     store, source = world.store(), world.source()
     source.to(store).linked().send(sequence(1, 2))
     time.sleep(0.5)
@@ -121,7 +121,7 @@ def test_source_resends_the_blocks_that_the_target_did_not_report(world, monkeyp
 
 
 def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world, monkeypatch):
-    monkeypatch.setattr(sender_module, "SILENCE", 0.4)
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 0.4)
     store, source = world.store(start=False), world.source()
     source.to(store)
     keys = sequence(1, 60)
@@ -181,7 +181,7 @@ def test_target_can_change_in_the_middle_of_a_transfer(world):
 
 
 def test_refusing_target_is_retried_later(world, monkeypatch):
-    monkeypatch.setattr(sender_module, "RETRY", 0.2)
+    monkeypatch.setattr(sender_module, "RECONNECT_DELAY_S", 0.2)
     store, source = world.store(), world.source(epoch=1)
     newer = world.peer(store, epoch=2)
     assert isinstance(newer.ask(newer.hello), AcceptMessage)
@@ -194,7 +194,7 @@ def test_refusing_target_is_retried_later(world, monkeypatch):
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
 def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
     """A container has 64 MiB of shared memory by default, and writing beyond that would crash the process."""
-    monkeypatch.setattr(sender_module, "RETRY", 0.2)
+    monkeypatch.setattr(sender_module, "RECONNECT_DELAY_S", 0.2)
     free = os.statvfs(shm_module.DIRECTORY)
     with pytest.raises(TransportError, match="No space"):
         world.transport().offer(f"kevlar-{world.launch}-g0e0.window0.0", free.f_blocks * free.f_frsize + (1 << 20))

@@ -20,6 +20,7 @@ import numpy as np
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths, window_name
+from sglang_kevlar.features import preparation
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.transport import Transport, TransportError, mooncake
 from sglang_kevlar.runtime.launcher import prepare
@@ -313,7 +314,9 @@ def test_missing_mooncake_package_or_libraries_are_reported_at_launch(
         (tmp_path / "mooncake" / "engine.py").write_text(source)
         monkeypatch.syspath_prepend(str(tmp_path))
     with pytest.raises(prepare.LaunchRefusedError) as refused:
-        prepare.prepare(Paths(str(tmp_path)), "0" * 8, KevlarArgs(shadow_transport="mooncake"), [])
+        prepare.prepare(
+            Paths(str(tmp_path)), "0" * 8, KevlarArgs(shadow_transport="mooncake"), [], plugins=preparation.plugins()
+        )
     message = str(refused.value)
     assert message.startswith("--shadow-transport mooncake: ") and cause in message
     assert "pip install 'sglang-kevlar[mooncake]'" in message and "apt-get install libibverbs1" in message

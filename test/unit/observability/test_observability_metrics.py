@@ -127,7 +127,7 @@ def test_a_full_disk_costs_metrics_and_not_the_process(tmp_path: Path) -> None:
     full = run(["fill_disk", "count", "scrape"], tmp_path, front)
     assert full.returncode == 0, full.stderr
     assert 'answers_total{kind="first"} 2.0' in full.stdout and 'kind="2999"' not in full.stdout
-    assert full.stderr.count(f"The disk with {tmp_path} has no room (No space left on device)") == 1
+    assert full.stderr.count(f"The disk with {tmp_path} is full (No space left on device)") == 1
     again = run(["fill_disk", "count", "free_disk", "count", "scrape"], tmp_path, front)
     assert again.returncode == 0, again.stderr
     for sample in ('answers_total{kind="first"} 3.0', 'answers_total{kind="2999"} 2.0', "waits_count 2.0"):

@@ -15,7 +15,7 @@ from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 die_with_parent()
-controller.LEAVE_WITHIN = 2.0
+controller.LEAVE_TIMEOUT_S = 2.0
 run_dir, warm, fail_fast = sys.argv[1], sys.argv[2] == "1", sys.argv[3] == "1"
 behaviors.run(run_dir, "supervisor")
 status = os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND)

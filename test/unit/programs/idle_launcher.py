@@ -4,6 +4,6 @@ import time
 
 from sglang_kevlar.runtime.launcher import signals
 
-signals.end_at_once()
+signals.exit_on_signal()
 print("up", flush=True)
 time.sleep(60)

@@ -74,9 +74,10 @@ def print_applied_hooks() -> None:
 
 def print_metrics_file_replaced() -> None:
     from prometheus_client import values
-    from sglang_kevlar.runtime.processes.metrics_files import RoomyMetricsFile
 
-    print(values.MmapedDict is RoomyMetricsFile)
+    from sglang_kevlar.upstream.metrics_files import PreallocatedMetricsFile
+
+    print(values.MmapedDict is PreallocatedMetricsFile)
 
 
 def print_ollama_events() -> None:

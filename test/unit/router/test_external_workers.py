@@ -211,9 +211,9 @@ def test_incompatible_workers_are_excluded(tmp_path, info, cause) -> None:
 
     async def with_one(world: PlainWorld, servers) -> None:
         await servers[1].die()
-        await world.until(lambda: world.groups.known(1).away_since)
+        await world.until(lambda: world.groups.known(1).unreachable_since)
         await script(world, servers)
-        assert world.groups.known(1).away_since is None, "somebody listens there"
+        assert world.groups.known(1).unreachable_since is None, "somebody listens there"
 
     play(with_one, tmp_path)
 

@@ -141,7 +141,7 @@ def test_unreachable_api_server_keeps_the_current_workers(tmp_path, caplog) -> N
 
 def test_pods_with_other_labels_are_ignored(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
-        world.servers.come(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
+        world.servers.register(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
         await world.serving(2)
         cluster.cut()
         cluster.forget_changes()
@@ -151,7 +151,7 @@ def test_pods_with_other_labels_are_ignored(tmp_path, monkeypatch) -> None:
     play_in_cluster(script, tmp_path)
     monkeypatch.setattr("sglang_kevlar.router.discovery.kubernetes_api.of_this_pod", lambda: None)
     args = KevlarArgs(service_discovery=True, prefill_selector=("a=1", "b=2"), decode_selector=("a=2",))
-    assert [each.labels for each in pod_watch.watches_of(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
+    assert [each.labels for each in pod_watch.pod_watches(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
 
 
 def test_addresses() -> None:

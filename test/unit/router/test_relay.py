@@ -23,7 +23,7 @@ from asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.external.server_info import fields_of
-from sglang_kevlar.router.external.table import ExternalWorkerTable, WorkerAddress, named_by_flags
+from sglang_kevlar.router.external.table import ExternalWorkerTable, WorkerAddress, addresses_from_flags
 from sglang_kevlar.router.relay import middleware, route_table, tokenizer_probe
 from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.server.endpoints import FRONTEND_READY
@@ -85,7 +85,7 @@ async def frontend(
         has_own_limits=has_own_limits,
     )
     table = ExternalWorkerTable(kevlar, 0)
-    for named in named_by_flags(kevlar, key):
+    for named in addresses_from_flags(kevlar, key):
         table.answers(table.add(named), 1000, 0.0)
     with serving(manager or StubManager(), ResumableStreams(1, 1 << 20)) as app:
         side = middleware.install(app, plan, NoMetrics(), table.groups, lambda _: 0, choose)
@@ -249,11 +249,11 @@ def test_waiting_requests_leave_a_server_alone_until_it_serves():
             lost = copy.copy(serves)
             lost.end("it hangs")
             for away_since, lifecycle in ((1.0, serves), (None, lost)):
-                known.away_since, known.lifecycle = away_since, lifecycle
+                known.unreachable_since, known.lifecycle = away_since, lifecycle
                 exchange, before = ours.begin("/generate", {"text": "a"}), len(server.asked)
                 await asyncio.sleep(0.1)
                 assert len(server.asked) == before
-                known.away_since, known.lifecycle = None, serves
+                known.unreachable_since, known.lifecycle = None, serves
                 assert (await exchange.end()).status == 200
 
     asyncio.run(main())

@@ -126,7 +126,7 @@ def test_a_proxys_502_is_not_the_clients(tmp_path) -> None:
 
 @pytest.mark.parametrize("hold_timeout", [600.0, 1.0])
 def test_a_paused_worker_is_not_taken_for_hung_until_the_hold_timeout(tmp_path, monkeypatch, hold_timeout) -> None:
-    monkeypatch.setattr(source, "INTERVAL", 0.5)
+    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.5)
     monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.5)
 
     async def script(world: PlainWorld, servers) -> None:

@@ -37,7 +37,7 @@ DEFAULTS, COMMANDS = RECORDED["defaults"], RECORDED["commands"]
 @pytest.fixture(autouse=True)
 def _signals_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     """The commands would change how this process ends."""
-    monkeypatch.setattr(signals, "end_at_once", lambda: None)
+    monkeypatch.setattr(signals, "exit_on_signal", lambda: None)
 
 
 def plain(value: Any) -> Any:
@@ -170,7 +170,7 @@ def test_wrong_commands_say_what_is_wrong(args: str, says: str, capsys: pytest.C
 def test_only_a_router_waits_for_servers(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         launch_server.run(["--model-path", "m", "--worker-groups", "0"])
-    assert "somebody has to serve" in capsys.readouterr().err
+    assert "nothing would serve" in capsys.readouterr().err
 
 
 def test_check_reports_how_each_flag_is_handled(capsys: pytest.CaptureFixture[str]) -> None:

@@ -59,12 +59,12 @@ async def nonsense(_: Asked, write: Write) -> None:
 @pytest.mark.parametrize(
     ("answer", "problem", "said"),
     [
-        (answering(b"{}", "401 Unauthorized"), UnusableWorkerError, "wants an API key: --worker-api-key"),
-        (answering(b"", path="/other"), UnusableWorkerError, "not as a server of SGLang"),
-        (answering(b"<html>"), UnusableWorkerError, "not as a server of SGLang"),
-        (answering(b'{"model": "m"}'), UnusableWorkerError, "not as a server of SGLang"),
+        (answering(b"{}", "401 Unauthorized"), UnusableWorkerError, "requires an API key: set --worker-api-key"),
+        (answering(b"", path="/other"), UnusableWorkerError, "not an SGLang server"),
+        (answering(b"<html>"), UnusableWorkerError, "not an SGLang server"),
+        (answering(b'{"model": "m"}'), UnusableWorkerError, "not an SGLang server"),
         (answering(b"", "503 Busy"), NotReadyError, "status 503"),
-        (nonsense, UnusableWorkerError, "not in HTTP"),
+        (nonsense, UnusableWorkerError, "does not speak HTTP"),
     ],
 )
 def test_what_is_wrong_with_a_server_is_said(answer: Any, problem: type[Exception], said: str) -> None:
@@ -93,7 +93,7 @@ def test_a_server_without_tls_is_recognized() -> None:
 
     async def main() -> None:
         server = await asyncio.start_server(refuse, "127.0.0.1", 0)
-        with pytest.raises(UnusableWorkerError, match="write http://"):
+        with pytest.raises(UnusableWorkerError, match="use http://"):
             await ask(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
         server.close()
 
@@ -106,7 +106,7 @@ def test_a_server_with_tls_is_recognized(tmp_path: Path) -> None:
         context.load_cert_chain(*certificate(tmp_path))
         server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context)
         at = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(UnusableWorkerError, match="write https://"):
+        with pytest.raises(UnusableWorkerError, match="use https://"):
             await ask(f"http://{at}")
         with pytest.raises(UnusableWorkerError, match="--ca-cert-paths"):
             await ask(f"https://{at}")
@@ -140,7 +140,9 @@ def test_it_waits_for_the_first_server_and_says_so(caplog: pytest.LogCaptureFixt
 
     with caplog.at_level("INFO"):
         assert FirstWorkerProbe(["a", "b"], None, later).wait() == {"a": INFO}
-    assert "Waiting for a server of --worker-urls" in caplog.text and "Not there yet: b is not there" in caplog.text
+    assert (
+        "Waiting for a worker of --worker-urls" in caplog.text and "Worker not ready yet: b is not there" in caplog.text
+    )
 
 
 def test_it_does_not_wait_where_that_is_no_use() -> None:
@@ -258,4 +260,4 @@ def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> No
 
 def test_a_router_ends_where_waiting_is_no_use(tmp_path: Path) -> None:
     status, log, _ = prepared(tmp_path, answering(b"<html>"))
-    assert status == EXIT_CONFIG and "not as a server of SGLang" in log
+    assert status == EXIT_CONFIG and "not an SGLang server" in log

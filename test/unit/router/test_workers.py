@@ -75,7 +75,7 @@ def test_requests_on_the_last_worker_finish_there(tmp_path) -> None:
         await world.serving(1)
         client = world.ask("r", [7], 200)
         await world.until(lambda: client.tokens)
-        world.servers.leave(next(iter(world.servers.staying())))
+        world.servers.leave(next(iter(world.servers.active_workers())))
         await world.until(client.ended.is_set)
         assert client.tokens == answer([7], 200)
         await world.until(lambda: not world.groups.ids())
@@ -120,7 +120,7 @@ def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
         await world.serving(1)
         other = await StandIn(info={"model_path": "other"}).start()
         other.differs = True
-        world.servers.come(WorkerAddress(other.url))
+        world.servers.register(WorkerAddress(other.url))
         await world.until(lambda: "model-path" in world.groups.known(1).unfit)
         begun = world.ask("begun", [1, 2], 1000)
         await world.until(lambda: begun.tokens)
@@ -148,7 +148,7 @@ def test_returning_worker_keeps_a_different_model_out(tmp_path) -> None:
         world.groups.plain.on_other_model = come_back
         other = await StandIn(info={"model_path": "other"}).start()
         servers.append(other)
-        world.servers.come(WorkerAddress(other.url))
+        world.servers.register(WorkerAddress(other.url))
         await world.until(lambda: "model-path" in world.groups.known(1).unfit)
         assert list(world.actor.groups.router.groups) == [0]
 
@@ -277,7 +277,7 @@ def test_full_table_evicts_the_longest_unreachable_worker(tmp_path, monkeypatch)
         refused = await calls.ask("POST", "/workers", {"url": servers[2].url})
         assert refused.status == 409 and "limit of 2 workers" in refused.json()["error"]
         await servers[0].die()
-        await world.until(lambda: world.groups.known(0).away_since)
+        await world.until(lambda: world.groups.known(0).unreachable_since)
         await calls.add(servers[2].url)
         await world.serving(2)
         assert list(await calls.listed()) == [servers[1].url, servers[2].url]

@@ -62,7 +62,7 @@ def test_two_clients_may_choose_one_id() -> None:
     one = directory()
     first, second = one.started("r", K), one.started("r", ("q", "k"))
     check_books(one)
-    assert not one.in_the_way("r", ("p", "k")) and one.in_the_way("r", (P, "other")) == [first]
+    assert not one.conflicting_runs("r", ("p", "k")) and one.conflicting_runs("r", (P, "other")) == [first]
     # Another client's request with the same id does not affect these.
     joined(one, "a")
     assert one.apply("a", opened("r", principal="x")) is None
@@ -157,11 +157,11 @@ def test_stream_is_adopted_once_and_records_expire() -> None:
     one = directory()
     joined(one, "a", opened("r"), yielded("r", 0, 5), opened("s"))
     found, _ = one.lost("a", 50.0)
-    assert one.may_be_taken_up(found)
+    assert one.may_be_adopted(found)
     one.taken_up((P, "r"))
     one.started("r", K, found.lineage)
     check_books(one)
-    assert not one.may_be_taken_up(found) and find(one) == Local("r")
+    assert not one.may_be_adopted(found) and find(one) == Local("r")
     one.expire(49.0)
     assert isinstance(find(one, identity=(P, "key-s")), Adopt)
     one.expire(50.0)
@@ -185,7 +185,7 @@ def test_adoption_is_cancelled_when_the_lost_frontend_returns() -> None:
     joined(one, "a", opened("r"))
     (found,) = one.lost("a", 0.0)
     joined(one, "a", opened("r"))
-    assert not one.may_be_taken_up(found) and find(one) == Remote("a")
+    assert not one.may_be_adopted(found) and find(one) == Remote("a")
 
 
 def test_adoption_is_cancelled_when_another_peer_has_the_stream() -> None:
@@ -194,7 +194,7 @@ def test_adoption_is_cancelled_when_another_peer_has_the_stream() -> None:
     joined(one, "a", opened("r"))
     (found,) = one.lost("a", 0.0)
     one.apply("c", opened("r", before=[("a1", 0)]))
-    assert not one.may_be_taken_up(found)
+    assert not one.may_be_adopted(found)
 
 
 def test_new_incarnation_ends_the_previous_one() -> None:

@@ -87,7 +87,7 @@ def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
         assert sent.resume.output_ids.tolist() == [5, 6, 7]
         assert sent.resume.cached_tokens == 7 and sent.resume.input_logprobs_sent
         # Recorded here again, message by message, under its own id.
-        again = [wire.decode_answer(each) for each in e.progress.messages]
+        again = [wire.decode_output(each) for each in e.progress.messages]
         assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
         # The detokenizer says its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))

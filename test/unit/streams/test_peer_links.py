@@ -46,7 +46,7 @@ def test_the_name_of_a_service_stands_for_all(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda name, *more, **how: found if name == "frontends" else look_up(name, *more, **how)
     )
-    monkeypatch.setattr(lookup, "LOOK_UP_INTERVAL", 0.05)
+    monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.05)
     monkeypatch.setattr(links_module, "DIAL_AGAIN", 0.5)
 
     async def script(fs: list[Frontend]) -> None:

@@ -347,7 +347,7 @@ def test_of_what_takes_too_much_memory_the_largest_goes_on_alone():
 
 
 def test_and_is_bounded_by_what_a_session_takes(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(records_module, "MAX_RECORDS", 5_000)
+    monkeypatch.setattr(records_module, "MAX_TOTAL_RECORD_BYTES", 5_000)
 
     async def script(w: World) -> None:
         record = w.begin()

@@ -307,11 +307,11 @@ def test_without_room_it_is_said_and_tried_again(monkeypatch: pytest.MonkeyPatch
         async with c.post("a") as response:
             events = Events(response)
             await events.next()
-            c["b"].runs.requests._most = 0
+            c["b"].runs.requests._max_streams = 0
             await c.lose("a")
         full = await c.answer("b", last_event_id=events.last_id)
         assert full.status_code == 503, full.text
-        c["b"].runs.requests._most = 10
+        c["b"].runs.requests._max_streams = 10
         say(c, "b", "two", None)
         rest = await c.answer("b", last_event_id=events.last_id)
         assert rest.status_code == 200 and b"one two" in rest.content

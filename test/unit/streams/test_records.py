@@ -12,7 +12,7 @@ from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     MAX_PATH,
     MAX_QUERY,
-    MAX_RECORD,
+    MAX_RECORD_BYTES,
     CompleteMessage,
     decoder,
     encode,
@@ -128,7 +128,7 @@ def test_records_survive_a_round_trip() -> None:
         http(root_path="/" + "x" * MAX_PATH),
         http(query=b"x" * (MAX_QUERY + 1)),
         http(headers=[(b"x", b"y")] * (MAX_HEADERS + 1)),
-        http(b"x" * (MAX_RECORD + 1)),
+        http(b"x" * (MAX_RECORD_BYTES + 1)),
     ],
     ids=["path", "root path", "query", "headers", "body"],
 )

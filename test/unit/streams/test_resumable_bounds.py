@@ -9,7 +9,7 @@ import pytest
 from kept_world import MIB, World, events, play, until
 
 from sglang_kevlar.streams.resumable import run as run_module
-from sglang_kevlar.streams.resumable.retention import MOST_REQUESTS, REQUEST_OVERHEAD
+from sglang_kevlar.streams.resumable.retention import MAX_STREAMS, REQUEST_OVERHEAD_BYTES
 
 
 def test_what_nobody_comes_back_for_is_aborted() -> None:
@@ -76,7 +76,7 @@ def test_a_client_that_stopped_reading_does_not_hold_an_ended_log_for_ever(monke
         await until(lambda: world.ended == 1 and len(world.runs.requests) == 0)
         assert world.runs.requests.used == 0
         slow.read(10)
-        with pytest.raises(Exception, match="r: it was kept"):
+        with pytest.raises(Exception, match="r: it expired"):
             await slow.end()
         assert not slow.complete
 
@@ -133,7 +133,7 @@ def test_one_that_is_closed_ends_with_its_last_client() -> None:
 
 def test_bodies_are_bounded() -> None:
     async def test(world: World) -> None:
-        large = await world.post(b"x" * (100_001 - REQUEST_OVERHEAD)).end()
+        large = await world.post(b"x" * (100_001 - REQUEST_OVERHEAD_BYTES)).end()
         assert large.status == 413 and "--stream-memory" in large.message
         assert world.runs.requests.reserve(50_000)  # as of another request that is being read
         full = await world.post(b"x" * 50_000).end()
@@ -146,7 +146,7 @@ def test_bodies_are_bounded() -> None:
 
 def test_their_number_is_bounded() -> None:
     async def test(world: World) -> None:
-        world.runs.requests._most = 3
+        world.runs.requests._max_streams = 3
         running = []
         for key in "abc":
             running.append(world.post(headers={"Idempotency-Key": key}))
@@ -158,5 +158,5 @@ def test_their_number_is_bounded() -> None:
         world.put("y", None)
         assert (await world.post(headers={"Idempotency-Key": "e"}).end()).status == 200
 
-    assert MOST_REQUESTS * REQUEST_OVERHEAD <= 256 * MIB
+    assert MAX_STREAMS * REQUEST_OVERHEAD_BYTES <= 256 * MIB
     play(test)

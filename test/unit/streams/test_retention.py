@@ -19,10 +19,10 @@ from sglang_kevlar.streams.resumable.event_log import (
     encode,
 )
 from sglang_kevlar.streams.resumable.retention import (
-    REQUEST_OVERHEAD,
+    REQUEST_OVERHEAD_BYTES,
     Gone,
-    Kept,
     NoCapacityError,
+    RetainedStream,
     Retention,
     RidTakenError,
 )
@@ -145,7 +145,7 @@ def test_cumulative_stream_does_not_take_quadratic_memory() -> None:
 # ---- the requests
 
 
-def kept(requests: Retention, name: str, now: float = 0.0, body: int = 0) -> Kept:
+def kept(requests: Retention, name: str, now: float = 0.0, body: int = 0) -> RetainedStream:
     return requests.add("", name, name, b"", body, now)
 
 
@@ -186,7 +186,7 @@ def test_forgotten_key_is_reusable_and_dropped_stream_leaves_a_tombstone() -> No
 
 
 def test_eviction_takes_the_oldest_stream_without_a_reader() -> None:
-    requests = Retention(retention=10, memory=4 * REQUEST_OVERHEAD)
+    requests = Retention(retention=10, memory=4 * REQUEST_OVERHEAD_BYTES)
     first, second, third = (kept(requests, name) for name in ("first", "second", "third"))
     requests.attach(first)
     for one in (first, third, second):
@@ -204,7 +204,7 @@ def test_eviction_takes_the_oldest_stream_without_a_reader() -> None:
     requests.append(fifth, b"event", Position(1, 0))
     assert fifth.closed is not None and fifth.log.read(0, 9) == (b"event", 1)
     requests.detach(first, 2)
-    assert requests.reserve(REQUEST_OVERHEAD - 10 - 2 * EVENT_OVERHEAD_BYTES)
+    assert requests.reserve(REQUEST_OVERHEAD_BYTES - 10 - 2 * EVENT_OVERHEAD_BYTES)
     assert isinstance(requests.find("", "first"), Gone)
 
 
@@ -216,7 +216,7 @@ def test_streams_and_tombstones_are_bounded() -> None:
         kept(requests, "3")
     for number in range(3, 9):
         one = requests.find("", str(number - 3))
-        assert isinstance(one, Kept)
+        assert isinstance(one, RetainedStream)
         requests.end(one, 0)
         kept(requests, str(number))
     assert len(requests) == 3
@@ -231,7 +231,7 @@ OPERATIONS = ("add", "event", "attach", "detach", "end", "forget", "drop", "expi
 @given(st.lists(st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 9), st.integers(0, 3000)), max_size=80))
 def test_memory_accounting_matches_the_stored_events(steps: list[tuple[str, int, int]]) -> None:
     requests = Retention(retention=5, memory=60_000, most=6)
-    known: dict[int, Kept] = {}
+    known: dict[int, RetainedStream] = {}
     for now, (operation, number, size) in enumerate(steps):
         one = known.get(number)
         if operation == "add" and requests.find("", str(number)) is None:
@@ -260,9 +260,9 @@ def test_memory_accounting_matches_the_stored_events(steps: list[tuple[str, int,
         elif operation == "discard":
             requests.discard(one, min(one.log.end, size % 10))
         elif operation == "body":
-            requests.body_taken(one)
+            requests.body_consumed(one)
         live = [one for one in known.values() if one.gone is None]
-        assert requests.used == sum(REQUEST_OVERHEAD + one.body + one.log.size for one in live)
+        assert requests.used == sum(REQUEST_OVERHEAD_BYTES + one.body + one.log.size for one in live)
         assert len(requests) == len(live) <= 6
         assert requests.used <= 60_000 or any(one.closed for one in live)
         assert requests.ended == sum(one.ended for one in live)

@@ -14,8 +14,8 @@ from shadow_line import World, make_world
 from shadow_world import sequence
 
 from sglang_kevlar.chaos.fault_injection import FaultInjectionServer, InjectedError
-from sglang_kevlar.chaos.processes import InjectionError, ask
-from sglang_kevlar.chaos.protocol import HARMS, HarmFramesOrder, RaiseOrder, ReportOrder, SleepOrder
+from sglang_kevlar.chaos.processes import InjectionError, send_command
+from sglang_kevlar.chaos.protocol import HARMS, CorruptFramesCommand, HangCommand, RaiseCommand, ReportCommand
 from waiting import eventually
 
 
@@ -32,11 +32,11 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 def test_the_loop_raises_once_and_only_when_it_was_ordered_to(endpoint: str) -> None:
     orders = FaultInjectionServer(endpoint)
     orders.obey()
-    ask(endpoint, RaiseOrder())
+    send_command(endpoint, RaiseCommand())
     with pytest.raises(InjectedError):
         orders.obey()
     orders.obey()
-    ask(endpoint, SleepOrder(seconds=0.01))
+    send_command(endpoint, HangCommand(seconds=0.01))
     began = time.monotonic()
     orders.obey()
     assert time.monotonic() - began >= 0.01
@@ -67,39 +67,39 @@ def test_what_is_no_order_is_refused_and_changes_nothing(endpoint: str, message:
         assert socket.poll(5000)
         assert "not an order" in json.loads(socket.recv())["error"]
     orders.obey()
-    assert ask(endpoint, ReportOrder()).to_harm == 0
+    assert send_command(endpoint, ReportCommand()).to_harm == 0
 
 
 def test_nobody_there(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.chaos.processes.PATIENCE", 50)
-    with pytest.raises(InjectionError, match="no answer"):
-        ask(endpoint, RaiseOrder())
+    monkeypatch.setattr("sglang_kevlar.chaos.processes.REPLY_TIMEOUT_MS", 50)
+    with pytest.raises(InjectionError, match="no reply"):
+        send_command(endpoint, RaiseCommand())
 
 
 @pytest.mark.parametrize("harm", [*HARMS, "any"])
 def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every kind of harm happens as often as it was ordered, and all KV arrives in the end as it was sent."""
     monkeypatch.setattr(
-        "sglang_kevlar.kv.replication.sender.SILENCE", 0.3
+        "sglang_kevlar.kv.replication.sender.ACK_TIMEOUT_S", 0.3
     )  # a frame that was dropped is missed by nobody else
     orders = FaultInjectionServer(endpoint)
     store = world.store()
     source = world.source(harm=orders.frames).to(store).linked()
     source.send(sequence(1, 4))
-    ask(endpoint, HarmFramesOrder(count=3, harm=harm, seed=5))
+    send_command(endpoint, CorruptFramesCommand(count=3, harm=harm, seed=5))
     keys = [sequence(name, 4) for name in range(2, 8)]
 
     def all_harmed_and_sent() -> bool:
         sent = [source.offer(one) for one in keys]
-        return all(sent) and source.sender.waiting_tokens == 0 and ask(endpoint, ReportOrder()).to_harm == 0
+        return all(sent) and source.sender.waiting_tokens == 0 and send_command(endpoint, ReportCommand()).to_harm == 0
 
     name = 8
     while not _within(2.0, all_harmed_and_sent):
         keys.append(sequence(name, 4))  # something has to be sent for harm to be done
         name += 1
-        assert name < 20, ask(endpoint, ReportOrder())
+        assert name < 20, send_command(endpoint, ReportCommand())
     eventually(lambda: all(source.offer(one) for one in keys) and source.sender.waiting_tokens == 0)
-    assert sum(ask(endpoint, ReportOrder()).harmed.values()) == 3
+    assert sum(send_command(endpoint, ReportCommand()).harmed.values()) == 3
     assert all(store.has(one) == 4 for one in keys)
 
 

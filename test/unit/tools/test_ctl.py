@@ -327,7 +327,7 @@ def test_sizing_runs_shadow_sizing(tmp_path: Any) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
     command = [sys.executable, "-m", "sglang_kevlar.ctl", "sizing", "--model-path", str(tmp_path)]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=50)
-    assert shown.returncode == 0 and "--shadow-memory is for each rank" in shown.stdout
+    assert shown.returncode == 0 and "--shadow-memory is per rank" in shown.stdout
 
 
 def test_ctl_does_not_need_sglang() -> None:

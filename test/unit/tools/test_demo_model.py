@@ -64,7 +64,7 @@ def test_without_a_network_the_built_in_model_is_served(
     _, first, second = capfd.readouterr().err.splitlines()
     assert "Connection refused" in first and "built-in model instead" in second
 
-    monkeypatch.setattr(demo, "PATIENCE", 1)
+    monkeypatch.setattr(demo, "CONNECT_TIMEOUT_S", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert model_of(demo.flags()) == BUILT_IN
@@ -74,7 +74,7 @@ def test_without_a_network_the_built_in_model_is_served(
 def test_a_stalled_download_times_out(
     models: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture
 ) -> None:
-    monkeypatch.setattr(demo, "SILENCE", 2)
+    monkeypatch.setattr(demo, "STALL_TIMEOUT_S", 2)
     with model_hub.serving(demo.MODEL, models / "llama-f32", withheld="model.safetensors") as url:
         monkeypatch.setenv("HF_ENDPOINT", url)
         began = time.monotonic()

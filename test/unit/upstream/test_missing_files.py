@@ -38,7 +38,7 @@ def mirror(monkeypatch: pytest.MonkeyPatch) -> Iterator[huggingface_hub.HfApi]:
 def test_a_file_that_a_mirror_lacks_is_missing(mirror: huggingface_hub.HfApi) -> None:
     with pytest.raises(HfHubHTTPError):
         mirror.file_exists("some/model", "missing")
-    missing_files.believe_mirrors()
+    missing_files.accept_bare_404()
     assert mirror.file_exists("some/model", "there") and not mirror.file_exists("some/model", "missing")
     with pytest.raises(HfHubHTTPError):
         mirror.file_exists("some/model", "forbidden")

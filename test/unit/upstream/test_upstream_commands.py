@@ -81,7 +81,7 @@ def test_a_command_yields_the_expected_groups_and_devices(
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("none", "a worker group is to start with 1 rank(s) (tp-size x pp-size), but torch sees 0 GPU(s)"),
+        ("none", "cannot start a worker group with 1 rank(s) (tp-size x pp-size): torch sees 0 GPU(s)"),
         ("asked for too many", "--worker-groups 2 with 1 rank(s) each"),
         ("standby without room", "--standby-groups 1 needs 2 worker groups"),
         ("replicas without room", "--dp-size 4 with 1 rank(s) each (tp-size x pp-size) needs 4 GPU(s)"),
@@ -100,8 +100,8 @@ def test_requests_wait_longer_for_the_only_group(done: dict[str, Done]) -> None:
 
 
 def test_the_log_says_what_was_chosen(done: dict[str, Done]) -> None:
-    assert "2 worker groups on 2 of 8 GPUs; a lost group's requests go on in the other." in done["eight"].stderr
-    assert "1 worker group on 8 of 8 GPUs, because another would take 8 GPU(s) more; if" in done["all in one"].stderr
+    assert "2 worker groups on 2 of 8 GPUs; a failed group's requests resume on the other." in done["eight"].stderr
+    assert "1 worker group on 8 of 8 GPUs, because another would need 8 more GPU(s); if" in done["all in one"].stderr
 
 
 def test_a_joining_group_gets_dp_size_one(done: dict[str, Done]) -> None:
@@ -118,4 +118,4 @@ def test_flags_that_a_later_release_dropped_only_cause_a_warning(done: dict[str,
         return
     assert len(done[name].plan.gpu_ids) == 1
     for flag in ("--cuda-graph-tc-compiler", "--speculative-skip-dp-mlp-sync"):
-        assert f"{flag} does nothing: SGLang 0.5.23" in done[name].stderr
+        assert f"{flag} is ignored: SGLang 0.5.23" in done[name].stderr

@@ -13,7 +13,7 @@ import pytest
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.weights import version_gate
-from sglang_kevlar.weights.policy_versions import MAX_VERSIONS, PublishedVersions, wish_of
+from sglang_kevlar.weights.policy_versions import MAX_VERSIONS, PublishedVersions, parse_constraint
 from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedError
 
 
@@ -43,13 +43,13 @@ def test_versions_are_ordered_by_publication(published: str, wish: Any, granted:
     versions = PublishedVersions([first])
     for version in others:
         versions.publish(version)
-    read = wish_of(wish)
+    read = parse_constraint(wish)
     assert read is not None and versions.grants(read) is granted
 
 
 @pytest.mark.parametrize("field", [None, {}, {"min_version": None, "exact_version": None}, {"wait": 5}])
 def test_empty_constraint_is_accepted(field: Any) -> None:
-    assert wish_of(field) is None
+    assert parse_constraint(field) is None
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_empty_constraint_is_accepted(field: Any) -> None:
 )  # fmt: skip
 def test_invalid_constraint_is_reported(field: Any) -> None:
     with pytest.raises(ValueError, match="weight_version"):
-        wish_of(field)
+        parse_constraint(field)
 
 
 def test_old_versions_are_forgotten() -> None:

@@ -222,7 +222,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as disk_is_full:
-        disk_is_full.setattr(update_log, "write_whole", full)
+        disk_is_full.setattr(update_log, "write_atomically", full)
         has_changes(changes, groups[0])
         for change in (changes.record, changes.begin_rolling):
             with pytest.raises(HTTPException, match=r"507: UpdateWeightFromDisk.* No space"):
@@ -238,7 +238,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
 
     changes.begin_rolling(new := disk("/new"))
     with monkeypatch.context() as disk_is_full:
-        disk_is_full.setattr(update_log, "write_whole", full)
+        disk_is_full.setattr(update_log, "write_atomically", full)
         changes.proven()
         changes.retract(new)
         changes.end_rolling()

@@ -164,7 +164,7 @@ def test_transfer_over_tcp_requires_the_cluster_key(start: Any) -> None:
 def test_each_kind_of_failure_reports_its_own_cause(
     start: Any, monkeypatch: Any, how: str, why: str, busy: bool
 ) -> None:
-    monkeypatch.setattr(source_module, "SILENCE", 2.0)
+    monkeypatch.setattr(source_module, "MESSAGE_TIMEOUT_S", 2.0)
     with pytest.raises(TransferError, match=why) as failed:
         fetch(start(how), Model(2))
     assert failed.value.busy is busy

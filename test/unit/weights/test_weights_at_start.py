@@ -117,11 +117,11 @@ def files(monkeypatch: pytest.MonkeyPatch) -> Files:
     return Files(monkeypatch)
 
 
-def load(tmp_path: Path, files_took: float | None = 60.0, files_first: bool = False) -> tuple[float, str]:
+def load(tmp_path: Path, disk_load_seconds: float | None = 60.0, files_first: bool = False) -> tuple[float, str]:
     """Load as rank 0 does. Returns the weights' value, and where they came from."""
     paths = Paths(str(tmp_path))
     if files_took is not None:
-        Path(paths.files_took(0)).write_text(str(files_took))
+        Path(paths.disk_load_seconds(0)).write_text(str(files_took))
     load_model = model_runner.load_model_with_memory_saver
     start = at_start.StartWeights(PLAN, paths, 0, 0, files_first)  # type: ignore[arg-type]
     model = model_runner.load_model_with_memory_saver(load_config=LoadConfig(), is_draft_worker=False).model
@@ -160,7 +160,7 @@ def test_what_is_slower_than_the_files_is_given_up(
     tmp_path: Path, others: Any, files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     others(0, "slower")
-    assert load(tmp_path, files_took=4.0) == (5.0, "files")
+    assert load(tmp_path, disk_load_seconds=4.0) == (5.0, "files")
     assert "worker group 0: it would take" in caplog.text
 
 
@@ -168,9 +168,9 @@ def test_fast_files_are_read_and_only_if_they_are_gone_a_rank_is_asked(
     tmp_path: Path, others: Any, files: Files
 ) -> None:
     others(1)
-    assert load(tmp_path, files_took=1.0) == load(tmp_path, files_first=True) == (5.0, "files")
+    assert load(tmp_path, disk_load_seconds=1.0) == load(tmp_path, files_first=True) == (5.0, "files")
     files.gone = True
-    assert load(tmp_path, files_took=1.0) == load(tmp_path, files_first=True) == (1.0, "group 1")
+    assert load(tmp_path, disk_load_seconds=1.0) == load(tmp_path, files_first=True) == (1.0, "group 1")
     for file in tmp_path.glob("g1e*"):
         file.unlink()
     with pytest.raises(RuntimeError, match="no such file"):
@@ -180,7 +180,7 @@ def test_fast_files_are_read_and_only_if_they_are_gone_a_rank_is_asked(
 def test_two_ranks_that_start_are_served_one_after_the_other(tmp_path: Path, others: Any, files: Files) -> None:
     others(0, "slow")
     paths = Paths(str(tmp_path))
-    Path(paths.files_took(0)).write_text("60.0")
+    Path(paths.disk_load_seconds(0)).write_text("60.0")
     starts = [at_start.StartWeights(PLAN, paths, 0, 0, False) for _ in range(2)]  # type: ignore[arg-type]
 
     def take(start: at_start.StartWeights) -> tuple[float, str]:

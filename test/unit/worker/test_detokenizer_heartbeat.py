@@ -13,7 +13,7 @@ import zmq
 from sglang.srt.managers.io_struct import FreezeGCReq, sock_send
 
 from sglang_kevlar.core.heartbeat import Heartbeat, Phase
-from sglang_kevlar.runtime.monitor.heartbeat import TURN, HeartbeatReader, HeartbeatWriter
+from sglang_kevlar.runtime.monitor.heartbeat import IDLE_INTERVAL_S, HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.worker.detokenizer import _manager_class
 
 
@@ -55,16 +55,16 @@ def test_the_heartbeat_advances_while_idle_and_stalls_while_a_handler_hangs(tmp_
             time.sleep(0.01)
         return seen
 
-    assert len(turns(4 * TURN)) >= 3
+    assert len(turns(4 * IDLE_INTERVAL_S)) >= 3
     assert reader.read().phase is Phase.LISTENING
     sender = context.socket(zmq.PUSH)
     sender.connect(address)
     sock_send(sender, FreezeGCReq())
     assert stuck.wait(10)
-    (beat,) = turns(2 * TURN)
+    (beat,) = turns(2 * IDLE_INTERVAL_S)
     assert beat.phase is Phase.DETOKENIZE
     go_on.set()
-    assert len(turns(4 * TURN)) >= 3 and reader.read().phase is Phase.LISTENING
+    assert len(turns(4 * IDLE_INTERVAL_S)) >= 3 and reader.read().phase is Phase.LISTENING
     sender.close(0)
     threading.Thread(target=context.term).start()
     loop.join(10)

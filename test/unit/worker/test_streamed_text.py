@@ -22,7 +22,7 @@ from detokenized import Answering, client_text, stock  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
 
-from sglang_kevlar.upstream.stop_prefix import may_be_cut_off  # noqa: E402
+from sglang_kevlar.upstream.stop_prefix import should_hold_back_text  # noqa: E402
 from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 
 WORDS = [*"🥹。!\né\ufffd", "你好", "👩\u200d🚀", "今天天气", "日本語", " the", " Say", " isn't", "    ", "u\u0308"]
@@ -44,7 +44,7 @@ def stops_as_in_a_rank() -> Iterator[None]:
     publish(ServerArgs(model_path="none", device="cpu"), role="tokenizer")  # SGLang's detokenizer reads settings
     original = Req.check_match_stop_str_prefix
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Req, "check_match_stop_str_prefix", lambda req: may_be_cut_off(original, req))
+        patch.setattr(Req, "check_match_stop_str_prefix", lambda req: should_hold_back_text(original, req))
         yield
 
 

@@ -17,6 +17,7 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
 from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
+from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import GroupChannel
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 
@@ -41,6 +42,7 @@ class LocalGroup:
         self._on_message = on_message
         self._on_change = on_change
         self._monitor = LocalGroups(plan, paths, self._on_event)
+        self._shadows = ShadowReader(plan, paths)
         #: the event of the last epoch that became ready, and the channel to that epoch while it is ready
         self._ready: GroupReady | None = None
         self._channel: GroupChannel | None = None
@@ -90,7 +92,7 @@ class LocalGroup:
             pids={"launcher": os.getppid(), "gateway": os.getpid(), **self._monitor.pids(GROUP)},
             role="standby" if join.standby else "active",
             loads=[] if load is None else [msgspec.to_builtins(load)],
-            shadow=self._monitor.shadows.read(GROUP, lifecycle.epoch),
+            shadow=self._shadows.read(GROUP, lifecycle.epoch),
             shadow_endpoints=ready.shadow_endpoints if ready else [],
         )
 

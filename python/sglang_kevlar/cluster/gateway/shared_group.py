@@ -291,7 +291,7 @@ class SharedGroup:
                 self._owners.pop(rid, None)
             if owner is not None:
                 self._send(owner, epoch, message)
-        elif (read := wire.read_answered_by(message)) is not None:
+        elif (read := wire.expected_reply_type(message)) is not None:
             awaiting = self._awaiting_reply[read]
             if awaiting and (number := awaiting.popleft()) >= 0:
                 self._send(number, epoch, message)

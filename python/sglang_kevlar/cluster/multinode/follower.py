@@ -18,7 +18,7 @@ from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
 from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode
 from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
-from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, NotJoined
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, NotJoined
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage
@@ -131,7 +131,7 @@ class Follower(NodeSupervisor):
         return 0.0 if self._orders.order is not None and super()._start_at() < float("inf") else float("inf")
 
     def _timeout_ms(self) -> int:
-        return 0 if self._unsent is not None else min(super()._timeout_ms(), int(TICK * 1000))
+        return 0 if self._unsent is not None else min(super()._timeout_ms(), int(TICK_INTERVAL_S * 1000))
 
     def _meeting(self) -> MeetingMessage:
         self._held_up_elsewhere = False

@@ -21,10 +21,10 @@ from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
 from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, encode
 from sglang_kevlar.cluster.protocol import GroupState, StateMessage
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
-from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined
 from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
@@ -124,7 +124,7 @@ class Head(NodeSupervisor):
         return float("inf") if self._nodes.missing() else super()._start_at()
 
     def _timeout_ms(self) -> int:
-        return min(super()._timeout_ms(), int(TICK * 1000))
+        return min(super()._timeout_ms(), int(TICK_INTERVAL_S * 1000))
 
     def _meeting(self) -> MeetingMessage:
         """Order all other nodes to start the epoch too, with the rendezvous address."""
@@ -172,4 +172,4 @@ class Head(NodeSupervisor):
             if first <= rank < first + len(self._plan.ranks):
                 path = self._paths.shadow_counters(self._group, self._epoch, rank)
                 with contextlib.suppress(OSError):  # disk full: the group serves without these counters
-                    write_whole(path, msgspec.json.encode(counters))
+                    write_atomically(path, msgspec.json.encode(counters))

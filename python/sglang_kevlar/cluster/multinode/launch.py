@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, given_flags, keys
-from sglang_kevlar.config.plan import HOLD_FOR_ONLY_GROUP, NodeArgs
+from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs
 from sglang_kevlar.runtime.launcher import main, signals
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
 
@@ -138,7 +138,7 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     if kevlar.listen is None:
         server += ["--listen", at]
     if "hold_timeout" in cli.left_open(whole):
-        server += ["--hold-timeout", f"{HOLD_FOR_ONLY_GROUP:g}"]
+        server += ["--hold-timeout", f"{SINGLE_GROUP_HOLD_TIMEOUT_S:g}"]
     return [("frontend", server), ("worker group", join)]
 
 

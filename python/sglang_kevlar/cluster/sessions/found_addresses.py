@@ -11,9 +11,9 @@ from ipaddress import ip_address
 from sglang_kevlar.config.addresses import MAX_FRONTENDS as MAX_FRONTENDS
 
 #: Seconds between DNS lookups of a name.
-LOOK_UP_INTERVAL = 5.0
+LOOKUP_INTERVAL_S = 5.0
 #: Seconds for which an address is still dialed after lookups stop returning it.
-STAYS = 30.0
+STALE_ADDRESS_TTL_S = 30.0
 
 
 class FoundAddresses:
@@ -35,7 +35,7 @@ class FoundAddresses:
     def dialled(self, connected: Collection[str], now: float) -> list[str]:
         """The addresses to dial now. A connected address is retained even if its name no longer resolves to it."""
         for address, (_, at) in list(self._seen.items()):
-            if now - at > STAYS and address not in connected:
+            if now - at > STALE_ADDRESS_TTL_S and address not in connected:
                 del self._seen[address]
         first = sorted(self._seen, key=lambda address: (address not in connected, self.order(address)))
         return sorted(first[: self._limit], key=self.order)

@@ -44,7 +44,7 @@ from sglang_kevlar.cluster.sessions.link import BacklogFullError, Effect, Ended,
 #: Limit of open sessions.
 MAX_GROUPS = 256
 #: How long a group waits after a refusal that may be temporary.
-RETRY = 2.0
+JOIN_RETRY_S = 2.0
 
 
 class FrontendSession:
@@ -263,7 +263,7 @@ class Sessions:
     def _join(self, sender: bytes, join: JoinMessage, now: float) -> list[Effect]:
         identity, effects = join.identity, list[Effect]()
         if identity.kind == "frontend" and self.identity is None:
-            return _refused(sender, join.session, "this frontend has no --peers, or does not serve yet", RETRY)
+            return _refused(sender, join.session, "this frontend has no --peers, or does not serve yet", JOIN_RETRY_S)
         if identity.kind not in ("frontend", self._takes):
             return _refused(sender, join.session, f"only a {self._takes} can join here, not a {identity.kind}", None)
         if join.version != CLUSTER_VERSION:
@@ -281,17 +281,17 @@ class Sessions:
                 host = existing.identity.host
                 taken = f"a {identity.kind} named {identity.name} has already joined from host {host}"
                 reason = taken if identity.kind == "node" else f"{taken}; give this one another name"
-                return _refused(sender, join.session, reason, RETRY)
+                return _refused(sender, join.session, reason, JOIN_RETRY_S)
             effects += self._drop_if_ended(existing, existing.end("replaced", "the group has joined again", now))
         if join.session in self._by_session:
             return [
                 *effects,
-                *_refused(sender, join.session, f"session {join.session} belongs to another group", RETRY),
+                *_refused(sender, join.session, f"session {join.session} belongs to another group", JOIN_RETRY_S),
             ]
         if len(self) >= MAX_GROUPS:
             return [
                 *effects,
-                *_refused(sender, join.session, f"the limit of {MAX_GROUPS} groups is reached", RETRY),
+                *_refused(sender, join.session, f"the limit of {MAX_GROUPS} groups is reached", JOIN_RETRY_S),
             ]
         peer = FrontendSession(sender, join, self.lease, now)
         self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = peer

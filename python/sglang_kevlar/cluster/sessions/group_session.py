@@ -46,10 +46,10 @@ from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import MAX_TICK
 
 #: Timeouts for connecting, and then for the reply to the join.
-CONNECT_TIME = 10.0
-JOIN_TIME = 10.0
+CONNECT_TIMEOUT_S = 10.0
+JOIN_TIMEOUT_S = 10.0
 #: Minimum and maximum backoff between two attempts.
-BACKOFF_BASE_S, BACKOFF_CAP = 0.1, 5.0
+BACKOFF_BASE_S, BACKOFF_CAP_S = 0.1, 5.0
 #: The retry interval after a permanent refusal. By then a frontend with different flags may have the address.
 RETRY_AFTER_REFUSAL_S = 15.0
 
@@ -70,7 +70,7 @@ class GroupSession:
         self._identity = identity
         self._frontend = frontend
         self._configuration = configuration
-        self._backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP)
+        self._backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP_S)
         self._attempts = 0
         self._retry_at = now
         self._ticked_at = now
@@ -87,10 +87,10 @@ class GroupSession:
         if self.phase == "apart" and now >= self._retry_at:
             self._enter("dialling")
             return [Dial()]
-        if self.phase == "dialling" and self._phase_s > CONNECT_TIME:
-            return self._failed(f"no connection after {CONNECT_TIME:.0f} s", now)
-        if self.phase == "joining" and self._phase_s > JOIN_TIME:
-            return self._failed(f"no reply after {JOIN_TIME:.0f} s", now)
+        if self.phase == "dialling" and self._phase_s > CONNECT_TIMEOUT_S:
+            return self._failed(f"no connection after {CONNECT_TIMEOUT_S:.0f} s", now)
+        if self.phase == "joining" and self._phase_s > JOIN_TIMEOUT_S:
+            return self._failed(f"no reply after {JOIN_TIMEOUT_S:.0f} s", now)
         if self.phase != "joined":
             return []
         link = self._current()

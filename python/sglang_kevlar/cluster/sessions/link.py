@@ -34,7 +34,7 @@ from sglang_kevlar.cluster.protocol import (
 from sglang_kevlar.core.failure_detection import MAX_TICK
 
 #: The tick interval that the owners of sessions aim for.
-TICK = 0.05
+TICK_INTERVAL_S = 0.05
 #: The heartbeat interval. Heartbeats are sent even on a busy session, because only they carry acknowledgements.
 HEARTBEAT_INTERVAL_S = 0.15
 #: A peer that leaves more messages or bytes than this unacknowledged is considered to have stopped reading.

@@ -40,7 +40,7 @@ class JoinedGroup(KnownGroup):
         self.session: str | None = None
         #: The group's last reported state.
         self.state: GroupState | None = None
-        self.away_since: float | None = None
+        self.unreachable_since: float | None = None
 
     def is_primary(self) -> bool:
         """Whether this frontend may change the group and choose where its KV is replicated."""
@@ -66,7 +66,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         """A session with a group has started. Any previous session of the same name must have ended."""
         g = self._group(identity.name)
         assert g.session is None, f"group {g.name} joined twice"
-        g.session, g.link, g.host, g.away_since = session, "up", identity.host, None
+        g.session, g.link, g.host, g.unreachable_since = session, "up", identity.host, None
         g.version = version
         self._sessions[session] = g
         g.state = None
@@ -91,7 +91,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         if g is None:
             return []
         events = self._lose(g, Loss(kind, cause, since), now, kill=False)
-        g.session, g.link, g.away_since = None, "down", now
+        g.session, g.link, g.unreachable_since = None, "down", now
         g.lifecycle.watch.suspicions = ()
         if kind == "left":
             self._forget(g)
@@ -99,7 +99,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
 
     def forget_missing(self, now: float) -> None:
         for g in list(self.groups.values()):
-            if g.away_since is not None and now - g.away_since >= FORGET_AFTER_S:
+            if g.unreachable_since is not None and now - g.unreachable_since >= FORGET_AFTER_S:
                 self._forget(g)
 
     # ---- one group -----------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from sglang_kevlar.kv.persistent.device_reader import DeviceReader
 from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written
-from sglang_kevlar.kv.persistent.page_hashing import goes_on
+from sglang_kevlar.kv.persistent.page_hashing import still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.upstream.adapter import scheduler_api
@@ -131,7 +131,7 @@ class DevicePool(PersistentPool):
             return
         begin = 0
         for req, prefix, extend in zip(batch.reqs, batch.prefix_lens, batch.extend_lens, strict=True):
-            if goes_on(req):
+            if still_holds_kv(req):
                 full = slice(begin, begin + (prefix + extend) // self.page * self.page, self.page)
                 self._hasher.hash_context(ended, req, pages[full], prefix // self.page)
             begin += prefix + extend

@@ -12,7 +12,7 @@ from sglang_kevlar.kv.persistent import speculation
 from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
-from sglang_kevlar.kv.persistent.page_hashing import EndedPass, goes_on
+from sglang_kevlar.kv.persistent.page_hashing import EndedPass, still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.persistent.request_table import RequestTableWriter
@@ -97,7 +97,7 @@ class HostPool(PersistentPool):
         extended = batch.forward_mode.is_extend()
         new = None if batch.spec_algorithm.is_none() else speculation.accepted(result, extended)
         for number, req in enumerate(batch.reqs):
-            if not goes_on(req):
+            if not still_holds_kv(req):
                 continue
             accepted = new[number] if new else ()
             if extended:

@@ -23,13 +23,13 @@ HASH_BYTES = KEY_BYTES
 _HASH = np.dtype((np.void, HASH_BYTES))
 #: A search first filters pages by this many bits of their hashes. With fewer bits, a search for 100,000 hashes would
 #: filter out nothing.
-_FEW_BITS = 22
+_FILTER_BITS = 22
 #: the filter handles this many pages at a time
 _FILTER_CHUNK_PAGES = 1 << 16
 #: a large odd number, whose multiples look random
 _MIXER = np.uint64(0x9E3779B97F4A7C15)
 #: ranks compare their tables by one checksum for this many pages
-_COMPARED = 1 << 12
+_PAGES_PER_CHECKSUM = 1 << 12
 
 
 def rows_of(tokens: np.ndarray, page: int, ahead: int) -> np.ndarray:
@@ -245,8 +245,8 @@ class PageHashTable:
         count = len(self._allocated)
         words = self._first ^ self._allocated * _MIXER ^ self._page_before.astype(np.uint64)
         words *= np.arange(1, 2 * count, 2, dtype=np.uint64)
-        sums = np.add.reduceat(words, np.arange(0, count, _COMPARED))
-        pages = np.flatnonzero(np.repeat(~same_everywhere(sums, least), _COMPARED)[:count])
+        sums = np.add.reduceat(words, np.arange(0, count, _PAGES_PER_CHECKSUM))
+        pages = np.flatnonzero(np.repeat(~same_everywhere(sums, least), _PAGES_PER_CHECKSUM)[:count])
         same = same_everywhere(self._hashes[pages], least).all(axis=1)
         # Decisions based on these numbers, such as the eviction order, must be the same on all ranks.
         allocated = least(self._allocated[pages].view(np.int64)).view(np.uint64)
@@ -306,7 +306,7 @@ def _candidates(table: np.ndarray, hashes: np.ndarray) -> np.ndarray:
 
     Almost no page of a large pool matches, and a filter on a few bits shows that much faster than a search.
     """
-    possible = np.zeros(1 << _FEW_BITS, bool)
+    possible = np.zeros(1 << _FILTER_BITS, bool)
     possible[_filter_bits(hashes)] = True
     # In chunks that fit into the CPU cache.
     return np.concatenate(
@@ -328,8 +328,8 @@ def _joined(hashes: Sequence[bytes]) -> np.ndarray:
 
 
 def _filter_bits(hashes: np.ndarray) -> np.ndarray:
-    """The first `_FEW_BITS` of each hash, as a number."""
-    return hashes.view(np.uint32)[:, 0] & np.uint32((1 << _FEW_BITS) - 1)
+    """The first `_FILTER_BITS` of each hash, as a number."""
+    return hashes.view(np.uint32)[:, 0] & np.uint32((1 << _FILTER_BITS) - 1)
 
 
 def words_of(hashes: Sequence[bytes]) -> np.ndarray:

@@ -41,7 +41,7 @@ class Hashed:
         self.pages, self.page, self.last = self.pages + pages, page, last
 
 
-def goes_on(req: Req) -> bool:
+def still_holds_kv(req: Req) -> bool:
     """Whether the request still holds its KV slots after a forward pass."""
     return not req.finished() and not req.is_retracted and bool(req.kv.holds_kv)
 
@@ -110,7 +110,7 @@ class PageHasher:
             if hashed is None or hashed.content != ended.content:
                 continue  # KV that new weights compute after older KV belongs to neither version
             first, end = hashed.pages * self._page, len(req.origin_input_ids) + len(req.output_ids)
-            if end != first + self._page or not goes_on(req) or (last := self._parent_hash(req, hashed)) is None:
+            if end != first + self._page or not still_holds_kv(req) or (last := self._parent_hash(req, hashed)) is None:
                 continue
             filled.append(req)
             at.append(number)

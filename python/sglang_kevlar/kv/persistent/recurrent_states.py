@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.kv.persistent.memory import PoolMemory
 
 #: A request's state is snapshotted at this interval, which bounds the tokens to recompute.
-INTERVAL = 16
+SNAPSHOT_INTERVAL_TOKENS = 16
 #: piece names are part of the memory's format
 _HASHES = "names of states"
 
@@ -76,7 +76,7 @@ class RecurrentStates(AuxiliaryStates):
         for req, length in zip(batch.reqs, batch.seq_lens_cpu.tolist(), strict=True):
             row, seen = req.kv.req_pool_idx, length - 1
             request, last, side = self._last.get(row, ("", 0, 1))
-            if seen % self.page or (request == req.rid and seen - last < INTERVAL):
+            if seen % self.page or (request == req.rid and seen - last < SNAPSHOT_INTERVAL_TOKENS):
                 continue
             self._last[row] = req.rid, seen, 1 - side
             page = int(self._slots[row, seen - 1]) // self.page

@@ -7,7 +7,7 @@ import time
 
 import msgspec
 
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 logger = logging.getLogger(__name__)
@@ -32,6 +32,6 @@ class CountersFile:
             return
         self._written = data
         try:
-            write_whole(self.path, data)
+            write_atomically(self.path, data)
         except OSError as error:
             logger.warning("Cannot write the KV replication counters: %s", error)

@@ -17,7 +17,7 @@ from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 
 #: how often a sequence's KV is resent after the target has dropped some of it; a full store would drop it forever
-SENT_AGAIN = 2
+MAX_RESENDS = 2
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,7 @@ class SentSequence:
         assert self.link is not None
         if self.sent == 0 or self.chain.keys[self.sent - 1] in self.link.known:
             return True
-        if self.sent_again == SENT_AGAIN:
+        if self.sent_again == MAX_RESENDS:
             return False
         self.sent_again += 1
         self.sent = self.link.missing(self.chain.keys, 0)

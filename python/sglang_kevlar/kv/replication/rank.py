@@ -17,7 +17,7 @@ from sglang.srt.managers.io_struct import FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import PeerPools
@@ -93,7 +93,7 @@ class CopierOrders:
         self._path = path
         self._order = order
         self._written = True
-        write_whole(path, msgspec.json.encode(order))
+        write_atomically(path, msgspec.json.encode(order))
 
     def follow(self, content: str, store: StoreAddress | None) -> None:
         order = msgspec.structs.replace(self._order, content=content, store=store)
@@ -101,7 +101,7 @@ class CopierOrders:
             return
         self._order = order
         try:
-            write_whole(self._path, msgspec.json.encode(order))
+            write_atomically(self._path, msgspec.json.encode(order))
             self._written = True
         except OSError as error:  # for example a full disk, which must not stop this rank's requests
             logger.warning(

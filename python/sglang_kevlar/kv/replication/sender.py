@@ -49,7 +49,7 @@ WINDOW_BYTES = 32 << 20
 #: the window holds at least this many blocks
 WINDOW_BLOCKS = 8
 #: the session restarts if the target acknowledges nothing for this long
-SILENCE = 10.0
+ACK_TIMEOUT_S = 10.0
 #: an idle source sends a heartbeat at this interval, which the target acknowledges
 HEARTBEAT_INTERVAL_S = 5.0
 #: how often an idle sender checks its timers
@@ -58,7 +58,7 @@ IDLE_POLL_MS = 500
 #: each one copies all KV again.
 RESYNC_BACKOFF_S = 1.0
 #: delay before retrying a target that refused or was unreachable, or for which no window could be allocated
-RETRY = 30.0
+RECONNECT_DELAY_S = 30.0
 _REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
@@ -254,7 +254,7 @@ class ShadowSender:
             self._disconnect()
             if wanted is not None:
                 self._connect(wanted)
-        elif self._target is not None and self._socket is None and now - self._progress_at > RETRY:
+        elif self._target is not None and self._socket is None and now - self._progress_at > RECONNECT_DELAY_S:
             self._connect(self._target)
         try:
             self._receive()
@@ -262,8 +262,8 @@ class ShadowSender:
             if self.link is not None and now - self._last_sent_at > HEARTBEAT_INTERVAL_S:
                 self._send(StillMessage(session=self._session, sequence=self._next_sequence()))
             waiting = self._socket is not None and (self.link is None or self._acked_sequence < self._sent_sequence)
-            if waiting and now - self._progress_at > SILENCE:
-                raise TransportError(f"no reply for {SILENCE:g} s")
+            if waiting and now - self._progress_at > ACK_TIMEOUT_S:
+                raise TransportError(f"no reply for {ACK_TIMEOUT_S:g} s")
         except zmq.Again:
             self._resync("the target is not reading its messages")
         except TransportError as error:

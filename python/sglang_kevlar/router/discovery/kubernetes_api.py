@@ -17,7 +17,7 @@ class Cluster(msgspec.Struct, frozen=True):
     account: Path
 
 
-def why_no_cluster() -> str | None:
+def why_not_in_cluster() -> str | None:
     """Why service discovery cannot work in this environment, or None if it can."""
     if not os.environ.get("KUBERNETES_SERVICE_HOST"):
         return "--service-discovery: not running in a Kubernetes pod (KUBERNETES_SERVICE_HOST is not set)"

@@ -34,7 +34,7 @@ MIN_BACKOFF_S, MAX_BACKOFF_S = 0.5, 15.0
 _MAX_EVENT_BYTES, _MAX_LIST_BYTES = 16 << 20, 1 << 30
 
 
-def watches_of(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
+def pod_watches(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
     """One watch for each label selector in the flags; none without --service-discovery."""
     if not args.service_discovery:
         return []
@@ -118,7 +118,7 @@ class PodWatch:
             _check(response.status, data)
         found = msgspec.json.decode(data, type=PodList)
         pods = {pod.name for pod in found.items}
-        for worker in list(self._registry.staying()):
+        for worker in list(self._registry.active_workers()):
             if worker.named.pod and worker.named.labels == self.labels and worker.named.pod not in pods:
                 self._registry.leave(worker)
         for pod in found.items:
@@ -148,7 +148,7 @@ class PodWatch:
     def _apply(self, pod: Pod, gone: bool = False) -> None:
         """Add, withhold or remove the worker of one pod, according to the pod's state."""
         servers, url = self._registry, pod.url(self._port)
-        known = next((each for each in servers.staying() if each.named.pod == pod.name), None)
+        known = next((each for each in servers.active_workers() if each.named.pod == pod.name), None)
         if known is not None and (gone or pod.is_gone or (pod.is_ready and known.url != url)):
             servers.leave(known)
             known = None
@@ -159,7 +159,7 @@ class PodWatch:
                 servers.withhold(known, why)
         elif pod.is_ready:
             try:
-                servers.come(WorkerAddress(url, self._key, pod.name, self.labels))
+                servers.register(WorkerAddress(url, self._key, pod.name, self.labels))
             except TooManyWorkersError as error:
                 logger.error("Ignoring pod %s: %s", pod.name, error)
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.router.external.table import ExternalWorker, ExternalWorkerTable, WorkerAddress
 
@@ -54,11 +54,11 @@ class WorkerRegistry:
         self.plain, self.key = plain, key
         self._file = file
 
-    def staying(self) -> Iterable[ExternalWorker]:
+    def active_workers(self) -> Iterable[ExternalWorker]:
         """All workers except those that are being removed."""
         return (g for g in self.plain.table.groups.values() if g.withheld != REMOVED)
 
-    def come(self, named: WorkerAddress) -> None:
+    def register(self, named: WorkerAddress) -> None:
         """Add a worker, cancel its pending removal, or update its API key. Raises TooManyWorkersError."""
         known = next((each for each in self.plain.table.groups.values() if each.url == named.url), None)
         if known is None:
@@ -85,7 +85,7 @@ class WorkerRegistry:
         self.route()
 
     def _save(self) -> None:
-        write_whole(self._file, msgspec.json.encode([worker.named for worker in self.staying()]))
+        write_atomically(self._file, msgspec.json.encode([worker.named for worker in self.active_workers()]))
 
     # ---- overridden by a frontend that serves requests -------------------------------------------------------------
 

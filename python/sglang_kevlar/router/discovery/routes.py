@@ -43,7 +43,7 @@ def install(app: FastAPI, servers: WorkerRegistry) -> None:
             if request.method == "POST":
                 return _accepted(_added(servers, _named(servers, request, await request.body())), "addition")
             if "worker_id" not in request.path_params:
-                return JSONResponse(_listed([_described(servers, each) for each in servers.staying()]))
+                return JSONResponse(_listed([_described(servers, each) for each in servers.active_workers()]))
             found = _found(servers, request.path_params["worker_id"])
             if request.method == "GET":
                 return JSONResponse(_described(servers, found))
@@ -88,7 +88,7 @@ def _found(servers: WorkerRegistry, asked: str) -> ExternalWorker:
         wanted = str(uuid.UUID(asked))
     except ValueError:
         raise _RefusedError(HTTPStatus.BAD_REQUEST, "BAD_REQUEST", f"{asked[:64]!r} is no id of a worker") from None
-    found = next((each for each in servers.staying() if id_of(each.url) == wanted), None)
+    found = next((each for each in servers.active_workers() if id_of(each.url) == wanted), None)
     if found is None:
         raise _RefusedError(HTTPStatus.NOT_FOUND, "WORKER_NOT_FOUND", f"there is no worker {wanted}")
     return found
@@ -119,7 +119,7 @@ def _named(servers: WorkerRegistry, request: Request, body: bytes) -> WorkerAddr
 
 def _added(servers: WorkerRegistry, named: WorkerAddress) -> str:
     try:
-        servers.come(named)
+        servers.register(named)
     except TooManyWorkersError as error:
         raise _RefusedError(HTTPStatus.CONFLICT, "TOO_MANY", str(error)) from None
     return named.url

@@ -23,7 +23,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.upstream.sampling_guard import tame
+from sglang_kevlar.upstream.sampling_guard import clamp_sampling_params
 
 #: The client's name of each field that `SamplingParams.normalize` renames.
 _API_NAMES = {"stop_strs": "stop", "stop_regex_strs": "stop_regex"}
@@ -54,7 +54,7 @@ _OMITTED_VALUES: dict[str, tuple[object, ...]] = {"logprob_start_len": (-1,), "t
 
 def sampling(params: SamplingParams) -> dict[str, Any]:
     """The sampling parameters in the format of the HTTP API."""
-    tame(params)
+    clamp_sampling_params(params)
     given: dict[str, Any] = {"max_new_tokens": params.max_new_tokens}
     for name in params.__struct_fields__:
         value = getattr(params, name)

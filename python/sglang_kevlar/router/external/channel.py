@@ -51,7 +51,7 @@ from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, Pr
 from sglang_kevlar.router.external.response import DivergedError, Row, WorkerResponse
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.wire_ids import WireIds
-from sglang_kevlar.runtime.monitor.loads import of_parts, together
+from sglang_kevlar.runtime.monitor.loads import of_dp_ranks, together
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
@@ -172,7 +172,7 @@ class ExternalWorkerChannel(QueuedChannel):
         """The DP rank for a request, or None if the worker decides."""
         if self._ranks is None:
             return None
-        self._ranks.observe(of_parts(self.loads))
+        self._ranks.observe(of_dp_ranks(self.loads))
         return self._ranks.choose(len(prompt), blocks=block_hashes([*prompt]))
 
     # ---- one request ---------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 #: Hop-by-hop headers, and headers that an HTTP client writes itself.
-OF_CONNECTION = frozenset(
+HOP_BY_HOP_HEADERS = frozenset(
     b"connection keep-alive proxy-connection transfer-encoding te trailer upgrade expect host content-length".split()
 )
 #: These describe the client's body or the response that the client wants. The worker's request and response differ.
@@ -34,7 +34,7 @@ class ClientRequest:
         return b"".join(
             b"%b: %b\r\n" % (name, value)
             for name, value in self.headers
-            if name not in OF_CONNECTION
+            if name not in HOP_BY_HOP_HEADERS
             and not name.startswith(_NOT_FORWARDED_PREFIXES)
             and not (has_own_key and name == b"authorization")
         )

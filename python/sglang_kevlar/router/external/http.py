@@ -23,7 +23,7 @@ from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
 #: Size limit of a response that is not streamed.
 MAX_RESPONSE_BYTES = 256 << 20
 #: Timeout for establishing a connection.
-CONNECT_TIMEOUT = 5.0
+CONNECT_TIMEOUT_S = 5.0
 #: Limit of idle keep-alive connections. The worker closes each after a few seconds.
 MAX_IDLE_CONNECTIONS = 1000
 #: SGLang sends neither status. A proxy does when the worker behind it is gone.
@@ -238,7 +238,7 @@ class WorkerHttp:
     async def connect(self) -> ServerConnection:
         """Open a new connection. Raises OSError if nothing listens."""
         context, name = (tls.context(), self._host) if self._secure else (None, None)
-        async with asyncio.timeout(CONNECT_TIMEOUT):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             transport, connection = await asyncio.get_running_loop().create_connection(
                 ServerConnection, self._host, self._port, ssl=context, server_hostname=name
             )
@@ -251,7 +251,7 @@ class WorkerHttp:
         """Whether the worker accepts a TLS handshake, even though its URL has ``http://``."""
         context = ssl._create_unverified_context()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(self._host, self._port, ssl=context)
         except OSError:
             return False

@@ -59,7 +59,7 @@ from sglang_kevlar.router.external.table import (
 logger = logging.getLogger(__name__)
 
 #: Interval between two polls of a responsive worker.
-INTERVAL = 1.0
+POLL_INTERVAL_S = 1.0
 #: Interval between two polls of an unresponsive worker.
 FAST_POLL_INTERVAL_S = 0.1
 #: Prompt tokens that a worker prefills in one batch (SGLang's --max-prefill-tokens).
@@ -212,7 +212,7 @@ class ExternalWorkers(GroupSource):
             except OSError as error:
                 self.table.mark_unreachable(g, f"the worker {await connection_error(http, error)}", time.monotonic())
             else:
-                g.away_since = None
+                g.unreachable_since = None
                 try:
                     if (facts := await self._probe(g, http)) is not None:
                         await self._serve(g, facts, http, idle)
@@ -290,7 +290,7 @@ class ExternalWorkers(GroupSource):
         subscriptions = self._subscribe_to_kv_events(g, lifecycle)
         try:
             while lifecycle.is_ready:
-                done, _ = await asyncio.wait(watches, timeout=INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait(watches, timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
                 for watch in done:
                     self.act(self.table.ends(g, lifecycle.epoch, watch.result(), time.monotonic()))
         finally:
@@ -315,10 +315,10 @@ class ExternalWorkers(GroupSource):
         state = self._states[g.id]
         polled_at, silent_for, tokens = time.monotonic(), 0.0, 0
         while True:
-            await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else INTERVAL)
+            await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
             silent = ""
             try:
-                status, _ = await state.http.ask(*_LIVENESS_PATHS, seconds=INTERVAL)
+                status, _ = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
                 if status >= 500:
                     silent = f"{g.url} returned status {status}"
             except OSError as error:
@@ -348,7 +348,7 @@ class ExternalWorkers(GroupSource):
         mine = channel.running
         if responds:
             try:
-                _, content = await channel.http.ask("/v1/loads?include=core", seconds=INTERVAL)
+                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_INTERVAL_S)
                 channel.loads = msgspec.convert(content["loads"], list[LoadSnapshot], strict=False)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.loads = []  # older releases lack this route, or ask the scheduler
@@ -371,7 +371,7 @@ async def _is_still_alive(lifecycle: GroupLifecycle, http: WorkerHttp) -> bool:
     """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
     while lifecycle.is_ready:
         with suppress(OSError):
-            if (await http.ask(*_LIVENESS_PATHS, seconds=INTERVAL))[0] < 500:
+            if (await http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S))[0] < 500:
                 break
         await asyncio.sleep(FAST_POLL_INTERVAL_S)
     return lifecycle.is_ready
@@ -405,9 +405,9 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
     SGLang also reports itself unready after a single failed health check, and only another health check clears that.
     """
     while True:
-        await asyncio.sleep(INTERVAL)
+        await asyncio.sleep(POLL_INTERVAL_S)
         with suppress(OSError):
-            status, _ = await worker.http.ask("/ready", seconds=INTERVAL)  # older releases lack this route
+            status, _ = await worker.http.ask("/ready", seconds=POLL_INTERVAL_S)  # older releases lack this route
             if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
                 worker.paused_since, worker.unready = time.monotonic(), f"{worker.http.url} is paused"
             if status != 503 or await _generates_tokens(worker.http):

@@ -39,7 +39,7 @@ class WorkerAddress(msgspec.Struct, frozen=True):
     labels: str = ""
 
 
-def named_by_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddress]:
+def addresses_from_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddress]:
     """The workers of --worker-urls. ``key``: the value of --api-key."""
     return [WorkerAddress(url, args.worker_api_key or key) for url in args.worker_urls]
 
@@ -51,7 +51,7 @@ class ExternalWorker(KnownGroup):
         super().__init__(group, "active", args)
         self.named = named
         #: Monotonic time since which the worker has been unreachable; None while it is reachable.
-        self.away_since: float | None = None
+        self.unreachable_since: float | None = None
         #: Why the worker cannot serve, according to this process's last probe; empty if it can.
         self.unfit = ""
         #: Whether the worker must generate a token before it serves again. Set after a hang.
@@ -84,7 +84,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         return g
 
     def longest_unreachable(self) -> ExternalWorker | None:
-        away = [(g.away_since, g.id) for g in self.groups.values() if g.away_since is not None]
+        away = [(g.unreachable_since, g.id) for g in self.groups.values() if g.unreachable_since is not None]
         return self.groups[min(away)[1]] if away else None
 
     def forget(self, g: ExternalWorker, now: float) -> list[Event]:
@@ -96,14 +96,14 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def answers(self, g: ExternalWorker, capacity: int, now: float, half: Half = "") -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
-        g.role, g.away_since, g.unfit, g.needs_token_check, g.half = "active", None, "", False, half
+        g.role, g.unreachable_since, g.unfit, g.needs_token_check, g.half = "active", None, "", False, half
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""
-        g.away_since = now if g.away_since is None else g.away_since
+        g.unreachable_since = now if g.unreachable_since is None else g.unreachable_since
         g.unfit = g.lifecycle.cause or why
-        if now - g.away_since >= FAILOVER_RESERVE_S:
+        if now - g.unreachable_since >= FAILOVER_RESERVE_S:
             g.role = "standby"
 
     def ends(self, g: ExternalWorker, epoch: int, loss: Loss, now: float) -> list[Event]:

@@ -16,8 +16,8 @@ from yarl import URL
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.router.external import tls
-from sglang_kevlar.router.external.client_request import OF_CONNECTION
-from sglang_kevlar.router.external.http import CONNECT_TIMEOUT, parsed
+from sglang_kevlar.router.external.client_request import HOP_BY_HOP_HEADERS
+from sglang_kevlar.router.external.http import CONNECT_TIMEOUT_S, parsed
 from sglang_kevlar.router.external.pd_pairs import (
     BusyError,
     KVTransferUnreachableError,
@@ -58,7 +58,7 @@ class RelayTarget:
 
     @property
     def is_there(self) -> bool:
-        return self.server.away_since is None and not self.server.lifecycle.is_over
+        return self.server.unreachable_since is None and not self.server.lifecycle.is_over
 
     @property
     def order(self) -> tuple[bool, int]:
@@ -176,7 +176,7 @@ class RelayTargets:
             path = f"/{path}"
         query = scope.get("query_string", b"").decode("latin-1")
         target = URL(f"{server.url}{path}{'?' if query else ''}{query}", encoded=True)
-        headers = [(name, value) for name, value in scope["headers"] if name not in OF_CONNECTION]
+        headers = [(name, value) for name, value in scope["headers"] if name not in HOP_BY_HOP_HEADERS]
         if (key := server.server.named.key) is not None:
             headers = [each for each in headers if each[0] != b"authorization"]
             headers.append((b"authorization", f"Bearer {key}".encode()))
@@ -196,7 +196,7 @@ class RelayTargets:
 
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
-            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT)
+            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
             # A connection that is used again may be closed by the server just then, which would look like its death.
             connector = aiohttp.TCPConnector(limit=0, force_close=True, ssl=tls.context())
             self._session = aiohttp.ClientSession(

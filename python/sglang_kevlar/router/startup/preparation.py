@@ -10,7 +10,7 @@ from sglang_kevlar.config import given_flags
 from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
-from sglang_kevlar.router.discovery.kubernetes_api import why_no_cluster
+from sglang_kevlar.router.discovery.kubernetes_api import why_not_in_cluster
 from sglang_kevlar.router.external import probe, tls
 from sglang_kevlar.router.startup import plan as frontend_plan
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, Parse, PreparationPlugin, ResolvedLaunch
@@ -37,7 +37,7 @@ class RouterPreparation(PreparationPlugin):
                 tls.context()
             except OSError as error:
                 raise LaunchRefusedError(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
-        if kevlar.service_discovery and (problem := why_no_cluster()):
+        if kevlar.service_discovery and (problem := why_not_in_cluster()):
             raise LaunchRefusedError(problem)
         if kevlar.only_routes:
             probe.write_log()

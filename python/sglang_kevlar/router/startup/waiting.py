@@ -18,16 +18,16 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.router.discovery import routes
-from sglang_kevlar.router.discovery.pod_watch import watches_of
+from sglang_kevlar.router.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.external.probe import ServerInfo
 from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.server import probe_paths
 from sglang_kevlar.server.admin_port import ExtraPort, tls_of
-from sglang_kevlar.server.endpoints import FRONTEND_READY
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.http_protocol import HttpProtocol
+from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
         level = server_args.log_level_http or server_args.log_level
         listening = [socket.socket(fileno=each) for each in sockets]
         port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **tls_of(server_args))
-        found = watches_of(args, servers)
+        found = pod_watches(args, servers)
         servers.plain.start()
         port.start()
         for each in found:

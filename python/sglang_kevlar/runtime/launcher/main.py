@@ -23,7 +23,7 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
     EXIT_FAILED_START,
-    LAST_ANSWERS,
+    FINAL_RESPONSES_TIMEOUT_S,
     KevlarArgs,
     LaunchPlan,
     NodeArgs,
@@ -58,7 +58,7 @@ from sglang_kevlar.version import __version__
 #: the limit of open files that SGLang's processes ask for
 OPEN_FILES_LIMIT = 65535
 #: how long the supervisors have to stop their groups, after the frontend has exited
-STOP_TIMEOUT = 30.0
+STOP_TIMEOUT_S = 30.0
 
 
 class MultiNodeLauncher(Protocol):
@@ -152,7 +152,7 @@ class Launcher:
         if plan.frontends > 1 or plan.kevlar.next_epoch == "off":
             self._standby.end()
         # The launcher only holds this memory: the ranks' KV caches and weights must outlive ranks and supervisors.
-        self._pools = persistent_memory.create(self._paths.pools, plan.lasting_memory)
+        self._pools = persistent_memory.create(self._paths.pools, plan.persistent_memory_names)
         if plan.keeps_on_device:
             self._keeper = DescriptorKeeper(self._paths.kept_descriptors)
             self._watch(self._keeper.fileno(), self._keeper.answer)
@@ -376,7 +376,7 @@ class Launcher:
         self._ending = "frontend"
         self._standby.end()
         self._ports.keep([])  # the next server may start while this one drains
-        self._deadline = time.monotonic() + self._kevlar.drain_timeout + LAST_ANSWERS
+        self._deadline = time.monotonic() + self._kevlar.drain_timeout + FINAL_RESPONSES_TIMEOUT_S
         for role in self._roles:
             role.due = None
         running = self._running(frontend=True)
@@ -389,7 +389,7 @@ class Launcher:
 
     def _end_groups(self) -> None:
         self._ending = "groups"
-        self._deadline = time.monotonic() + STOP_TIMEOUT
+        self._deadline = time.monotonic() + STOP_TIMEOUT_S
         for role in self._running(frontend=False):
             assert role.child is not None
             role.child.signal(signal.SIGTERM)
@@ -513,8 +513,8 @@ def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiN
     if "--version" in argv:
         print(version_text())
         return 0
-    signals.end_at_once()
-    argv = removed_flags.translated(given_flags.named_fully(argv))
+    signals.exit_on_signal()
+    argv = removed_flags.translated(given_flags.with_canonical_names(argv))
     # A program that embeds a server monitors a single launch, so multi-node flags are refused there.
     if multinode is not None and internal in (None, Internal()):
         node, argv = multinode.split(argv)

@@ -33,19 +33,19 @@ from sglang_kevlar.config import (
     support_matrix,
 )
 from sglang_kevlar.config.checks import LaunchRefusedError
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
-    HOLD_FOR_ONLY_GROUP,
     PROTOCOL_VERSION,
+    SINGLE_GROUP_HOLD_TIMEOUT_S,
     JoinArgs,
     KevlarArgs,
     LaunchPlan,
     NodeArgs,
     Paths,
 )
-from sglang_kevlar.config.start_summary import fates, never_ran, summary
-from sglang_kevlar.config.support_served import AGAIN, KINDS, Kind, Served
+from sglang_kevlar.config.start_summary import fates, summary, untested_warning
+from sglang_kevlar.config.support_table import AGAIN, KINDS, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
@@ -200,7 +200,7 @@ def prepare(
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
-    write_whole(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
+    write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
     if join is None:
         text = summary(kevlar, plan.gpu_ids, capacity.devices, reason, why_no_gpu, plan.makes_next)
         logger.info("SGLang-Kevlar: %s.", text)
@@ -216,7 +216,7 @@ def prepare(
             logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
         if kevlar.next_epoch == "on" and why_no_standby is not None:
             logger.warning("--next-epoch on: the warm standby is off: %s.", why_no_standby)
-        if warning := never_ran(used, kinds):
+        if warning := untested_warning(used, kinds):
             logger.warning("%s.", warning)
     return plan
 
@@ -267,7 +267,7 @@ def _with_groups(
         kevlar, reason = msgspec.structs.replace(kevlar, worker_groups=chosen.groups), chosen.reason
     alone = kevlar.worker_groups + len(kevlar.worker_urls) == 1 and kevlar.listen is None
     if "hold_timeout" in left_open and alone:
-        kevlar = msgspec.structs.replace(kevlar, hold_timeout=HOLD_FOR_ONLY_GROUP)
+        kevlar = msgspec.structs.replace(kevlar, hold_timeout=SINGLE_GROUP_HOLD_TIMEOUT_S)
     return kevlar, reason
 
 
@@ -282,7 +282,7 @@ def _parse(argv: list[str]) -> ServerArgs:
     from sglang.srt.server_args import prepare_server_args
 
     try:
-        with flag_errors.short_errors(), flag_errors.more_accepted() as notes:
+        with flag_errors.short_errors(), flag_errors.accepting_extra_flags() as notes:
             server_args = prepare_server_args(argv)
     except Exception as error:  # usually from the YAML file of --config; argparse itself exits
         raise LaunchRefusedError(f"the flags could not be read: {describe_error(error)}") from error

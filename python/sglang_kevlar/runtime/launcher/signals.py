@@ -39,7 +39,7 @@ def is_ignored(number: int) -> bool:
     return number in _IGNORED and not (number == signal.SIGHUP and _began_at_terminal() and not _has_terminal())
 
 
-def end_at_once() -> None:
+def exit_on_signal() -> None:
     """Make a signal exit this process with status 0, as it does a serving launcher. Python itself handles SIGINT."""
     _began_at_terminal()
 

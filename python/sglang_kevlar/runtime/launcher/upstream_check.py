@@ -20,7 +20,7 @@ def load() -> None:
     """Import SGLang with its plug-ins, and check the essential seams. Raises LaunchRefusedError."""
     try:
         patches.install()
-        missing_files.believe_mirrors()
+        missing_files.accept_bare_404()
         known_warnings.silence()
         torchvision_shim.install()
         from sglang.srt.plugins import load_plugins

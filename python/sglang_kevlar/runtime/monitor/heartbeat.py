@@ -20,7 +20,7 @@ _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
 _READ_ATTEMPTS = 50
 #: the time between two heartbeats of an idle loop
-TURN = 0.5
+IDLE_INTERVAL_S = 0.5
 
 
 class HeartbeatWriter:
@@ -70,7 +70,7 @@ class HeartbeatWriter:
         self._continue(Phase.IDLE)
 
     def listen(self) -> None:
-        """One iteration of a loop that depends on no other process. Call this at least every `TURN`."""
+        """One iteration of a loop that depends on no other process. Call this at least every `IDLE_INTERVAL_S`."""
         self._continue(Phase.LISTENING)
 
     def _continue(self, phase: Phase) -> None:

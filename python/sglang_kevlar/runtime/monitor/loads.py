@@ -90,7 +90,7 @@ def together(loads: list[LoadSnapshot]) -> LoadSnapshot:
     return msgspec.structs.replace(first, timestamp=max(load.timestamp for load in loads), **changes)
 
 
-def of_parts(loads: Iterable[LoadSnapshot]) -> Iterator[DpRankLoad]:
+def of_dp_ranks(loads: Iterable[LoadSnapshot]) -> Iterator[DpRankLoad]:
     for load in loads:
         requests = load.num_running_reqs + load.num_waiting_reqs
         yield DpRankLoad(load.dp_rank, load.timestamp, requests, load.num_total_tokens)

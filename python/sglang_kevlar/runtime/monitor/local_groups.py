@@ -13,7 +13,6 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import Event, Group, GroupReady
-from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
 from sglang_kevlar.runtime.monitor.loads import LoadFile
@@ -33,7 +32,7 @@ class LocalGroups(GroupMonitor):
         self._plan = plan
         self._feature_status = feature_status
         self._host = plan.kevlar.host_label or ""
-        self.shadows = ShadowReader(plan, paths)
+
         self._context_of_groups: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         #: Of epochs that wait for the end of the present ones, by group. So they are connected when they go on.
         self._ahead: dict[int, EpochSockets] = {}

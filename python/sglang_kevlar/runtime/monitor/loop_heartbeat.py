@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.ticks import until_next
-from sglang_kevlar.runtime.monitor.heartbeat import TURN, loop_heartbeat
+from sglang_kevlar.runtime.monitor.heartbeat import IDLE_INTERVAL_S, loop_heartbeat
 
 
 class Repeated:
@@ -36,4 +36,4 @@ class Repeated:
 
 def beats(paths: Paths) -> Repeated:
     """The heartbeat from which `runtime.launcher.hangs` knows that the event loop runs."""
-    return Repeated(TURN, loop_heartbeat(paths).listen)
+    return Repeated(IDLE_INTERVAL_S, loop_heartbeat(paths).listen)

@@ -7,7 +7,7 @@ import glob
 import os
 from collections.abc import Collection
 
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
 
@@ -27,7 +27,7 @@ def next_epoch(paths: Paths, group: int) -> int:
     The number is written to disk before the epoch begins, so that no two epochs ever share one.
     """
     epoch = read_epoch(paths, group) + 1
-    write_whole(paths.epoch_file(group), str(epoch).encode())
+    write_atomically(paths.epoch_file(group), str(epoch).encode())
     return epoch
 
 

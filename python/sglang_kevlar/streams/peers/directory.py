@@ -101,13 +101,13 @@ class Directory:
     # -- this frontend's streams
 
     def started(self, rid: str, identity: Identity, lineage: Lineage | None = None) -> Run:
-        assert not self.in_the_way(rid, identity), f"request {rid} runs here already"
+        assert not self.conflicting_runs(rid, identity), f"request {rid} runs here already"
         run = Run(rid, identity, lineage or Lineage(self.tag))
         self._runs[run.name] = self._by_identity[identity] = run
         assert run.lineage.tag == self.tag
         return run
 
-    def in_the_way(self, rid: str, identity: Identity) -> list[Run]:
+    def conflicting_runs(self, rid: str, identity: Identity) -> list[Run]:
         """The runs with the same key or id, which must be dropped before this one starts."""
         found = (self._runs.get((identity[0], rid)), self._by_identity.get(identity))
         return [run for run in dict.fromkeys(found) if run is not None]
@@ -240,7 +240,7 @@ class Directory:
                     f"request {name}: its frontend was lost, and had sent more of it ({behind.offset} tokens) "
                     f"than this frontend has recorded ({record.offset})"
                 )
-            elif self.in_the_way(name, (principal, record.opened.key)):
+            elif self.conflicting_runs(name, (principal, record.opened.key)):
                 best = NotContinuable(
                     f"request {name}: its frontend was lost, and its key or id is already in use on this frontend"
                 )
@@ -248,7 +248,7 @@ class Directory:
                 best, best_source = Adopt(record, lineage), source
         return best, best_source if isinstance(best, Adopt) else None
 
-    def may_be_taken_up(self, found: Adopt) -> bool:
+    def may_be_adopted(self, found: Adopt) -> bool:
         """Whether ``found`` is still valid. The lost frontend may have come back in the meantime."""
         name = name_of(found.record.opened)
         return any(source.records.get(name) is found.record for source in self._lost.values()) and not (
@@ -296,7 +296,7 @@ class Directory:
 
     def _running_at(self, record: StreamRecord) -> str | None:
         opened = record.opened
-        if self.in_the_way(opened.rid, (opened.principal, opened.key)):
+        if self.conflicting_runs(opened.rid, (opened.principal, opened.key)):
             return self.name
         return self._peer_with(None, opened.rid, opened.principal, None)
 

@@ -26,7 +26,7 @@ from sglang_kevlar.cluster.protocol import (
     WelcomeMessage,
 )
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
-from sglang_kevlar.cluster.sessions.link import TICK, Ended, Event, Joined, NotJoined
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined, NotJoined
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 
@@ -62,7 +62,7 @@ class PeerLinks:
         cluster_key: ClusterKey | None,
         listener: Listener,
         handler: PeerHandler,
-        tick: float = TICK,
+        tick: float = TICK_INTERVAL_S,
         service: str | None = None,
     ) -> None:
         """``addresses`` says where each other frontend listens, by its name. ``identity`` is this frontend's. The

@@ -20,7 +20,7 @@ Name: TypeAlias = tuple[str, str]
 
 MAX_PATH, MAX_QUERY, MAX_HEADERS = 4096, 65_536, 256
 #: Size limit of one record. A record is never split, and the frame limit is somewhat higher.
-MAX_RECORD = 32 << 20
+MAX_RECORD_BYTES = 32 << 20
 
 
 class HttpRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -125,7 +125,7 @@ def why_not_recorded(request: HttpRequest, size: int) -> str | None:
         return f"its path is longer than {MAX_PATH} characters, or its query than {MAX_QUERY} bytes"
     if len(request.headers) > MAX_HEADERS:
         return f"it has more than {MAX_HEADERS} headers"
-    return f"it is larger than {MAX_RECORD >> 20} MiB" if size > MAX_RECORD else None
+    return f"it is larger than {MAX_RECORD_BYTES >> 20} MiB" if size > MAX_RECORD_BYTES else None
 
 
 def size_of(record: Record) -> int:

@@ -18,7 +18,7 @@ from sglang_kevlar.cluster import protocol
 from sglang_kevlar.streams.peers.directory import Adopt, Directory, Identity, Run
 from sglang_kevlar.streams.peers.links import PeerLinks
 from sglang_kevlar.streams.peers.protocol import (
-    MAX_RECORD,
+    MAX_RECORD_BYTES,
     DroppedMessage,
     EndedMessage,
     HttpRequest,
@@ -34,7 +34,7 @@ from sglang_kevlar.streams.peers.protocol import (
     without_content,
 )
 from sglang_kevlar.streams.peers.record_store import ContradictionError
-from sglang_kevlar.streams.peers.replication import MAX_RECORDS, Replication
+from sglang_kevlar.streams.peers.replication import MAX_TOTAL_RECORD_BYTES, Replication
 from sglang_kevlar.streams.resumable.lineage import Lineage
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class PeerRecords:
 
     def begin(self, rid: str, identity: Identity, lineage: Lineage | None, request: HttpRequest) -> RunRecord:
         """Begin the record of a run, before its endpoint runs. ``lineage``: given if another frontend began the run."""
-        for stale in self.directory.in_the_way(rid, identity):
+        for stale in self.directory.conflicting_runs(rid, identity):
             self._records[stale.name].drop("its key, or its id, is used again")
         run = self.directory.started(rid, identity, lineage)
         principal, key = identity
@@ -141,7 +141,7 @@ class PeerRecords:
             self._put(name, record)
         for name in self._replication.too_slow():
             self.links.reject(name, "it does not keep up with what this frontend records")
-        if (largest := self._replication.largest(min(self._memory, MAX_RECORDS))) is not None:
+        if (largest := self._replication.largest(min(self._memory, MAX_TOTAL_RECORD_BYTES))) is not None:
             self._records[largest].go_alone("there was not enough memory for its output (--stream-memory)")
         return position
 
@@ -269,8 +269,8 @@ class RunRecord:
             return
         principal, rid = self.run.name
         record = YieldedMessage(rid=rid, principal=principal, number=self._yields, offset=offset, messages=messages)
-        if self._alone is None and size_of(record) > MAX_RECORD:
-            self.go_alone(f"one of its outputs is larger than {MAX_RECORD >> 20} MiB")
+        if self._alone is None and size_of(record) > MAX_RECORD_BYTES:
+            self.go_alone(f"one of its outputs is larger than {MAX_RECORD_BYTES >> 20} MiB")
         if self._alone is None:
             self._yields += 1
             await self._records._safe(self._records._publish(record))

@@ -27,7 +27,7 @@ from sglang_kevlar.streams.peers.protocol import (
 MAX_LAG_BYTES = 64 << 20
 #: Size limit of all records. A joining peer receives them all at once, and they must fit, with whatever is published
 #: meanwhile, into a session's backlog (`cluster.sessions.link.MAX_UNACKED_BYTES`).
-MAX_RECORDS = 128 << 20
+MAX_TOTAL_RECORD_BYTES = 128 << 20
 
 
 class _Peer:

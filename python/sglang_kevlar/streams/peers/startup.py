@@ -12,7 +12,7 @@ from sglang_kevlar.cluster import hosts, sockets
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import Configuration, Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
-from sglang_kevlar.cluster.sessions.link import TICK
+from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S
 from sglang_kevlar.config import address_flags, keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import UNIX
@@ -124,7 +124,7 @@ def _connect(
     listener: Listener,
     runs: ResumableStreams,
     app: Any,
-    tick: float = TICK,
+    tick: float = TICK_INTERVAL_S,
     service: str | None = None,
 ) -> PeerTakeover:
     args = plan.kevlar

@@ -185,7 +185,7 @@ class PeerTakeover:
 
     async def _take_up_all(self, taken: list[Adopt]) -> None:
         for found in taken:
-            if self.records.directory.may_be_taken_up(found):
+            if self.records.directory.may_be_adopted(found):
                 self.take_up(found)
                 await asyncio.sleep(0)
 

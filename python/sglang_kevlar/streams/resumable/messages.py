@@ -30,7 +30,7 @@ def write(batch: BatchOutput, streams: Mapping[int, Progress]) -> None:
 
 def read(message: bytes) -> BatchStrOutput | BatchTokenIDOutput:
     """Decode a recorded output. Raises `wire.NotEncodableError` if it is not the output of one request."""
-    batch = wire.decode_answer(message)
+    batch = wire.decode_output(message)
     if not isinstance(batch, BatchStrOutput | BatchTokenIDOutput) or len(batch.rids) != 1:
         raise wire.NotEncodableError(f"{type(batch).__name__} is not the output of one request")
     return batch

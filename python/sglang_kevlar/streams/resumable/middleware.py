@@ -24,7 +24,13 @@ from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.resumable.retention import NO_ROOM, REQUEST_OVERHEAD, Gone, NoCapacityError, RidTakenError
+from sglang_kevlar.streams.resumable.retention import (
+    MEMORY_FULL,
+    REQUEST_OVERHEAD_BYTES,
+    Gone,
+    NoCapacityError,
+    RidTakenError,
+)
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Reader, Run
 from sglang_kevlar.streams.resumable.sse import RID, BadEventIdError, digest_of, parse_id
 
@@ -144,12 +150,12 @@ class ResumableStreamMiddleware:
                 if message["type"] != "http.request":
                     return False
                 piece = message.get("body", b"")
-                if body.size + len(piece) > requests.memory - REQUEST_OVERHEAD:
+                if body.size + len(piece) > requests.memory - REQUEST_OVERHEAD_BYTES:
                     raise RefusedError(
                         413, "the request is larger than --stream-memory: send it without Idempotency-Key"
                     )
                 if keep and not requests.reserve(len(piece)):
-                    raise RefusedError(503, f"cannot keep this request: {NO_ROOM}", RETRY_AFTER)
+                    raise RefusedError(503, f"cannot keep this request: {MEMORY_FULL}", RETRY_AFTER)
                 reserved += len(piece) if keep else 0
                 body.add(piece, keep)
                 if not message.get("more_body", False):

@@ -9,7 +9,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Recorded
-from sglang_kevlar.streams.resumable.retention import Gone, Kept, Retention
+from sglang_kevlar.streams.resumable.retention import Gone, RetainedStream, Retention
 from sglang_kevlar.streams.resumable.run import ABORT_GRACE, Run
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class ResumableStreams:
         self.elsewhere: PeerLookup | None = None
         #: records the runs for the other frontends, or None without --peers
         self.recorder = recorder
-        self._runs: dict[Kept, Run] = {}
+        self._runs: dict[RetainedStream, Run] = {}
         self._sweeper: asyncio.TimerHandle | None = None
 
     def find(self, principal: str, key: str) -> Run | Gone | None:
@@ -57,8 +57,8 @@ class ResumableStreams:
     def find_rid(self, principal: str, rid: str) -> Run | Gone | None:
         return self._run(self.requests.find_rid(principal, rid))
 
-    def _run(self, found: Kept | Gone | None) -> Run | Gone | None:
-        return self._runs[found] if isinstance(found, Kept) else found
+    def _run(self, found: RetainedStream | Gone | None) -> Run | Gone | None:
+        return self._runs[found] if isinstance(found, RetainedStream) else found
 
     def begin(
         self, principal: str, key: str, rid: str, digest: bytes, body: int, lineage: Lineage | None = None
@@ -79,7 +79,7 @@ class ResumableStreams:
     def abandon(self, principal: str, rid: str, why: str) -> None:
         """End a run because another frontend has the same request. Clients that ask for it are sent there."""
         kept = self.requests.find_rid(principal, rid)
-        if isinstance(kept, Kept):
+        if isinstance(kept, RetainedStream):
             run = self._runs[kept]
             run.moved_away = True
             self.requests.forget(kept, why)

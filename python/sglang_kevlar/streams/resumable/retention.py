@@ -14,17 +14,17 @@ from dataclasses import dataclass, field
 from sglang_kevlar.streams.resumable.event_log import EventLog, Position
 
 #: Limit of retained streams, and separately of tombstones.
-MOST_REQUESTS = 4096
+MAX_STREAMS = 4096
 #: Estimated memory of a request besides its body and events.
-REQUEST_OVERHEAD = 8192
+REQUEST_OVERHEAD_BYTES = 8192
 #: How long a draining server waits for a client to reconnect.
 DRAIN_RETENTION_S = 5.0
 
-NO_ROOM = "retained streams use all of --stream-memory"
+MEMORY_FULL = "retained streams use all of --stream-memory"
 
 
 @dataclass(slots=True, eq=False)
-class Kept:
+class RetainedStream:
     principal: str
     key: str
     rid: str
@@ -58,17 +58,17 @@ class RidTakenError(Exception):
 
 
 class Retention:
-    def __init__(self, retention: float, memory: int, most: int = MOST_REQUESTS) -> None:
+    def __init__(self, retention: float, memory: int, most: int = MAX_STREAMS) -> None:
         """``retention``: the retention time in seconds. ``memory``: the budget in bytes. ``most``: the stream limit."""
         self.retention = retention
         self.memory = memory
         self.used = 0
         self._max_streams = most
         # Streams by (principal, key) and by (principal, request id), both in arrival order.
-        self._by_key: dict[tuple[str, str], Kept] = {}
-        self._by_rid: dict[tuple[str, str], Kept] = {}
+        self._by_key: dict[tuple[str, str], RetainedStream] = {}
+        self._by_rid: dict[tuple[str, str], RetainedStream] = {}
         #: Finished streams, in the order in which they finished.
-        self._ended: dict[Kept, None] = {}
+        self._ended: dict[RetainedStream, None] = {}
         self._gone_keys: OrderedDict[tuple[str, str], Gone] = OrderedDict()
         self._gone_rids: OrderedDict[tuple[str, str], Gone] = OrderedDict()
 
@@ -79,15 +79,15 @@ class Retention:
     def ended(self) -> int:
         return len(self._ended)
 
-    def find(self, principal: str, key: str) -> Kept | Gone | None:
+    def find(self, principal: str, key: str) -> RetainedStream | Gone | None:
         name = (principal, key)
         return self._by_key.get(name) or self._gone_keys.get(name)
 
-    def find_rid(self, principal: str, rid: str) -> Kept | Gone | None:
+    def find_rid(self, principal: str, rid: str) -> RetainedStream | Gone | None:
         name = (principal, rid)
         return self._by_rid.get(name) or self._gone_rids.get(name)
 
-    def add(self, principal: str, key: str, rid: str, digest: bytes, body: int, now: float) -> Kept:
+    def add(self, principal: str, key: str, rid: str, digest: bytes, body: int, now: float) -> RetainedStream:
         """Retain a new stream, which `find` must not know. Raises NoCapacityError or RidTakenError."""
         if (principal, rid) in self._by_rid:
             raise RidTakenError
@@ -95,10 +95,10 @@ class Retention:
             f"{self._max_streams} newer streams are retained"
         ):
             raise NoCapacityError(f"{self._max_streams} requests with an Idempotency-Key are running")
-        if not self._evict_for(REQUEST_OVERHEAD + body):
-            raise NoCapacityError(NO_ROOM)
-        stream = Kept(principal, key, rid, digest, touched=now, body=body)
-        self.used += REQUEST_OVERHEAD + body
+        if not self._evict_for(REQUEST_OVERHEAD_BYTES + body):
+            raise NoCapacityError(MEMORY_FULL)
+        stream = RetainedStream(principal, key, rid, digest, touched=now, body=body)
+        self.used += REQUEST_OVERHEAD_BYTES + body
         self._by_key[principal, key] = self._by_rid[principal, rid] = stream
         # An earlier stream with this id and a different key may have left a tombstone.
         self._gone_rids.pop((principal, rid), None)
@@ -114,13 +114,13 @@ class Retention:
     def release(self, size: int) -> None:
         self.used -= size
 
-    def body_taken(self, stream: Kept) -> None:
+    def body_consumed(self, stream: RetainedStream) -> None:
         """Release the memory of the request body, which the endpoint has consumed."""
         if stream.gone is None:
             self.used -= stream.body
         stream.body = 0
 
-    def append(self, stream: Kept, event: bytes, position: Position) -> None:
+    def append(self, stream: RetainedStream, event: bytes, position: Position) -> None:
         """Add an event. If it exceeds the budget, it is added anyway and the stream is closed to new clients.
 
         The caller must then wait until the current clients have read the event before it adds another.
@@ -129,39 +129,39 @@ class Retention:
         if stream.gone is not None:
             return
         if stream.closed is None and not self._evict_for(grown):
-            stream.closed = NO_ROOM
+            stream.closed = MEMORY_FULL
         self.used += grown
 
-    def discard(self, stream: Kept, index: int) -> None:
+    def discard(self, stream: RetainedStream, index: int) -> None:
         """Drop the events before ``index``."""
         shrunk = stream.log.discard(index)
         if stream.gone is None:
             self.used -= shrunk
 
-    def attach(self, stream: Kept) -> None:
+    def attach(self, stream: RetainedStream) -> None:
         stream.clients += 1
 
-    def detach(self, stream: Kept, now: float) -> None:
+    def detach(self, stream: RetainedStream, now: float) -> None:
         stream.clients -= 1
         stream.touched = now
 
-    def end(self, stream: Kept, now: float) -> None:
+    def end(self, stream: RetainedStream, now: float) -> None:
         """Mark the response as complete."""
         stream.log.complete = stream.ended = True
         stream.touched = now
         if stream.gone is None:
             self._ended[stream] = None
 
-    def forget(self, stream: Kept, reason: str) -> None:
+    def forget(self, stream: RetainedStream, reason: str) -> None:
         """Forget the stream without a tombstone, so that its key may be reused. Attached clients keep reading."""
         if stream.gone is not None:
             return
         stream.gone = reason
         del self._by_key[stream.principal, stream.key], self._by_rid[stream.principal, stream.rid]
         self._ended.pop(stream, None)
-        self.used -= REQUEST_OVERHEAD + stream.body + stream.log.size
+        self.used -= REQUEST_OVERHEAD_BYTES + stream.body + stream.log.size
 
-    def drop(self, stream: Kept, reason: str) -> None:
+    def drop(self, stream: RetainedStream, reason: str) -> None:
         """Discard the stream's events immediately, even if clients are reading, and leave a tombstone."""
         if stream.gone is not None:
             return
@@ -173,11 +173,11 @@ class Retention:
             while len(names) > self._max_streams:
                 names.popitem(last=False)
 
-    def expires(self, stream: Kept) -> float | None:
+    def expires(self, stream: RetainedStream) -> float | None:
         """When the stream expires unless a client attaches; None while it is running and has a client."""
         return None if stream.clients and not stream.ended else stream.touched + self.retention
 
-    def expire(self, now: float) -> list[Kept]:
+    def expire(self, now: float) -> list[RetainedStream]:
         """Drop and return the expired streams. The caller aborts those that are still running."""
         expired = []
         for stream in list(self._by_key.values()):

@@ -18,7 +18,7 @@ from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
-from sglang_kevlar.streams.resumable.retention import Kept, Retention
+from sglang_kevlar.streams.resumable.retention import RetainedStream, Retention
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, with_id
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class AlreadyAnsweredError(Exception):
 class Run:
     """One kept request. To its endpoint, this object is the server and the client; to clients, it is the endpoint."""
 
-    def __init__(self, kept: Kept, requests: Retention, lineage: Lineage | None = None) -> None:
+    def __init__(self, kept: RetainedStream, requests: Retention, lineage: Lineage | None = None) -> None:
         self.kept = kept
         #: The frontends that had this request, one after the other, or None without --peers. Event ids contain them.
         self.lineage = lineage
@@ -164,7 +164,7 @@ class Run:
     async def _receive(self) -> Message:
         if self._body is not None:
             body, self._body = self._body, None
-            self._requests.body_taken(self.kept)
+            self._requests.body_consumed(self.kept)
             return {"type": "http.request", "body": body, "more_body": False}
         await self._abandoned.wait()
         return {"type": "http.disconnect"}

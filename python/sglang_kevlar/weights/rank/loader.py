@@ -189,13 +189,13 @@ class StartWeights:
             if loaded is None:
                 raise
             return loaded
-        Path(self._paths.files_took(self._rank)).write_text(str(time.monotonic() - began), encoding="utf-8")
+        Path(self._paths.disk_load_seconds(self._rank)).write_text(str(time.monotonic() - began), encoding="utf-8")
         return loaded
 
     def _files_took(self) -> float | None:
         """How many seconds the last rank with this number on this host took to load its files."""
         try:
-            return float(Path(self._paths.files_took(self._rank)).read_text(encoding="utf-8"))
+            return float(Path(self._paths.disk_load_seconds(self._rank)).read_text(encoding="utf-8"))
         except (FileNotFoundError, ValueError):
             return None
 

@@ -33,7 +33,7 @@ from sglang_kevlar.weights.rank.memory import LoadedModules, WeightMemory
 logger = logging.getLogger(__name__)
 
 #: Smaller tensors are saved in host memory, because GPU memory is allocated in units of 2 MiB.
-_LARGE = 1 << 20
+_MIN_LARGE_BYTES = 1 << 20
 #: limit for all smaller tensors together
 _MAX_SMALL_TOTAL_BYTES = 512 << 20
 #: 32-bit words summed at a time
@@ -166,7 +166,9 @@ class PersistentGpuWeights:
             upstream._initialize_model = make
 
     def _take(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor | None:
-        return self._tensors.take(shape, kind) if torch.Size(shape).numel() * kind.itemsize >= _LARGE else None
+        return (
+            self._tensors.take(shape, kind) if torch.Size(shape).numel() * kind.itemsize >= _MIN_LARGE_BYTES else None
+        )
 
     # -- weight updates
 

@@ -17,7 +17,7 @@ from sglang_kevlar.kv.replication import sockets
 from sglang_kevlar.kv.replication.sockets import Network
 
 #: Large enough for the layout of a model with ten thousand tensors.
-LARGEST = 64 << 20
+MAX_MESSAGE_BYTES = 64 << 20
 _T = TypeVar("_T")
 
 
@@ -36,9 +36,9 @@ def listen(network: Network, address: str) -> tuple[zmq.Socket[bytes], str]:
     Returns the socket, and the endpoint to connect to.
     """
     if not address.startswith("ipc://"):
-        return network.listen(address, LARGEST)
+        return network.listen(address, MAX_MESSAGE_BYTES)
     try:
-        return sockets.listen(address, LARGEST), address
+        return sockets.listen(address, MAX_MESSAGE_BYTES), address
     except zmq.ZMQError as error:
         raise TransferError(f"cannot listen on {address}: {error}") from None
 

@@ -29,7 +29,7 @@ from sglang_kevlar.weights.rank.sockets import TransferError, close, decode
 logger = logging.getLogger(__name__)
 
 #: the longest wait for the peer's next message during a transfer
-SILENCE = 10.0
+MESSAGE_TIMEOUT_S = 10.0
 #: How often the thread checks whether `stop` was called: during a transfer, and between transfers.
 _POLL_INTERVAL_MS, _IDLE_POLL_INTERVAL_MS = 50, 500
 
@@ -110,12 +110,12 @@ class WeightSource:
         self._raise_if_stopped()
         self._say(SentMessage(hasher.digest()))
         # All weights were read, so they may change from now on.
-        while not isinstance(self._receive(SILENCE, stoppable=False), TakenMessage):
+        while not isinstance(self._receive(MESSAGE_TIMEOUT_S, stoppable=False), TakenMessage):
             pass  # the other messages grant credit, which is not needed any more
 
     def _credit(self) -> int:
         """Wait until the other rank can take more. Returns how many pieces it can take."""
-        message = self._receive(SILENCE)
+        message = self._receive(MESSAGE_TIMEOUT_S)
         if isinstance(message, TakenMessage):
             raise TransferError("the other rank gave up")
         return message.pieces if isinstance(message, CreditMessage) and message.pieces > 0 else 0

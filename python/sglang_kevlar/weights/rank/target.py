@@ -93,7 +93,7 @@ class WeightTarget:
         self._say(CreditMessage(MAX_PIECES_IN_FLIGHT))
         began, whole, taken = time.monotonic(), size(layout), 0
         for number, piece in enumerate(pieces(layout, PIECE_BYTES)):
-            message, data = self._receive(source.SILENCE)
+            message, data = self._receive(source.MESSAGE_TIMEOUT_S)
             length = piece.end - piece.start
             if not isinstance(message, PieceMessage) or message.number != number or data is None or len(data) != length:
                 raise TransferError(f"expected piece {number}, but received another message")
@@ -105,7 +105,7 @@ class WeightTarget:
             spent = time.monotonic() - began
             if spent > PACE_CHECK_AFTER_S and began + spent * whole / taken > self._deadline:
                 raise TransferError(f"it would take {spent * whole / taken:.0f} s")
-        message, _ = self._receive(source.SILENCE)
+        message, _ = self._receive(source.MESSAGE_TIMEOUT_S)
         if not isinstance(message, SentMessage):
             raise TransferError(f"{type(message).__name__} came after the last piece")
         if message.digest != hasher.digest():

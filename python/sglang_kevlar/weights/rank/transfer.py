@@ -19,7 +19,7 @@ from sglang.srt.constants import GPU_MEMORY_TYPE_WEIGHTS
 from sglang.srt.runtime_context import get_exec, get_model
 
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import write_whole
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.replication.sockets import Network
@@ -245,7 +245,9 @@ class RankWeights:
 
     def _report(self, statement: RankStatement) -> None:
         try:
-            write_whole(self._paths.weights(self._group, self._epoch, self._rank), msgspec.msgpack.encode(statement))
+            write_atomically(
+                self._paths.weights(self._group, self._epoch, self._rank), msgspec.msgpack.encode(statement)
+            )
         except OSError as error:  # for example a full disk, which must not stop this rank's requests
             logger.warning("Cannot report this rank's result of the weight transfer: %s", error)
 
