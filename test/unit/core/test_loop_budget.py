@@ -15,7 +15,7 @@ def test_no_loop_iteration_exceeds_the_budget(left) -> None:
     passed: list[int] = []
     gate = PerTickLimiter(16)
 
-    async def register() -> None:
+    async def come() -> None:
         async def one(number: int) -> None:
             await gate.passed()
             passed.append(number)
@@ -38,7 +38,7 @@ def test_no_loop_iteration_exceeds_the_budget(left) -> None:
 
 
 def test_actions_within_the_budget_run_at_once() -> None:
-    async def register() -> None:
+    async def come() -> None:
         gate = PerTickLimiter(16)
         for _ in range(5):
             with pytest.raises(StopIteration):

@@ -120,8 +120,8 @@ def files(monkeypatch: pytest.MonkeyPatch) -> Files:
 def load(tmp_path: Path, disk_load_seconds: float | None = 60.0, files_first: bool = False) -> tuple[float, str]:
     """Load as rank 0 does. Returns the weights' value, and where they came from."""
     paths = Paths(str(tmp_path))
-    if files_took is not None:
-        Path(paths.disk_load_seconds(0)).write_text(str(files_took))
+    if disk_load_seconds is not None:
+        Path(paths.disk_load_seconds(0)).write_text(str(disk_load_seconds))
     load_model = model_runner.load_model_with_memory_saver
     start = at_start.StartWeights(PLAN, paths, 0, 0, files_first)  # type: ignore[arg-type]
     model = model_runner.load_model_with_memory_saver(load_config=LoadConfig(), is_draft_worker=False).model
