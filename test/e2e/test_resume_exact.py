@@ -131,13 +131,13 @@ def test_a_request_that_cannot_resume_fails_alone(engine: ResumeEngine) -> None:
     stop = engine.tokenizer_manager.tokenizer.decode(ids[5:7])
     prompt_logprobs = Request(plain.prompt, greedy, {"return_logprob": True, "logprob_start_len": 0})
     impossible: list[tuple[Request, ResumeState, str]] = [
-        (plain, after([]), "nothing was delivered"),
+        (plain, after([]), "no token was delivered"),
         (plain, after(ids), "max_new_tokens=24"),
         (plain, after([10**9]), "vocabulary"),
         (plain, after([-1]), "vocabulary"),
-        (plain, after([*ids[:5], 2]), "already end"),
-        (Request(plain.prompt, greedy | {"stop": [stop]}), after(ids[:7]), "already end"),
-        (Request(plain.prompt, greedy | {"stop_token_ids": [ids[3]]}), after(ids[:4]), "already end"),
+        (plain, after([*ids[:5], 2]), "already finish"),
+        (Request(plain.prompt, greedy | {"stop": [stop]}), after(ids[:7]), "already finish"),
+        (Request(plain.prompt, greedy | {"stop_token_ids": [ids[3]]}), after(ids[:4]), "already finish"),
         (Request(plain.prompt, greedy | {"regex": "[0-9]{40}"}), after(ids[:4]), "grammar"),
         (Request(plain.prompt, greedy | {"json_schema": SCHEMA}), after(ids[:4]), "grammar"),
         (Request(plain.prompt, greedy | {"regex": "("}), after(ids[:4]), "compile"),

@@ -308,7 +308,7 @@ def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model:
         recomputed = [answer.recomputed for answer in answers if answer.redirects]
         # What is less than a page is in no tree.
         assert recomputed and max(recomputed) <= max(RECOMPUTED, page + 16), recomputed
-        assert server.log.read_text(errors="replace").count("KV is not shadowed") == 0
+        assert server.log.read_text(errors="replace").count("KV cache replication is off") == 0
 
 
 @pytest.mark.parametrize("name", [pytest.param("tcp", marks=pytest.mark.slow), "mooncake"])
@@ -336,7 +336,9 @@ def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, na
             assert recomputed and max(recomputed) <= RECOMPUTED, recomputed
         wait_linked(server)
         log = server.log.read_text(errors="replace")
-        assert log.count("KV is not shadowed") == 0 and log.count("KV is replicated to") == log.count(f" by {name}")
+        assert log.count("KV cache replication is off") == 0 and log.count("KV is replicated to") == log.count(
+            f" by {name}"
+        )
 
 
 @pytest.mark.parametrize(
@@ -420,7 +422,7 @@ def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisone
             group = 1 - server.status()["failovers"][-1]["group"]
             server.wait(lambda s, group=group: store(s, group)["audited_blocks"] >= 32, "an audit", 20)
             assert (store(server.status(), group)["wrong_blocks"] > 0) == poisoned
-        assert ("is not what the model computes" in server.log.read_text(errors="replace")) == poisoned
+        assert ("differs from what the model computes" in server.log.read_text(errors="replace")) == poisoned
 
 
 @pytest.mark.slow

@@ -47,7 +47,7 @@ def test_a_remote_group_starts_with_the_weights_of_the_server(models: Path, tmp_
         world = World(server)
         other = cluster.join("other", "--host-label", "elsewhere", "--model-path", str(model))
         other.wait_ready(server)
-        assert "Weights are those of worker group 0" in other.log.read_text()
+        assert "Copied the weights from worker group 0" in other.log.read_text()
         model.rename(tmp_path / "renamed")
         back = world.wait_epoch(1, lose_all(other.group(server)))
         assert back["last_outage"]["weights_from"] == "shared memory"

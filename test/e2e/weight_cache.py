@@ -14,7 +14,7 @@ from server import START_TIMEOUT, Server
 
 #: in which a daemon that was killed is started again, and a group behind it
 FLAGS = ["--weight-cache-mode", "client", "--hold-timeout", "120"]
-MAPPED, FROM_DISK = "Weights are those of the weight cache daemon", "falling back to disk load"
+MAPPED, FROM_DISK = "Mapped the weights from the weight cache daemon", "falling back to disk load"
 
 
 class Daemon:
@@ -112,7 +112,7 @@ def check_death_of_the_daemon(world: World, daemon: Daemon) -> None:
     server.wait_ready()
     now = [group["pids"]["ranks"] for group in server.status()["groups"]]
     assert all(one != other for one, other in zip(before, now, strict=True))
-    assert _said(server, "This rank ends, because its weights were in the daemon's memory") >= server.groups
+    assert _said(server, "and this rank's weights with it; exiting too") >= server.groups
     assert _said(server, "exited because the weight cache daemon that held its weights crashed") >= server.groups
     assert _said(server, FROM_DISK) == from_disk
 

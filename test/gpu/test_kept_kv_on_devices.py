@@ -30,7 +30,7 @@ def test_memory_outlives_a_process_that_is_killed_while_it_writes() -> None:
 def test_a_single_group_resumes_with_its_kv(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *KERNELS, *POOL, "--keep-kv", "on", groups=1) as server:
         check(server, 1, 3)
-        assert "KV of" in server.log.read_text() and "tokens was there already" in server.log.read_text()
+        assert "KV of" in server.log.read_text() and "tokens from the persistent cache" in server.log.read_text()
 
 
 @pytest.mark.gpu(1)

@@ -98,7 +98,7 @@ def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int
             line.send("waits for its turn")
             type(self).delivered, type(self).steps = line.recv()
             turn.ahead = False
-            weights.go_on()
+            weights.promote()
 
         def before(self, step: int) -> None:
             if step == MIDDLE and self.steps != ALL:

@@ -14,7 +14,6 @@ from faults import Faults, play
 from session_network import Connection, Network
 
 from sglang_kevlar.cluster.protocol import (
-    Configuration,
     GroupState,
     Identity,
     KillMessage,
@@ -30,6 +29,7 @@ from sglang_kevlar.cluster.sessions import group_session
 from sglang_kevlar.cluster.sessions.frontend_session import JOIN_RETRY_S, Sessions
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Ended, HangUp, Joined, NotJoined, Send
+from sglang_kevlar.config.configuration import Configuration
 
 FRONTENDS, GROUPS = 2, 3
 STEPS = 400

@@ -12,11 +12,12 @@ import zmq
 
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.cluster.protocol import Configuration, GroupState, Identity
+from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Event
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.configuration import Configuration
 
 LEASE = 3.0
 #: seconds in which what must happen happens, on a machine that is busy

@@ -9,9 +9,10 @@ from typing import Any
 from cluster_world import SAME, eventually
 
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.cluster.protocol import Configuration, Identity
+from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import Event
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.streams.peers.links import PeerLinks
 from sglang_kevlar.streams.peers.protocol import PeerMessage

@@ -20,7 +20,8 @@ from sglang.srt.arg_groups.model_override_base import model_config_of
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.server_args import ServerArgs
 
-from sglang_kevlar.cluster.protocol import Configuration, clip
+from sglang_kevlar.cluster.protocol import clip
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.version import __version__
 

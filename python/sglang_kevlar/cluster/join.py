@@ -25,8 +25,8 @@ from sglang_kevlar.cluster.protocol import (
     decode,
     to_group,
 )
-from sglang_kevlar.cluster.sessions.found_addresses import MAX_FRONTENDS
 from sglang_kevlar.config import flag_errors, given_flags, keys
+from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals

@@ -13,11 +13,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.config.configuration import MAX_RANKS as MAX_RANKS
-from sglang_kevlar.config.configuration import MAX_TEXT as MAX_TEXT
-from sglang_kevlar.config.configuration import Configuration as Configuration
-from sglang_kevlar.config.configuration import Short as Short
-from sglang_kevlar.config.configuration import Text as Text
+from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Short, Text
 from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 

@@ -6,15 +6,13 @@ import msgspec
 from sglang.srt.managers.io_struct import (
     BaseReq,
     BeginWeightUpdateReqInput,
-    CheckWeightsReqInput,
     EndWeightUpdateReqInput,
-    ReleaseMemoryOccupationReqInput,
-    ResumeMemoryOccupationReqInput,
-    UpdateWeightFromDiskReqInput,
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromIPCReqInput,
     UpdateWeightsFromTensorReqInput,
 )
+
+from sglang_kevlar.worker.messages import WEIGHT_WRITERS
 
 #: updates that only running processes can receive: they cannot be replayed later
 LIVE_UPDATES = (
@@ -24,11 +22,6 @@ LIVE_UPDATES = (
     UpdateWeightsFromIPCReqInput,
     UpdateWeightsFromTensorReqInput,
 )
-UPDATES = (*LIVE_UPDATES, UpdateWeightFromDiskReqInput)
-#: requests that release the model's memory and restore it
-MEMORY = (ReleaseMemoryOccupationReqInput, ResumeMemoryOccupationReqInput)
-#: requests that may write to the weights; `CheckWeightsReqInput` does in some cases
-WRITERS = (*UPDATES, *MEMORY, CheckWeightsReqInput)
 
 
 class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ignore[call-arg, misc]
@@ -74,7 +67,7 @@ class FetchWeightsReqOutput(BaseReq, kw_only=True, tag="FetchWeightsReqOutput"):
 
 
 #: After one of these requests the weights may differ from those on disk, or may be gone.
-MAY_CHANGE_WEIGHTS = (*WRITERS, FetchWeightsReq)
+MAY_CHANGE_WEIGHTS = (*WEIGHT_WRITERS, FetchWeightsReq)
 
 #: the types that `worker.messages.register_wire_types` registers with SGLang
 TYPES = (ServeWeightsReq, ServeWeightsReqOutput, FetchWeightsReq, FetchWeightsReqOutput)

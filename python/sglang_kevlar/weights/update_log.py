@@ -43,7 +43,8 @@ from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.weights.messages import LIVE_UPDATES, UPDATES
+from sglang_kevlar.weights.messages import LIVE_UPDATES
+from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +123,7 @@ class OpenUpdateLost:
 
 
 def changes_weights(request: Any) -> bool:
-    return isinstance(request, UPDATES)
+    return isinstance(request, WEIGHT_UPDATES)
 
 
 @dataclass(frozen=True)

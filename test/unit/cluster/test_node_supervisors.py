@@ -16,7 +16,7 @@ from programs import behaviors, member_behaviors
 from supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
 
 from debugger import stopped_by_a_debugger
-from sglang_kevlar.cluster.protocol import Configuration
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL, GroupReportMessage, KillGroupMessage

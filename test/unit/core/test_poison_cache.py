@@ -24,7 +24,7 @@ async def end_of(w: World, rid: str) -> None:
     channel: Any = w.actor.groups.channels[attempt.group]
     for request in w.actor.dispatcher.in_flight.values():
         channel.put(StartedReqOutput(rid=request.entry.attempt.wire_rid, recomputed_tokens=0))
-    said = f"Request {attempt.wire_rid} ends the scheduler that computes it: ValueError: x"
+    said = f"Request {attempt.wire_rid} crashes the scheduler that runs it: ValueError: x"
     reason = {"type": "abort", "status_code": 500, "message": said, "err_type": POISON_ERR_TYPE}
     channel.put(AbortReq(rid=attempt.wire_rid, finished_reason=reason))
     w.lose(attempt.group, attempt.epoch)

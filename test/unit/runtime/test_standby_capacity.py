@@ -12,9 +12,10 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.features.supervisor import plugins
 from sglang_kevlar.kv.persistent import startup
-from sglang_kevlar.kv.persistent.standby_memory import StandbyMemory, StandbyUnavailableError
+from sglang_kevlar.kv.persistent.standby_memory import StandbyMemory
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext
 from sglang_kevlar.weights.rank import gpu_manifest
+from sglang_kevlar.worker.interfaces import StandbyUnavailableError
 
 GIB = 1 << 30
 

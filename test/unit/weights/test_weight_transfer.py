@@ -227,5 +227,5 @@ def test_a_full_disk_ends_no_rank_that_others_ask_for_its_weights(tmp_path: Path
     weights.serve(ServeWeightsReq(ticket="first"))
     disk.mkdir()
     weights.serve(ServeWeightsReq(ticket="second"))
-    answer = weights.turn()
+    answer = weights.poll()
     assert answer is not None and answer.ticket == "second" and answer.busy

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.cluster.protocol import Short
+from sglang_kevlar.config.configuration import Short
 
 
 class MeetingMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="start"):

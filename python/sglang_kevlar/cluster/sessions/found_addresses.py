@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address
 
-from sglang_kevlar.config.addresses import MAX_FRONTENDS as MAX_FRONTENDS
+from sglang_kevlar.config.addresses import MAX_FRONTENDS
 
 #: Seconds between DNS lookups of a name.
 LOOKUP_INTERVAL_S = 5.0

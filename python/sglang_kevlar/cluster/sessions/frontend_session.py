@@ -20,7 +20,6 @@ from sglang_kevlar.cluster.protocol import (
     AskMessage,
     AskWeightsMessage,
     BeatMessage,
-    Configuration,
     FromGroup,
     GroupState,
     Identity,
@@ -40,6 +39,7 @@ from sglang_kevlar.cluster.protocol import (
     payload_problem,
 )
 from sglang_kevlar.cluster.sessions.link import BacklogFullError, Effect, Ended, EndKind, HangUp, Joined, Link, Send
+from sglang_kevlar.config.configuration import Configuration
 
 #: Limit of open sessions.
 MAX_GROUPS = 256

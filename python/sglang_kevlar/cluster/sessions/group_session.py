@@ -13,7 +13,6 @@ import msgspec
 from sglang_kevlar.cluster.protocol import (
     MAX_WHOLE_BYTES,
     BeatMessage,
-    Configuration,
     GroupState,
     Identity,
     JoinMessage,
@@ -42,6 +41,7 @@ from sglang_kevlar.cluster.sessions.link import (
     NotJoined,
     Send,
 )
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import MAX_TICK
 

@@ -12,7 +12,6 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from sglang_kevlar.kv.persistent.memory import PoolMemory
-from sglang_kevlar.worker.kv_pools import is_plain_pool as is_plain_pool
 from sglang_kevlar.worker.kv_pools import plain_pool_classes
 
 _FACTORIES = (torch.zeros, torch.empty)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from sglang_kevlar.kv.persistent.allocation import is_plain_pool
+from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler

@@ -16,7 +16,7 @@ import torch
 
 from sglang_kevlar.kv.persistent.device_memory import DeviceMemory, DeviceTensors, Piece
 from sglang_kevlar.runtime.processes import persistent_memory
-from sglang_kevlar.worker.interfaces import StandbyUnavailableError as StandbyUnavailableError
+from sglang_kevlar.worker.interfaces import StandbyUnavailableError
 
 
 class StandbyMemory:
@@ -45,7 +45,7 @@ class BorrowedTensors(DeviceTensors):
 
     def __init__(self, keeper: str, name: str, on_new: Callable[[], None], *, readable: bool) -> None:
         """``readable``: map the tensors read-only from the start. Otherwise only the first slots exist before
-        `go_on`."""
+        `promote`."""
         super().__init__(keeper, name, on_new)
         self._readable = readable
         #: True until promotion
@@ -66,7 +66,7 @@ class BorrowedTensors(DeviceTensors):
         self.pieces.append(piece)
         return memory.tensor(piece, shape, kind)
 
-    def go_on(self) -> None:
+    def promote(self) -> None:
         """Promotion: map the memory for writing. Raises OSError or StandbyUnavailableError if the memory is gone."""
         torch.cuda.synchronize()  # the warm-up may still be writing
         self._is_standby = False

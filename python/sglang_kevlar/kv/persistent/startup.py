@@ -156,7 +156,7 @@ class PoolStart:
             return None, None
         self._memory.take_over(self._ownership.afresh)
         if isinstance(self._tensors, BorrowedTensors):
-            self._tensors.go_on()
+            self._tensors.promote()
         auxiliary = auxiliary_states_of(scheduler)
         if auxiliary is None:
             kind = type(scheduler.token_to_kv_pool_allocator.get_kvcache())

@@ -11,8 +11,9 @@ import numpy as np
 import torch
 from sglang.srt.mem_cache import memory_pool
 
-from sglang_kevlar.kv.persistent.allocation import buffers_of, is_plain_pool
+from sglang_kevlar.kv.persistent.allocation import buffers_of
 from sglang_kevlar.kv.replication.blocks import by_width
+from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 logger = logging.getLogger(__name__)
 

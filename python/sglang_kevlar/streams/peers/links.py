@@ -17,16 +17,10 @@ import msgspec
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.lookup import Lookup
-from sglang_kevlar.cluster.protocol import (
-    Configuration,
-    GroupState,
-    Identity,
-    OutputsMessage,
-    RequestsMessage,
-    WelcomeMessage,
-)
+from sglang_kevlar.cluster.protocol import GroupState, Identity, OutputsMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined, NotJoined
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.cluster import hosts, sockets
 from sglang_kevlar.cluster.listener import Listener
-from sglang_kevlar.cluster.protocol import Configuration, Identity
+from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S
 from sglang_kevlar.config import address_flags, keys
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import UNIX
 from sglang_kevlar.streams.peers.links import PeerLinks

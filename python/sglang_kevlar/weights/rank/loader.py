@@ -101,10 +101,10 @@ class StartWeights:
         if ahead and self.kept is not None:
             self.kept.borrow()
 
-    def go_on(self) -> None:
+    def promote(self) -> None:
         """Promotion: take over the previous epoch's weights. Raises an exception if they have changed meanwhile."""
         if self.kept is not None:
-            self.kept.go_on()
+            self.kept.promote()
 
     def origin(self) -> str:
         """Where this epoch's weights came from. Call this once per epoch."""

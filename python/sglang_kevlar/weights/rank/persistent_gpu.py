@@ -24,11 +24,12 @@ from sglang.srt.model_loader import loader as upstream
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.kv.persistent.allocation import TensorsBy
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
-from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyUnavailableError
+from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
 from sglang_kevlar.weights.rank import gpu_manifest
 from sglang_kevlar.weights.rank.memory import LoadedModules, WeightMemory
+from sglang_kevlar.worker.interfaces import StandbyUnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -87,7 +88,7 @@ class PersistentGpuWeights:
         """Start as a warm standby: the serving rank still uses the weights while this rank initializes."""
         self._tensors = BorrowedTensors(*self._place, on_new=self._disown, readable=True)
 
-    def go_on(self) -> None:
+    def promote(self) -> None:
         """Take over the weights on promotion. Raises RuntimeError if the previous rank did not leave them intact."""
         if not isinstance(self._tensors, BorrowedTensors) or self._model is None:
             return
@@ -97,7 +98,7 @@ class PersistentGpuWeights:
         if problem := problem or _fill(self._model.memory, manifest, checked=True):
             raise RuntimeError(f"the previous rank's weights cannot be used: {problem}")
         self.name = self._announced = manifest.name
-        self._tensors.go_on()
+        self._tensors.promote()
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         """Returns the loaded model, and whether its weights were restored. For the arguments see

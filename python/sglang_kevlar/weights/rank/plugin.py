@@ -35,7 +35,7 @@ class WeightsPlugin(RankPlugin):
         }
 
     def on_promoted(self) -> None:
-        self._loader.go_on()
+        self._loader.promote()
 
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, loader = self._incarnation, self._loader
@@ -55,7 +55,7 @@ class WeightsPlugin(RankPlugin):
         self._transfers.before(messages)
 
     def after_messages(self) -> None:
-        if (reply := self._transfers.turn()) is not None:
+        if (reply := self._transfers.poll()) is not None:
             self._scheduler.send_to_frontend(reply)
 
     def on_weights_update_failed(self) -> None:

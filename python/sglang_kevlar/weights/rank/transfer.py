@@ -25,8 +25,6 @@ from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.weights.messages import (
-    UPDATES,
-    WRITERS,
     FetchWeightsReq,
     FetchWeightsReqOutput,
     ServeWeightsReq,
@@ -38,6 +36,7 @@ from sglang_kevlar.weights.rank.persistent_gpu import PersistentGpuWeights
 from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
 from sglang_kevlar.weights.rank.target import WeightTarget
+from sglang_kevlar.worker.messages import WEIGHT_UPDATES, WEIGHT_WRITERS
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -98,11 +97,11 @@ class RankWeights:
     def before(self, requests: list[Any]) -> None:
         """Call this before the scheduler dispatches ``requests``. If one changes the weights, all readers are
         stopped."""
-        writers = [request for request in requests if isinstance(request, WRITERS)]
+        writers = [request for request in requests if isinstance(request, WEIGHT_WRITERS)]
         self._changing = bool(writers)
         if self._changing:
             self._stop_serving(_CHANGING, busy=True)
-            self._begin_change(named=all(isinstance(request, UPDATES) for request in writers))
+            self._begin_change(named=all(isinstance(request, WEIGHT_UPDATES) for request in writers))
 
     def follow(self, content: str) -> None:
         """Set the name of the weights, as the frontend has sent it. The software version may follow after a space."""
@@ -159,7 +158,7 @@ class RankWeights:
         except (TransferError, NotCopyableError, keys.ClusterKeyError) as error:
             self._report(RankStatement(request.ticket, reason=str(error)))
 
-    def turn(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
+    def poll(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
         """Call this in every loop iteration. On the first rank, it returns the reply once that is due."""
         if self._fetching is not None and self._fetching.statement is not None:
             statement, self._fetching = self._fetching.statement, None
