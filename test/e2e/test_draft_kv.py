@@ -10,10 +10,10 @@ from typing import Any
 import httpx
 import pytest
 from server import Server
-from test_lone_group import check as check_alone
-from test_lone_group import kill
-from test_neighbour_kv import check as check_moved
+from test_peer_kv_copy import check as check_moved
 from test_shadow import CHECKS, flush, request, tokens
+from test_single_group_recovery import check as check_alone
+from test_single_group_recovery import kill
 from test_speculation import ALGORITHMS, command_line
 
 #: With EAGLE, a page is named after the token behind it, too. So it lacks one page more.

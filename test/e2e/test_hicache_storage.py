@@ -7,8 +7,8 @@ from pathlib import Path
 import httpx
 import pytest
 from server import Server
-from test_lone_group import HOST_TIER
 from test_shadow import flush, request, tokens
+from test_single_group_recovery import HOST_TIER
 
 STORAGE = (*HOST_TIER, "--hicache-storage-backend", "file", "--hicache-storage-prefetch-policy", "wait_complete")
 PROMPT = 640

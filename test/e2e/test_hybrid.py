@@ -10,9 +10,9 @@ import pytest
 from family import check_answers, check_goes_on, engine_of, reference
 from resume_engine import ResumeEngine
 from server import Server
-from test_lone_group import run_through_a_kill
-from test_neighbour_kv import check as check_moved
+from test_peer_kv_copy import check as check_moved
 from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
+from test_single_group_recovery import run_through_a_kill
 
 from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 

@@ -30,8 +30,8 @@ COPIES = ("--keep-kv", "off")
 #: upstream's own checks: of memory while busy, of what ranks must agree on
 CHECKS = {"SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY": "1", "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1"}
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
-#: KV of other tenants and weights is found in none of three ways: as a shadow, by the next rank (test_lone_group.py),
-#: in another group's pool (test_neighbour_kv.py). Each commit tests one of them.
+#: KV of other tenants and weights is found in none of three ways: as a shadow, by the next rank
+#: (test_single_group_recovery.py), in another group's pool (test_peer_kv_copy.py). Each commit tests one of them.
 
 
 def tokens(count: int, seed: int) -> list[int]:

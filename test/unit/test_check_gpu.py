@@ -111,7 +111,7 @@ def test_every_test_belongs_to_one_part() -> None:
     assert {test for test in there if test[0] not in whole} == named
     parameters = {
         kind
-        for node in ast.parse((ROOT / "test/gpu/test_kinds_on_devices.py").read_text()).body
+        for node in ast.parse((ROOT / "test/gpu/test_model_types_on_devices.py").read_text()).body
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) in ("DRAFTS", "MODELS")
         for kind in ast.literal_eval(node.value)
     }

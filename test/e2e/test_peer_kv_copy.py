@@ -12,8 +12,8 @@ import pytest
 from cases import Answer, Case
 from server import Server
 from streams import through_a_kill
-from test_lone_group import HOST_TIER
 from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens, update
+from test_single_group_recovery import HOST_TIER
 
 PROMPT = 600
 SEEDS = itertools.count(1000)  # one for each prompt that nobody has run yet

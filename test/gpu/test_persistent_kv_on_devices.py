@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from on_devices import KERNELS, POOL
 from server import Server
-from test_lone_group import check, run_through_a_kill
-from test_neighbour_kv import copied_by_the_other
+from test_peer_kv_copy import copied_by_the_other
 from test_shadow import request, run_all, tokens, update
+from test_single_group_recovery import check, run_through_a_kill
 
 
 @pytest.mark.gpu(1)

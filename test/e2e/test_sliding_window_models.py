@@ -10,9 +10,9 @@ import pytest
 from family import check_answers, check_goes_on, engine_of, reference
 from resume_engine import ResumeEngine
 from server import Server
-from test_lone_group import check as check_alone
-from test_neighbour_kv import check as check_moved
+from test_peer_kv_copy import check as check_moved
 from test_shadow import CHECKS
+from test_single_group_recovery import check as check_alone
 
 PORT = 33960
 

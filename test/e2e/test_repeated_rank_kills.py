@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from losing_ranks import MANY
 from server import Server
-from test_attention_parts import CASES, FLAGS
-from test_lone_group import HOST_TIER
+from test_dp_attention_failover import CASES, FLAGS
 from test_shadow import CHECKS, assert_same, run_all
+from test_single_group_recovery import HOST_TIER
 
 from tiers import short_and_soak
 

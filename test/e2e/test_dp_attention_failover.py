@@ -8,8 +8,8 @@ from pathlib import Path
 import httpx
 import pytest
 from server import Server
-from test_lone_group import run_through_a_kill
 from test_shadow import CHECKS, flush, request, run_all, tokens
+from test_single_group_recovery import run_through_a_kill
 
 FLAGS = ("--tp-size", "2", "--attn-dp-size", "2", "--ep-size", "2")
 #: enough for both parts

@@ -1,7 +1,7 @@
 """What the dashboard shows when a rank of a real server is killed under load.
 
-`KEVLAR_SCREENSHOT=docs/img/page-failover.png ./scripts/test test/browser/test_page.py` takes the screenshot for the
-docs, after half a minute of load.
+`KEVLAR_SCREENSHOT=docs/img/page-failover.png ./scripts/test test/browser/test_dashboard_failover.py` takes the
+screenshot for the docs, after half a minute of load.
 """
 
 from __future__ import annotations
