@@ -526,7 +526,7 @@ class Watcher:
         known.running = partial(Dispatcher.running, known)
         failover = SimpleNamespace(
             dispatcher=known,
-            groups=SimpleNamespace(channels=channels, router=RequestRouter(KevlarArgs()), have_roles=False),
+            groups=SimpleNamespace(channels=channels, router=RequestRouter(KevlarArgs())),
             events=events,
             outages=Outages(),
             outputs=SimpleNamespace(stalls=SimpleNamespace(record=SimpleNamespace(status=dict))),

@@ -35,7 +35,7 @@ LOADS = ("answers", "prompts")
 STORE = "0.25"
 SAMPLES_A_SECOND = 200
 #: The innermost frame of one of these says what a sample was for. Upstream's code runs within ours, and ours within it.
-OURS = re.compile(r"sglang_kevlar/(pool_memory|shadow|control/shadow_\w+\.py|transport)\b")
+OURS = re.compile(r"sglang_kevlar/kv/(persistent|replication|transport)/")
 KNOWN = re.compile(r"(sglang/srt|sglang_kevlar)/")
 
 

@@ -118,7 +118,7 @@ def first_passes_use_any_slot() -> None:
 def the_pool_is_mapped_at_once() -> None:
     """A rank that waits can write to all of it."""
     BorrowedTensors.take = DeviceTensors.take  # type: ignore[method-assign]
-    BorrowedTensors.go_on = lambda _: None  # type: ignore[method-assign, assignment]
+    BorrowedTensors.promote = lambda _: None  # type: ignore[method-assign, assignment]
 
 
 def weights_change_at_last() -> None:

@@ -33,7 +33,7 @@ def test_the_command_serves_the_built_in_model_without_a_network(installed: Envi
     installed.variables |= {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path)}
     assert answer_of(installed, ["sglang-kevlar", "serve", "--demo", *FLAGS], tmp_path / "log")
     first, second, third = (tmp_path / "log").read_text().splitlines()[:3]
-    assert "asking" in first and "offline mode is enabled" in second and "built-in model is served" in third
+    assert "asking" in first and "offline mode is enabled" in second and "Serving the tiny built-in model" in third
 
 
 @pytest.mark.slow

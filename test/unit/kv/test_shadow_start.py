@@ -21,10 +21,10 @@ from sglang_kevlar.kv.transport.tcp import Tcp
 from waiting import eventually
 
 
-def opened() -> tuple[int, int]:
-    """How many files and threads this process has."""
+def opened() -> set[object]:
+    """The open files and the threads of this process. Those of earlier tests may still be closing."""
     gc.collect()
-    return len(os.listdir("/proc/self/fd")), threading.active_count()
+    return {*os.listdir("/proc/self/fd"), *threading.enumerate()}
 
 
 @pytest.mark.parametrize("transport", ["shm", "mooncake"])
@@ -36,13 +36,15 @@ def test_a_shadow_that_cannot_start_leaves_nothing_open(monkeypatch: pytest.Monk
     rows = SimpleNamespace(replicated=False, capacity_tokens=1 << 20)
     place: Any = Place(frontend_fakes.plan(args), None, 0, 1, 0, rows, LAYOUT)  # type: ignore[arg-type]
     scheduler: Any = SimpleNamespace()
+    with pytest.raises(TransportError):  # the first start imports libraries that keep files of their own open
+        RankShadow(scheduler, place)
     before = opened()
     with pytest.raises(TransportError):
         RankShadow(scheduler, place)
-    assert opened() == before
+    eventually(lambda: opened() <= before)
 
 
 def test_a_sender_that_ended_leaves_nothing_open(tmp_path: Any) -> None:
     before = opened()
     Source(tmp_path, "launch", Tcp()).sender.stop()
-    eventually(lambda: opened() == before)
+    eventually(lambda: opened() <= before)

@@ -62,8 +62,8 @@ class ResumableStreamHooks(RequestHooks):
                         dispatcher.end_aborted(request, AbortReq(rid=rid))
                         return
                     await self._replay_message(request, progress, message)
-        if dispatcher.in_flight.get(rid) is not request:
-            return
+            if dispatcher.in_flight.get(rid) is not request:
+                return
         if recorded.outputs:
             await recorded.wanted()
         async with self._failover.lock:
