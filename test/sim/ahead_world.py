@@ -1,6 +1,7 @@
-"""A simulated worker group whose next epoch is made while the present one serves, under the real
-`runtime.supervisor.controller` and `runtime.supervisor.warm_standby`. Every process is known, and whether it can still
-write to the KV pool (`test_ahead_sim`).
+"""A simulated worker group with a warm standby, under the real `runtime.supervisor.controller` and
+`runtime.supervisor.warm_standby`.
+
+The world tracks every process, and whether it can still write to the KV pool (`test_ahead_sim`).
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Runs the simulated worlds under fresh seeds until so many faults have struck; shrinks what fails.
+"""Runs the simulated worlds with fresh seeds until a given number of faults is injected, and shrinks failing runs.
 
     python test/sim/campaign.py --faults 1000000 [--seed N] [--world shadow] [--minutes 10]
     python test/sim/campaign.py --world shadow --seed 17 --replay [--steps 90] [--only 12:crash:1,40:flush:1]
 
-A fault is an event that was injected and took effect; requests, and faults that found nothing to strike, do not count.
-The worlds take turns so that each gets its share of the processor's time.
+A fault is an event that was injected and took effect; requests, and faults that found no target, do not count.
+The worlds alternate, so that each gets its share of CPU time.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A simulated rank whose KV another group copies while it runs: any line of the one may come between two of the other.
+"""A simulated rank whose KV cache is copied while it runs: reader and writer interleave line by line.
 
-The copying is that of `kv.persistent.reader` and of `kv.replication.copier`, and the rank is that of `pool_world`.
+The copying is done by `kv.persistent.reader` and `kv.replication.copier`. The rank is that of `pool_world`.
 """
 
 from __future__ import annotations

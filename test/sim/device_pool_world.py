@@ -1,6 +1,6 @@
-"""The same as `pool_world` for ranks on a GPU, which runs behind the host and is cut off at a moment of its own.
+"""`pool_world` for ranks on a GPU, which lags behind the host and stops independently of it.
 
-The device runs what was launched in one order, each write on its own. It may go on for a while when the host is dead.
+The device executes launched work in order, one write at a time. It may keep running for a while after the host crashes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Simulated worker groups: they make the tokens of a known oracle, and do what real ones do when they fail."""
+"""Simulated worker groups that generate the tokens of a known oracle, and fail as real groups do."""
 
 from __future__ import annotations
 

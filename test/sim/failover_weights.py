@@ -1,4 +1,4 @@
-"""Weights that go from group to group in the simulated world: the real course and driver, with simulated groups."""
+"""Weight transfers between simulated groups, under the real state machine and driver."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The frontend's actor in a world of simulated worker groups and clients (`test_failover_sim`).
+"""The frontend's actor among simulated worker groups and clients (`test_failover_sim`).
 
-Groups make the tokens of a known oracle and crash, hang, restart, are drained, get new weights, stop reading; messages
-are late and, at a death, lost. A token says by which incarnation and under which weights it was made, so that whatever
-reaches a client can be judged. Time is virtual, every choice is drawn from the seed.
+Groups generate the tokens of a known oracle. They crash, hang, restart, drain, get new weights and stop reading;
+messages are delayed, and lost in a crash. Each token encodes the incarnation and the weights that produced it, so
+everything that reaches a client can be checked. Time is virtual, and every choice derives from the seed.
 
 Most single requests stream over a simulated HTTP connection and take the fast path (`failover_streams`).
 """

@@ -1,8 +1,8 @@
-"""All chance in a simulated world: drawn from one seed, anew at each step, with a record of every fault.
+"""All randomness of a simulated world: derived from one seed, reseeded at each step, with a log of every fault.
 
-Each step has its own random numbers, and whether an event happens depends on its name alone, so a run in which some are
-left out is much alike otherwise. That is what makes a failing run shrink (`shrink.py`): ``only`` names the events that
-may happen, out of those that happened in the run that failed.
+Each step has its own random numbers, and whether an event happens depends only on its name, so omitting some events
+changes little else in a run. That lets a failing run shrink (`shrink.py`): ``only`` names the subset of the failing
+run's events that may happen.
 """
 
 from __future__ import annotations

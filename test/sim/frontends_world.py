@@ -1,8 +1,7 @@
-"""A simulated pair, or three, of frontends that keep each other's requests, and clients that come back to any of them.
+"""Two or three simulated peer frontends that replicate their streams, and clients that reconnect to any of them.
 
-Every output is random, so whoever makes tokens of a request anew makes other ones: a client that is continued behind
-anything but what it has is noticed. `simulate` raises AssertionError for that, and for a client that never gets to an
-end.
+Every output is random, so regenerated tokens differ from the originals, and a client that resumes from the wrong
+history is detected. `simulate` raises AssertionError for that, and for a client that never finishes.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""What `ahead_world` and `reform_world` have in common: one worker group under its real life cycle, with the real
-detection of a frontend. Processes die, hang and are stopped, the clock jumps, and there are SIGQUIT and late orders.
+"""The common base of `ahead_world` and `reform_world`: one worker group under its real life cycle and a frontend's real
+failure detection.
+
+Processes crash, hang and are stopped, the clock jumps, SIGQUIT is sent, and commands arrive late.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""A simulated group whose ranks are killed between any two writes to the memory of their KV pools.
+"""A simulated group whose ranks are killed between any two writes to their persistent KV pools.
 
-The page hashes are those of `kv.persistent.page_hashes`. The scheduler around them is a simple one of this world: it
-runs passes one behind the other as SGLang does with its overlap schedule and in pipelines, shares prefixes, evicts,
-retracts and aborts. The KV of a token is a hash of all tokens up to it, so everyone can say what a page with a hash has
-to hold.
+The page hashes are the real `kv.persistent.page_hashes`. The scheduler is a simplified model: it overlaps forward
+passes as SGLang's overlap scheduler and pipeline parallelism do, shares prefixes, evicts, retracts and aborts. A
+token's KV is a hash of all tokens up to it, so the correct content of every hashed page is known.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What each epoch of the group in `reform_world` may be made of, by what became of its processes and what was ordered.
+"""Checks which processes each epoch in `reform_world` may use, given their history and the commands sent.
 
-The judge sees the truth: it does not ask the group's rules whether they were followed.
+The judge works from the world's ground truth, not from the state of the code under test.
 """
 
 from __future__ import annotations

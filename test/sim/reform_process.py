@@ -1,4 +1,4 @@
-"""The processes of the group in `reform_world`, and the template that they are forked of."""
+"""The processes of the group in `reform_world`, and their fork server."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A simulated worker group: ranks, a detokenizer and spares that load, bind, serve and leave, under the real
-`reform.controller`. Every process is known, so each epoch is either made of the right ones or not
-(`test_reform_sim`).
+"""A simulated worker group under the real `reform.controller`: ranks, a detokenizer and spares that load, bind, serve
+and leave.
+
+The world tracks every process, so it can check that each epoch consists of the right processes (`test_reform_sim`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Connections between the frontends and gateways of `session_sim`.
 
-A connection is a pair of ways, each in order, as TCP is; what is held up is held up for all that comes behind it. To
-see what numbers are worth, single frames are lost, doubled and overtaken all the same. An end that closes is seen by
-the other when all that was sent before has arrived; or never, when a host goes.
+A connection has two ordered directions with head-of-line blocking, like TCP. To exercise the sequence numbers, single
+frames are nevertheless lost, duplicated and reordered. The peer sees a close after all earlier data has arrived, or
+never if the host is lost.
 """
 
 from __future__ import annotations

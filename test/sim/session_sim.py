@@ -1,9 +1,9 @@
-"""Frontends and groups on other hosts: the real ends of their sessions, over connections and a clock that fail.
+"""Frontends and remote groups: the real session endpoints, over faulty connections and a faulty clock.
 
-What is judged, at each end: nothing of a session comes after its end; what is delivered is a prefix of what was sent,
-in order; one live session for a name at a frontend; each end of a session has a cause; and whoever holds a session
-that the other side does not have any more learns of it in two leases of time in which it ran. When nothing fails any
-more, every group is joined to every frontend, and all that was sent arrives.
+Invariants at each endpoint: nothing is delivered after a session ends; the delivered messages are a prefix of the sent
+ones; a frontend has one live session per name; every session end has a cause; and an endpoint detects a half-open
+session within two leases of its own running time. Once faults stop, every group joins every frontend, and all sent
+messages arrive.
 """
 
 from __future__ import annotations

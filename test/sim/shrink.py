@@ -1,4 +1,4 @@
-"""From a run that fails to a short one that fails in the same way: fewer steps, and only the events that it takes."""
+"""Shrinks a failing run to a short run with the same failure: fewer steps, and only the necessary events."""
 
 from __future__ import annotations
 

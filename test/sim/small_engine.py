@@ -1,4 +1,4 @@
-"""The smallest kind of worker groups that the frontend can use: it needs nothing but `core.group_source`."""
+"""The smallest source of worker groups that the frontend can use. It depends only on `core.group_source`."""
 
 from __future__ import annotations
 

@@ -145,7 +145,7 @@ def test_a_slowly_exiting_standby_that_ends_the_serving_epoch_is_noticed():
     caught("because one that waited", Deaf, first=5, often={"cannot be made": 2.0})
 
 
-def test_takeovers_that_are_given_up_for_good_are_noticed():
+def test_permanently_disabled_takeovers_are_noticed():
     class Resigned(Group):
         def __init__(self, world: World) -> None:
             super().__init__(world)
@@ -154,7 +154,7 @@ def test_takeovers_that_are_given_up_for_good_are_noticed():
     caught("there is no next epoch", Resigned, first=2, often={"start hangs": 10.0, "killed while serving": 3.0})
 
 
-def test_an_order_for_another_epoch_that_counts_is_noticed():
+def test_obeying_a_command_for_another_epoch_is_noticed():
     class Credulous(Group):
         def _on_kill_order(self, epoch: int, cause: str, planned: bool) -> None:
             super()._on_kill_order(self._epoch, cause, planned)

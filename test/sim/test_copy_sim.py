@@ -1,4 +1,4 @@
-"""What a group copies from the pool of another one that runs meanwhile (`copy_world`).
+"""Copying KV from the pool of a running group (`copy_world`).
 
 Replay one run with ``python test/sim/campaign.py --world copy --seed N``.
 """
@@ -23,14 +23,14 @@ def a_page_at_a_time(monkeypatch):
     monkeypatch.setattr(reader, "_STEP_BYTES", 1)
 
 
-def test_what_is_copied_is_true():
+def test_kv_copied_from_a_running_rank_is_correct():
     worlds = [simulate(seed) for seed in range(SEEDS)]
     assert sum(world.copied for world in worlds) > 20 * SEEDS
     assert sum(world.hashed for world in worlds) > 20 * SEEDS
     assert sum(world.faults.counts["written meanwhile"] for world in worlds) > SEEDS
 
 
-def test_what_a_copier_sends_is_true():
+def test_kv_sent_by_a_copier_is_correct():
     worlds = [simulate_copier(seed) for seed in range(SEEDS)]
     assert sum(world.copied for world in worlds) > 10 * SEEDS
     assert sum(world.faults.counts["written meanwhile"] for world in worlds) > SEEDS
@@ -44,7 +44,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
 # What the judgement is worth: each of these leaves one check out, and must be found out.
 
 
-def test_hashes_that_are_not_read_again_are_noticed(monkeypatch):
+def test_skipping_the_hash_recheck_is_noticed(monkeypatch):
     proof, known = PageHashTable.proof, []
 
     def told_twice(table, pages):
@@ -57,12 +57,12 @@ def test_hashes_that_are_not_read_again_are_noticed(monkeypatch):
     find_out(simulate, "is not the KV")
 
 
-def test_a_page_that_has_its_hash_again_is_noticed(monkeypatch):
+def test_a_reused_page_with_the_same_hash_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "proof", lambda table, pages: table._hashes[pages])
     find_out(simulate, "is not the KV", first=73)
 
 
-def test_hashes_that_are_taken_unseen_are_noticed(monkeypatch):
+def test_unverified_hashes_are_noticed(monkeypatch):
     """Along the pages of a request, which may be those of another one by now."""
     held = PageHashTable.written
 
@@ -75,7 +75,7 @@ def test_hashes_that_are_taken_unseen_are_noticed(monkeypatch):
     find_out(simulate, "not the hashes", first=0)
 
 
-def test_a_copier_that_looks_once_is_noticed(monkeypatch):
+def test_a_copier_that_checks_only_once_is_noticed(monkeypatch):
     """At the hashes of the KV that it reads."""
     proof, known = PageHashTable.proof, {}
 

@@ -127,7 +127,7 @@ def test_a_resume_one_token_late_is_noticed(monkeypatch):
     caught("is not continued where its client is")
 
 
-def test_a_hand_over_that_leaves_its_load_behind_is_noticed(monkeypatch):
+def test_a_hand_over_that_leaks_its_load_is_noticed(monkeypatch):
     def hand_over(self: Dispatcher, request: InFlight, group: int) -> None:
         self.abort_attempt(request)
         self.journal.hand_over(request.entry)
@@ -177,12 +177,12 @@ def test_new_requests_before_redirected_ones_are_noticed(monkeypatch):
     caught("goes before redirected|wait while a group serves")
 
 
-def test_new_requests_that_come_while_many_are_moved_and_go_first_are_noticed(monkeypatch):
+def test_new_requests_that_overtake_a_mass_migration_are_noticed(monkeypatch):
     monkeypatch.setattr(requests_module, "must_wait", lambda room, degraded, waiting: degraded and not room)
     caught("goes before redirected")
 
 
-def test_a_migration_that_stops_after_one_portion_is_noticed(monkeypatch):
+def test_a_migration_that_stops_after_one_chunk_is_noticed(monkeypatch):
     async def once(self: Dispatcher) -> None:
         pass
 
@@ -219,7 +219,7 @@ def test_a_hold_queue_without_a_bound_is_noticed(monkeypatch):
     caught("too many wait")
 
 
-def test_a_group_that_gets_other_weights_before_it_is_empty_is_noticed(monkeypatch):
+def test_a_weight_update_before_the_group_is_drained_is_noticed(monkeypatch):
     async def emptied(self: RollingWeights, course: Any, channel: Any, last: bool) -> bool:
         return not channel.closed
 
@@ -227,7 +227,7 @@ def test_a_group_that_gets_other_weights_before_it_is_empty_is_noticed(monkeypat
     caught("while it runs|continues with other weights|with weights|wait while|never ended|that nobody has")
 
 
-def test_a_batch_whose_parts_have_different_weights_is_noticed(monkeypatch):
+def test_a_batch_with_mixed_weight_versions_is_noticed(monkeypatch):
     real = SglangFailover.submit
 
     def submit(self: SglangFailover, message: Any, outcome: Any, pinned_group: Any = None, call: Any = None) -> None:

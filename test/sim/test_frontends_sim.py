@@ -19,7 +19,7 @@ from sglang_kevlar.streams.resumable.lineage import Lineage
 SEEDS = 5
 
 
-def test_clients_get_one_answer_each_whoever_dies() -> None:
+def test_each_client_gets_one_response_whichever_frontend_crashes() -> None:
     ends: Counter[str] = Counter()
     counts: Counter[str] = Counter()
     for seed in range(SEEDS):
@@ -53,17 +53,17 @@ def caught(first: int = 0) -> None:
     )
 
 
-def test_an_output_that_is_told_before_its_peers_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_delivered_before_replication_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frontends_world.SimFrontend, "is_safe", lambda self, position: True)
     caught(first=20)
 
 
-def test_a_client_continued_behind_whatever_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resuming_from_a_diverged_history_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lineage, "shares", lambda self, event: True)
     caught()
 
 
-def test_a_frontend_that_starts_and_does_not_ask_what_others_have(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starting_without_waiting_for_peer_records_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     init = Directory.__init__
 
     def without_expectations(self: Directory, name, tag, expected, now, patience) -> None:
@@ -73,7 +73,7 @@ def test_a_frontend_that_starts_and_does_not_ask_what_others_have(monkeypatch: p
     caught()
 
 
-def test_nobody_who_goes_on_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_streams_are_adopted_before_their_clients_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests of a lost frontend run on before their clients are back."""
     taken = [world.faults.counts["taken up"] for world in map(simulate, range(2))]
     assert all(taken)
@@ -89,6 +89,6 @@ def _lost_and_leave_it(lost):
     return lose
 
 
-def test_the_world_has_both_sizes_and_both_weathers() -> None:
+def test_seeds_cover_both_cluster_sizes_and_both_fault_levels() -> None:
     worlds = [World(seed) for seed in range(4)]
     assert {(world.size, world.gentle) for world in worlds} == {(2, True), (3, True), (2, False), (3, False)}

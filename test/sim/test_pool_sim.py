@@ -1,4 +1,4 @@
-"""What ranks leave in the memory of their KV pools when they are killed between any two writes (`pool_world`).
+"""The persistent KV cache after ranks are killed between any two writes (`pool_world`).
 
 Replay one run with ``python test/sim/campaign.py --world pool --seed N``.
 """
@@ -21,7 +21,7 @@ on_both = pytest.mark.parametrize("simulate", [simulate, device_pool_world.simul
 
 
 @on_both
-def test_what_a_successor_finds_is_true_and_the_same_on_all_ranks(simulate):
+def test_restored_kv_is_correct_and_identical_on_all_ranks(simulate):
     worlds = [simulate(seed) for seed in range(SEEDS)]
     assert sum(world.faults.counts["kill"] for world in worlds) > 20 * SEEDS
     assert sum(world.kept for world in worlds) > 100 * SEEDS, "pages that were judged"
@@ -47,7 +47,7 @@ def test_hashes_that_outlive_an_allocation_are_noticed(monkeypatch):
     find_out(simulate, "has not the KV")
 
 
-def test_a_hash_for_what_a_later_pass_writes_is_noticed(monkeypatch):
+def test_a_hash_for_a_page_that_a_later_pass_writes_is_noticed(monkeypatch):
     keep = PageHashTable.keep
     monkeypatch.setattr(PageHashTable, "keep", lambda table, written, _: keep(table, written, 2**62))
     find_out(simulate, "has not the KV", first=12)
@@ -85,17 +85,17 @@ def test_a_hash_before_its_tokens_is_noticed(monkeypatch):
     find_out(simulate, "has not the KV|trees differ")
 
 
-def test_ranks_that_do_not_compare_what_they_have_are_noticed(monkeypatch):
+def test_ranks_that_do_not_compare_their_pages_are_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "agree", lambda table, least: None)
     find_out(simulate, "trees differ")
 
 
-def test_numbers_that_nobody_compares_are_noticed(monkeypatch):
+def test_unchecked_page_numbers_are_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "compare", lambda *_: None)
     find_out(device_pool_world.simulate, "has not the KV|trees differ")
 
 
-def test_a_number_behind_the_kv_is_noticed(monkeypatch):
+def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
     """As if another stream than that of the passes wrote it."""
     launch, put = DeviceRank._launch, DeviceRank._put
 
@@ -114,7 +114,7 @@ def test_a_number_behind_the_kv_is_noticed(monkeypatch):
     find_out(device_pool_world.simulate, "has not the KV")
 
 
-def test_a_hash_with_the_old_number_is_noticed(monkeypatch):
+def test_a_hash_with_a_stale_page_number_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "begin", lambda table, pages, numbers: table.forget(pages))
     monkeypatch.setattr(PageHashTable, "compare", lambda table, numbers: None)
     find_out(device_pool_world.simulate, "has not the KV|trees differ")
@@ -125,7 +125,7 @@ def test_a_hash_for_a_pass_that_has_not_ended_is_noticed(monkeypatch):
     find_out(device_pool_world.simulate, "has not the KV")
 
 
-def test_ranks_agree_on_which_page_is_before_another_one():
+def test_ranks_agree_on_the_parent_of_each_page():
     """On one rank alone, page 2 got its hash again, behind a page with the same KV as that of the first time."""
     namespace, tokens = bytes([1]) * HASH_BYTES, np.arange(3)[:, None]
     tables = [PageHashTable(lambda size, _: bytearray(size), 6, 1) for _ in range(2)]
@@ -144,7 +144,7 @@ def test_ranks_agree_on_which_page_is_before_another_one():
     assert paths()[0] == paths()[1] and sorted(map(len, paths()[0])) == [1, 3]
 
 
-def test_half_a_hash_is_no_hash():
+def test_a_partly_written_hash_is_invalid():
     memory = np.zeros(1000, np.uint64)
     used = [0]
 

@@ -81,7 +81,7 @@ def test_an_epoch_that_begins_too_early_is_noticed():
     caught("still in an epoch|nobody knows", Hasty)
 
 
-def test_a_fence_that_keeps_nobody_is_noticed():
+def test_a_fence_that_kills_healthy_ranks_is_noticed():
     class Strict(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(replace(end, guilty=list(self._members)) if "frontend" in end.cause else end)
@@ -89,7 +89,7 @@ def test_a_fence_that_keeps_nobody_is_noticed():
     caught("another is not kept", Strict, first=17)
 
 
-def test_ranks_of_an_epoch_that_never_served_are_noticed(monkeypatch):
+def test_reusing_ranks_of_an_epoch_that_never_served_is_noticed(monkeypatch):
     decide = Reforming.survivors
     monkeypatch.setattr(
         Reforming, "survivors", lambda self, served, planned, alive, now: decide(self, True, planned, alive, now)
@@ -102,7 +102,7 @@ def test_a_start_without_a_deadline_is_noticed(monkeypatch):
     caught("a start takes too long|does not serve again", first=92)
 
 
-def test_weights_that_cannot_be_loaded_first_and_are_tried_for_ever_are_noticed(monkeypatch):
+def test_endless_retries_of_a_failing_weight_preload_are_noticed(monkeypatch):
     class Stubborn(Group):
         def _in_place(self, slot: str) -> bool:
             return False
@@ -110,7 +110,7 @@ def test_weights_that_cannot_be_loaded_first_and_are_tried_for_ever_are_noticed(
     caught("does not serve again|not loaded as they must be", Stubborn)
 
 
-def test_loading_first_that_once_worked_and_is_never_blamed_is_noticed():
+def test_a_weight_preload_that_is_never_blamed_after_one_success_is_noticed():
     class Trusting(Group):
         def _start(self) -> None:
             if self._reforming._loading.failures == 0 and self.world.readies:
@@ -136,7 +136,7 @@ def test_a_spare_that_is_not_replaced_is_noticed(monkeypatch):
     caught("a spare is missing")
 
 
-def test_a_dying_spare_that_takes_a_place_is_noticed():
+def test_promoting_a_crashing_spare_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
             busy = self._members or self._fork_server.importing or self._stop_deadline is not None
@@ -160,7 +160,7 @@ def test_a_spare_that_survives_a_failed_start_is_noticed():
     caught("must not be used again", Lenient)
 
 
-def test_a_guilty_rank_that_stays_is_noticed():
+def test_reusing_the_faulty_rank_is_noticed():
     class Forgiving(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(replace(end, guilty=()) if isinstance(end, BlamedEnd) else end)
@@ -179,7 +179,7 @@ def test_old_ranks_after_an_operators_restart_are_noticed():
 
 
 @pytest.mark.parametrize("what, fails, first", [("_breaker", "binding fails", 21), ("_loading", "load fails", 16)])
-def test_an_operators_restart_that_does_not_forget_what_failed_is_noticed(monkeypatch, what, fails, first):
+def test_an_operator_restart_that_does_not_reset_the_circuit_breakers_is_noticed(monkeypatch, what, fails, first):
     forget = Reforming.forget
 
     def but_for(self: Reforming, now: float) -> bool:
@@ -203,7 +203,7 @@ def test_an_ignored_loop_failure_is_noticed():
     caught("has left an epoch that goes on", Deaf)
 
 
-def test_a_request_to_leave_that_is_made_once_is_noticed():
+def test_a_leave_request_that_is_not_repeated_is_noticed():
     class Once(Group):
         def _check_leavers(self, now: float) -> None:
             self._ask_at = float("inf")
@@ -224,7 +224,7 @@ def test_a_start_without_a_backoff_is_noticed():
 # What fails is set aside, and comes back.
 
 
-def test_reforms_that_fail_and_are_tried_for_ever_are_noticed():
+def test_endless_retries_of_failing_reforms_are_noticed():
     class Stubborn(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)
@@ -233,7 +233,7 @@ def test_reforms_that_fail_and_are_tried_for_ever_are_noticed():
     caught("though that is set aside|must not be used again|though re-forms are set aside", Stubborn)
 
 
-def test_reforms_that_are_given_up_for_good_are_noticed():
+def test_permanently_disabled_reforms_are_noticed():
     class Resigned(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)
@@ -243,7 +243,7 @@ def test_reforms_that_are_given_up_for_good_are_noticed():
     caught("another is not kept|not re-formed again", Resigned)
 
 
-def test_loading_first_that_is_given_up_for_good_is_noticed():
+def test_a_permanently_disabled_weight_preload_is_noticed():
     class Resigned(Group):
         def _start(self) -> None:
             if self._reforming._loading.failures:
@@ -253,12 +253,12 @@ def test_loading_first_that_is_given_up_for_good_is_noticed():
     caught("not loaded as they must be|not re-formed again", Resigned)
 
 
-def test_forks_that_are_tried_with_what_failed_before_are_noticed(monkeypatch):
+def test_retrying_two_suspect_methods_at_once_is_noticed(monkeypatch):
     monkeypatch.setattr(Reforming, "loads_first_again", False)
     caught("two things are tried at once")
 
 
-def test_a_time_that_does_not_double_is_noticed(monkeypatch):
+def test_a_backoff_that_does_not_double_is_noticed(monkeypatch):
     failed = CircuitBreaker.failed
 
     def always_the_first(self: CircuitBreaker, now: float) -> None:
@@ -269,7 +269,7 @@ def test_a_time_that_does_not_double_is_noticed(monkeypatch):
     caught("set aside|must not be used again|not loaded as they must be|before its time", first=26)
 
 
-def test_a_reform_that_has_hardly_served_and_forgives_the_failed_ones_is_noticed():
+def test_a_short_lived_reform_that_resets_the_failure_count_is_noticed():
     class Gullible(Group):
         def _on_ready(self) -> None:
             super()._on_ready()

@@ -31,14 +31,14 @@ def smallest(simulate, steps: int) -> tuple[int, int, Failure]:
     pytest.fail("nothing fails")
 
 
-def test_a_failure_of_the_shadow_shrinks(monkeypatch):
+def test_a_failing_shadow_run_shrinks(monkeypatch):
     real = ShadowLink.acknowledge
     monkeypatch.setattr(ShadowLink, "acknowledge", lambda self, sequence, gone: real(self, sequence, ()))
     before, after, _ = smallest(shadow_sim.simulate, 100)
     assert after < before / 4
 
 
-def test_a_failure_of_the_frontend_shrinks(monkeypatch):
+def test_a_failing_failover_run_shrinks(monkeypatch):
     real = Entry.resume_state
 
     def late(self):
@@ -50,7 +50,7 @@ def test_a_failure_of_the_frontend_shrinks(monkeypatch):
     assert after <= 12, small.happened
 
 
-def test_the_runner_counts_and_says_how_to_replay(monkeypatch, capsys):
+def test_campaign_counts_faults_and_prints_the_replay_command(monkeypatch, capsys):
     assert campaign.run(5, 300, 60.0, ["failover", "session"]) == 0
     assert "no invariant broken" in capsys.readouterr().out
     monkeypatch.setattr(campaign, "SHRINK_SECONDS", 3.0)

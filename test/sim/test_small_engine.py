@@ -1,4 +1,4 @@
-"""A kind of worker groups that the frontend does not know serves, dies and comes back behind it."""
+"""Worker groups of an engine that the frontend does not know serve, crash and recover behind it."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Clients(ResponseSink):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_small_engine_serves_dies_and_comes_back(seed: int) -> None:
+def test_third_party_engine_serves_crashes_and_recovers(seed: int) -> None:
     loop, chance, clients = VirtualLoop(), random.Random(seed), Clients()
     described, metrics = plan(KevlarArgs(worker_groups=0)), NoMetrics()
 

@@ -1,6 +1,7 @@
-"""The frontend of a simulated group: the real membership and failure detection, which see the group's processes
-through late and doubled reports, and through looks at them. What each process does is known, so every loss is either
-right or a false alarm.
+"""The frontend of a simulated group, with the real membership and failure detection.
+
+They observe the group's processes through delayed and duplicated reports, and by polling. The true state of each
+process is known, so every reported loss can be classified as correct or as a false alarm.
 """
 
 from __future__ import annotations

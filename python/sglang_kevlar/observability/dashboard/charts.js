@@ -1,4 +1,4 @@
-// Draws latencies over time on a logarithmic scale, with an upright line for each failover.
+// Draws latencies over time on a logarithmic scale, with a vertical line for each failover.
 
 import { byId, ms, svg } from "./dom.js";
 
@@ -49,7 +49,7 @@ export function drawChart(id, server, seconds, lines) {
   figure.replaceChildren(drawing, caption);
 }
 
-// Splits the rows into pieces without gaps, so that no line is drawn across seconds without a value.
+// Splits the rows into segments without gaps, so that no line is drawn across seconds without a value.
 function pieces(rows, column) {
   const found = [];
   let before = null;

@@ -1,4 +1,4 @@
-// Helpers that make and update elements. Values from the server always become text, never HTML.
+// Helpers that create and update elements. Values from the server always become text, never HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -26,7 +26,7 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-// Makes one child of `parent` for each item, in the same order. Children whose key is still there are reused, and so
+// Creates one child of `parent` for each item, in the same order. Children whose key is still there are reused, and so
 // keep the focus.
 export function keyed(parent, items, key, make, update) {
   const old = new Map([...parent.children].map((child) => [child.dataset.key, child]));

@@ -1,4 +1,4 @@
-// Starts here: asks the server for its state once a second, and draws all parts of the page.
+// Entry point: polls the server's state once a second, and renders the dashboard.
 
 import { drawChart } from "./charts.js";
 import { byId, clock, count, duration, h, keyed, ms, setText } from "./dom.js";
@@ -12,7 +12,7 @@ const INTER = [["max", "longest wait", 6], ["p99", "p99", 5], ["p50", "p50", 4]]
 
 const timeline = new Timeline();
 const server = new Server(draw, askForKey);
-// Keys of the failovers that a screen reader has announced, or null before the server's first answer.
+// Keys of the failovers that a screen reader has announced, or null before the first response.
 let announced = null;
 
 function draw() {
@@ -53,7 +53,7 @@ function served() {
 function drawTiles() {
   const { groups, held } = server.status;
   const { rolling } = server.history;
-  // Writes "15 / 108 ms", with one unit if both values have the same.
+  // Formats as "15 / 108 ms", with a single unit if both values share it.
   const both = (latency) => {
     const [p50, p99] = [ms(latency.p50), ms(latency.p99)];
     const unit = / (ms|s)$/.exec(p99)?.[0];
@@ -75,7 +75,7 @@ function drawTiles() {
 
 function announce() {
   const { failovers } = server.status;
-  // A failover is announced when all its requests have gone on, because its cost is only known then.
+  // A failover is announced when all its requests have resumed, because its cost is only known then.
   const through = failovers.filter((failover) => failover.pending === 0);
   if (announced === null) announced = new Set(through.map(failoverKey));
   const news = through.filter((failover) => !announced.has(failoverKey(failover)));

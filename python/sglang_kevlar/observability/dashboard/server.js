@@ -1,4 +1,4 @@
-// Asks the server for /kevlar/status and /kevlar/history once a second, and keeps the answers.
+// Polls /kevlar/status and /kevlar/history once a second, and stores the responses.
 
 const INTERVAL = 1000;
 const HIDDEN_INTERVAL = 10000;
@@ -11,16 +11,16 @@ export class Server {
   // the rows of /kevlar/history, by their second
   seconds = new Map();
   history = null;
-  // since when the server has not answered, by this browser's clock, or null; and why
+  // when the server became unreachable, by this browser's clock, or null; and the error
   silentSince = null;
   problem = "";
-  // While this is true, the server is not asked, because it would refuse without the right key.
+  // Polling pauses while this is true, because the server would refuse requests without the right API key.
   waitsForKey = false;
   #key = "";
   #wake = null;
 
-  // `changed` is called after each try. `keyWanted(refused)` is called when the server wants a key. `refused` is true
-  // if the server got one and did not accept it.
+  // `changed` is called after each poll. `keyWanted(refused)` is called when the server needs a key. `refused` is true
+  // if the server rejected the key that was sent.
   constructor(changed, keyWanted) {
     this.changed = changed;
     this.keyWanted = keyWanted;

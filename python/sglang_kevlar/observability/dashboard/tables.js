@@ -67,7 +67,7 @@ function back(server, failover) {
 }
 
 export function drawTables(server, choose) {
-  const { groups, failovers, standstills = [], frontends } = server.status;  // an older frontend knows no standstills
+  const { groups, failovers, standstills = [], frontends } = server.status;  // an older frontend reports no stalls
   table("groups", "Worker groups", GROUPS, groups, (group) => group.id);
   const columns = [
     ["at", when(choose)],
