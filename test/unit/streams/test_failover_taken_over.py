@@ -1,4 +1,4 @@
-"""The actor and requests of a frontend that was lost: gone through as their endpoint takes them, then gone on with."""
+"""Adopted requests in the failover core: the record is replayed at the endpoint's pace, then the request resumes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def tokens_of(w: World, rid: str = "a") -> list[int]:
     return [token for row in rows for token in row]
 
 
-def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
+def test_record_is_replayed_on_demand_and_the_request_then_resumes():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x", cached=7)], [message([6], "y"), message([7], "z")])
@@ -97,7 +97,7 @@ def test_it_is_gone_through_as_it_is_taken_and_gone_on_with_behind_that():
 
 
 @pytest.mark.parametrize("groups", [0, 1])
-def test_one_of_which_nothing_was_recorded_begins_anew_and_before_new_ones(groups: int):
+def test_request_with_an_empty_record_restarts_ahead_of_new_requests(groups: int):
     async def script(w: World) -> None:
         if groups:
             await w.ready(0)
@@ -117,7 +117,7 @@ def test_one_of_which_nothing_was_recorded_begins_anew_and_before_new_ones(group
     play(script)
 
 
-def test_one_that_had_ended_is_gone_through_to_its_end():
+def test_finished_request_is_replayed_to_its_end():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")], [message([6], "y", LENGTH)], ended=True)
@@ -129,7 +129,7 @@ def test_one_that_had_ended_is_gone_through_to_its_end():
     play(script)
 
 
-def test_one_that_was_aborted_ends_so_again():
+def test_aborted_request_is_aborted_again_after_the_replay():
     async def script(w: World) -> None:
         await w.ready(0)
         for outputs in ([], [[message([5], "x")]]):
@@ -144,7 +144,7 @@ def test_one_that_was_aborted_ends_so_again():
 
 
 @pytest.mark.parametrize("outputs", [[], [[message([5], "x")]]])
-def test_a_failure_is_told_behind_what_came_before_it(outputs: list[list[bytes]]):
+def test_recorded_failure_follows_the_recorded_outputs(outputs: list[list[bytes]]):
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint(*outputs, failure=NO_GROUP)
@@ -164,7 +164,7 @@ def test_a_failure_is_told_behind_what_came_before_it(outputs: list[list[bytes]]
 
 
 @pytest.mark.parametrize("taken", [0, 1, 2])
-def test_an_abort_meanwhile_ends_it(taken: int):
+def test_abort_during_the_replay_ends_the_request(taken: int):
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")], [message([6], "y")])
@@ -177,12 +177,12 @@ def test_an_abort_meanwhile_ends_it(taken: int):
         e.recorded.leave()
         await asyncio.sleep(0.01)
         assert not w.requests(0) and len(w.aborted) == 1 and len(w.batches) == taken
-        assert not [task for task in w.actor._tasks if "Outputs.replay" in repr(task)]
+        assert not [task for task in w.actor._tasks if "ResumableStreamHooks._replay" in repr(task)]
 
     play(script)
 
 
-def test_an_endpoint_that_leaves_without_a_word_ends_it():
+def test_endpoint_that_exits_without_an_abort_ends_the_replay():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")], [message([6], "y")])
@@ -191,12 +191,12 @@ def test_an_endpoint_that_leaves_without_a_word_ends_it():
         e.recorded.leave()
         await asyncio.sleep(0.01)
         assert not w.actor.dispatcher.in_flight and not w.requests(0)
-        assert not [task for task in w.actor._tasks if "Outputs.replay" in repr(task)]
+        assert not [task for task in w.actor._tasks if "ResumableStreamHooks._replay" in repr(task)]
 
     play(script)
 
 
-def test_losing_groups_meanwhile_is_nothing_to_it():
+def test_group_loss_does_not_affect_a_replay():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         e = Endpoint([message([5], "x")], [message([6], "y")])
@@ -213,7 +213,7 @@ def test_losing_groups_meanwhile_is_nothing_to_it():
     play(script)
 
 
-def test_one_that_cannot_be_continued_is_refused_by_name():
+def test_non_resumable_request_is_refused_with_the_reason():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")])
@@ -225,7 +225,7 @@ def test_one_that_cannot_be_continued_is_refused_by_name():
     play(script)
 
 
-def test_more_redirects_than_allowed_are_not_made():
+def test_adoption_respects_the_redirect_limit():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")])
@@ -246,7 +246,7 @@ def test_more_redirects_than_allowed_are_not_made():
         wire.encode(str_batch(("a", [1], "x", None), ("b", [1], "x", None))),
     ],
 )
-def test_a_record_that_is_none_refuses_the_request_and_nothing_else(recorded: bytes):
+def test_corrupt_record_fails_only_its_request(recorded: bytes):
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint([message([5], "x")], [recorded])
@@ -264,7 +264,7 @@ def test_a_record_that_is_none_refuses_the_request_and_nothing_else(recorded: by
 # ---- what is recorded here
 
 
-def test_of_several_requests_nothing_is_recorded_and_all_run_anew():
+def test_batch_is_not_recorded_and_restarts_entirely():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint()
@@ -277,7 +277,7 @@ def test_of_several_requests_nothing_is_recorded_and_all_run_anew():
     play(script)
 
 
-def test_a_batch_that_cannot_be_cut_costs_the_record_and_not_the_frontend():
+def test_unsplittable_batch_stops_the_recording_but_not_the_frontend():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint()
@@ -294,7 +294,7 @@ def test_a_batch_that_cannot_be_cut_costs_the_record_and_not_the_frontend():
     play(script)
 
 
-def test_an_output_that_cannot_travel_costs_its_record_and_not_the_frontend():
+def test_unencodable_output_stops_the_recording_but_not_the_frontend():
     async def script(w: World) -> None:
         await w.ready(0)
         e = Endpoint()
@@ -319,7 +319,7 @@ def output(tokens: int, index: int = 0) -> dict[str, Any]:
     return {"index": index, "meta_info": {"completion_tokens": tokens}, "output_ids": list(range(tokens))}
 
 
-def test_the_endpoint_has_an_output_when_it_is_recorded():
+def test_endpoint_receives_an_output_only_after_it_is_recorded():
     record = Record()
     progress = Progress("a", record)
     order: list[str] = []
@@ -343,7 +343,7 @@ def test_the_endpoint_has_an_output_when_it_is_recorded():
     assert order == ["recorded [b'm1'] 1", "given 1", "recorded [b'm2'] 2", "given 2"]
 
 
-def test_of_a_batch_the_peers_know_that_it_is_one_before_anything_of_it_is_given():
+def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
     record = Record()
     progress = Progress("a", record)
 

@@ -26,7 +26,7 @@ KEY = made_key()
 A, B, C = (functools.partial(Frontend, name, KEY) for name in "abc")
 
 
-def test_each_two_have_one_session_and_the_first_by_name_dials():
+def test_each_pair_has_one_session_and_the_first_by_name_dials():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await until_joined(fs)
@@ -38,7 +38,7 @@ def test_each_two_have_one_session_and_the_first_by_name_dials():
     play(script, A, B, C)
 
 
-def test_the_name_of_a_service_stands_for_all(monkeypatch: pytest.MonkeyPatch):
+def test_service_name_resolves_to_all_peers(monkeypatch: pytest.MonkeyPatch):
     port = free_port()
     there = {f"127.0.0.{number}": name for number, name in ((3, "b"), (4, "a"), (5, "c"))}
     found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in there]
@@ -47,7 +47,7 @@ def test_the_name_of_a_service_stands_for_all(monkeypatch: pytest.MonkeyPatch):
         socket, "getaddrinfo", lambda name, *more, **how: found if name == "frontends" else look_up(name, *more, **how)
     )
     monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.05)
-    monkeypatch.setattr(links_module, "DIAL_AGAIN", 0.5)
+    monkeypatch.setattr(links_module, "REDIAL_INTERVAL_S", 0.5)
 
     async def script(fs: list[Frontend]) -> None:
         for frontend in fs:
@@ -64,7 +64,7 @@ def test_the_name_of_a_service_stands_for_all(monkeypatch: pytest.MonkeyPatch):
     play(script, *(functools.partial(Frontend, name, KEY, address=f"{host}:{port}") for host, name in there.items()))
 
 
-def test_what_is_sent_arrives_in_order_both_ways():
+def test_messages_arrive_in_order_in_both_directions():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await until_joined(fs)
@@ -83,9 +83,9 @@ def test_what_is_sent_arrives_in_order_both_ways():
     play(script, A, B)
 
 
-def test_many_go_in_pieces_that_a_frame_takes(monkeypatch: pytest.MonkeyPatch):
+def test_messages_are_split_into_payloads_that_fit_a_frame(monkeypatch: pytest.MonkeyPatch):
     sizes: list[int] = []
-    monkeypatch.setattr(links_module, "PIECE", 10_000)
+    monkeypatch.setattr(links_module, "MAX_PAYLOAD_BYTES", 10_000)
 
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
@@ -100,7 +100,7 @@ def test_many_go_in_pieces_that_a_frame_takes(monkeypatch: pytest.MonkeyPatch):
     play(script, A, B)
 
 
-def test_who_has_another_key_is_not_let_in():
+def test_peer_with_another_cluster_key_is_rejected():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await asyncio.sleep(1.0)
@@ -110,7 +110,7 @@ def test_who_has_another_key_is_not_let_in():
 
 
 @pytest.mark.parametrize("listens", ["a", "b"])
-def test_one_that_is_not_expected_is_sent_away(listens: str):
+def test_unexpected_peer_is_rejected(listens: str):
     """Whoever of the two dials."""
 
     async def script(fs: list[Frontend]) -> None:
@@ -129,7 +129,7 @@ def test_one_that_is_not_expected_is_sent_away(listens: str):
         play(script, functools.partial(Frontend, "c", KEY), B)
 
 
-def test_another_than_who_should_be_there_is_none(caplog: pytest.LogCaptureFixture):
+def test_wrong_frontend_at_an_address_is_rejected(caplog: pytest.LogCaptureFixture):
     async def script(fs: list[Frontend]) -> None:
         a, c = fs
         c.link({"c": c.address, "a": "127.0.0.1:1"})
@@ -140,7 +140,7 @@ def test_another_than_who_should_be_there_is_none(caplog: pytest.LogCaptureFixtu
     play(script, A, C)
 
 
-def test_who_is_to_be_dialled_does_not_dial():
+def test_peer_that_dials_in_the_wrong_direction_is_rejected():
     async def script(fs: list[Frontend]) -> None:
         (a,) = fs
         a.link({"a": a.address, "b": "127.0.0.1:1"})
@@ -162,7 +162,7 @@ def test_frontends_of_other_models_do_not_join(caplog: pytest.LogCaptureFixture)
 
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
-        await eventually(lambda: "refuses this one for good" in caplog.text)
+        await eventually(lambda: "permanently refuses this frontend" in caplog.text)
         assert "model_digest" in caplog.text and all(not f.handler.log for f in fs)
 
     play(script, A, functools.partial(Frontend, "b", KEY, configuration=other))
@@ -170,7 +170,7 @@ def test_frontends_of_other_models_do_not_join(caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.parametrize("speaker", [0, 1])
 @pytest.mark.parametrize("payload", [b"", b"\xc1\xc1", b"\x92\x01\x02", msgspec.msgpack.encode([{"type": "new"}])])
-def test_what_is_no_record_ends_the_session_and_the_next_begins(speaker: int, payload: bytes):
+def test_undecodable_payload_restarts_the_session(speaker: int, payload: bytes):
     """Whichever of them dials."""
 
     async def script(fs: list[Frontend]) -> None:
@@ -192,7 +192,7 @@ def test_what_is_no_record_ends_the_session_and_the_next_begins(speaker: int, pa
 
 
 @pytest.mark.parametrize("speaker", [0, 1])
-def test_what_its_owner_cannot_take_in_ends_the_session(speaker: int):
+def test_handler_error_ends_the_session(speaker: int):
     """It would wait for ever for the word that this was taken in."""
 
     async def script(fs: list[Frontend]) -> None:
@@ -214,7 +214,7 @@ def test_what_its_owner_cannot_take_in_ends_the_session(speaker: int):
     play(script, A, B)
 
 
-def test_what_no_frame_takes_ends_the_session_and_not_the_sender():
+def test_oversized_message_ends_the_session_but_not_the_sender():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await until_joined(fs)
@@ -227,7 +227,7 @@ def test_what_no_frame_takes_ends_the_session_and_not_the_sender():
     play(script, A, B)
 
 
-def test_one_that_comes_back_joins_again_as_another():
+def test_restarted_peer_joins_as_a_new_instance():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await until_joined(fs)
@@ -246,7 +246,7 @@ def test_one_that_comes_back_joins_again_as_another():
     play(script, A, B)
 
 
-def test_an_end_that_was_closed_tells_the_other_at_once():
+def test_closing_notifies_the_peers_immediately():
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
         await until_joined(fs)
@@ -260,7 +260,7 @@ def test_an_end_that_was_closed_tells_the_other_at_once():
     play(script, A, B, C)
 
 
-def test_lists_of_records_are_read_as_they_were_written():
+def test_record_lists_survive_a_round_trip():
     records = [opened("r"), yielded("r", 0, 1), CompleteMessage()]
     raw = msgspec.msgpack.encode([msgspec.Raw(msgspec.msgpack.encode(record)) for record in records])
     assert decoder.decode(raw) == records

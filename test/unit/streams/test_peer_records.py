@@ -1,4 +1,4 @@
-"""Records here and at the peers: what waits, what wakes it, and what goes alone."""
+"""Replication of records to peers: when an output waits, what releases it, and when recording stops."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def waits(task: asyncio.Task[None]) -> bool:
     return not task.done()
 
 
-def test_an_output_waits_for_every_peer_that_is_current():
+def test_output_waits_for_every_up_to_date_peer():
     async def script(w: World) -> None:
         record = w.begin()
         await record.output([b"alone here"], 1)
@@ -113,7 +113,7 @@ def test_an_output_waits_for_every_peer_that_is_current():
 
 
 @pytest.mark.parametrize("how", ["left", "another session"])
-def test_who_leaves_is_waited_for_no_longer(how: str):
+def test_output_stops_waiting_for_a_peer_that_disconnects(how: str):
     async def script(w: World) -> None:
         record = w.begin()
         await w.join()
@@ -127,7 +127,7 @@ def test_who_leaves_is_waited_for_no_longer(how: str):
     play(script)
 
 
-def test_one_that_waits_may_be_cancelled():
+def test_waiting_output_can_be_cancelled():
     async def script(w: World) -> None:
         record = w.begin()
         await w.join()
@@ -150,7 +150,7 @@ def test_one_that_waits_may_be_cancelled():
         [TakenMessage(count=99)],
     ],
 )
-def test_a_contradiction_ends_the_session_and_nothing_waits_for_it(messages: list[Any]):
+def test_contradiction_ends_the_session_and_releases_waiters(messages: list[Any]):
     async def script(w: World) -> None:
         record = w.begin()
         await w.join()
@@ -164,7 +164,7 @@ def test_a_contradiction_ends_the_session_and_nothing_waits_for_it(messages: lis
     play(script)
 
 
-def test_what_is_taken_in_is_said_behind_what_was_published_before():
+def test_acknowledgement_follows_earlier_records():
     async def script(w: World) -> None:
         await w.join()
         w.begin()
@@ -176,12 +176,12 @@ def test_what_is_taken_in_is_said_behind_what_was_published_before():
     play(script)
 
 
-def test_a_peer_that_has_it_too_and_comes_first():
+def test_duplicate_run_is_abandoned_for_a_peer_with_precedence():
     async def script(w: World) -> None:
         w.begin("r")
         await w.join("a")
         w.records.arrived("a", [opened("s", key="k")])
-        assert w.abandoned == [(P, "r", "frontend a has it, too")]
+        assert w.abandoned == [(P, "r", "frontend a has the same request")]
         w.abandoned.clear()
         record = w.begin("t", (P, "other"))
         record.read()
@@ -199,7 +199,7 @@ async def forgotten(w: World) -> None:
     raise AssertionError("not forgotten")
 
 
-def test_what_a_lost_peer_had_is_taken_up_and_forgotten_in_the_end():
+def test_records_of_a_lost_peer_are_adopted_and_later_expire():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"), yielded("r", 0, 4))
         assert w.find() == Remote("b")
@@ -212,7 +212,7 @@ def test_what_a_lost_peer_had_is_taken_up_and_forgotten_in_the_end():
     play(script, retention=0.5)
 
 
-def test_it_is_forgotten_also_when_the_loop_calls_too_early():
+def test_records_expire_even_if_the_timer_fires_early():
     """uvloop counts in whole milliseconds: a third of its calls comes before their time."""
 
     async def script(w: World) -> None:
@@ -225,7 +225,7 @@ def test_it_is_forgotten_also_when_the_loop_calls_too_early():
     play(script, retention=0.03)
 
 
-def test_a_frontend_that_ends_takes_nothing_up():
+def test_frontend_that_shuts_down_adopts_nothing():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"))
         w.records.close()
@@ -235,7 +235,7 @@ def test_a_frontend_that_ends_takes_nothing_up():
     play(script)
 
 
-def test_a_key_that_is_used_again_before_the_old_run_was_swept():
+def test_key_reused_before_the_sweep_drops_the_old_record():
     async def script(w: World) -> None:
         await w.join()
         first = w.begin("r")
@@ -261,7 +261,7 @@ def test_a_key_that_is_used_again_before_the_old_run_was_swept():
     play(script)
 
 
-def test_an_end_is_said_once_and_a_drop_after_it():
+def test_end_is_published_once_and_before_the_drop():
     async def script(w: World) -> None:
         await w.join()
         record = w.begin()
@@ -283,7 +283,7 @@ def test_an_end_is_said_once_and_a_drop_after_it():
 @pytest.mark.parametrize(
     "request_", [{"headers": [(b"x", b"y")] * (MAX_HEADERS + 1)}, {"body": b"x" * (33 << 20)}], ids=["headers", "body"]
 )
-def test_a_request_that_no_peer_would_take_is_known_to_them_by_name(request_: dict[str, Any]):
+def test_unrecordable_request_is_published_without_content(request_: dict[str, Any]):
     async def script(w: World) -> None:
         await w.join()
         record = w.begin(**request_)
@@ -299,7 +299,7 @@ def test_a_request_that_no_peer_would_take_is_known_to_them_by_name(request_: di
     play(script, memory=1 << 30)
 
 
-def test_an_output_that_no_peer_would_take():
+def test_oversized_output_stops_the_recording():
     async def script(w: World) -> None:
         await w.join()
         record = w.begin()
@@ -311,7 +311,7 @@ def test_an_output_that_no_peer_would_take():
     play(script, memory=1 << 30)
 
 
-def test_a_batch_goes_on_alone_when_something_of_it_is_given():
+def test_batch_stops_recording_at_its_first_output():
     async def script(w: World) -> None:
         await w.join()
         record = w.begin()
@@ -325,7 +325,7 @@ def test_a_batch_goes_on_alone_when_something_of_it_is_given():
     play(script)
 
 
-def test_of_what_takes_too_much_memory_the_largest_goes_on_alone():
+def test_largest_run_stops_recording_when_memory_is_full():
     async def script(w: World) -> None:
         small, large = w.begin("small", (P, "1")), w.begin("large", (P, "2"))
         await small.output([b"x" * 1_000], 1)
@@ -346,7 +346,7 @@ def test_of_what_takes_too_much_memory_the_largest_goes_on_alone():
     play(script, memory=10_000)
 
 
-def test_and_is_bounded_by_what_a_session_takes(monkeypatch: pytest.MonkeyPatch):
+def test_own_records_are_bounded_by_the_session_limit(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(records_module, "MAX_TOTAL_RECORD_BYTES", 5_000)
 
     async def script(w: World) -> None:
@@ -358,7 +358,7 @@ def test_and_is_bounded_by_what_a_session_takes(monkeypatch: pytest.MonkeyPatch)
     play(script)
 
 
-def test_peers_records_are_bounded_too_and_refused_by_name():
+def test_peer_records_are_bounded_and_eviction_is_reported():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"))
         w.records.arrived("b", [yielded("r", number, number, b"x" * 2_000) for number in range(6)])
@@ -370,19 +370,19 @@ def test_peers_records_are_bounded_too_and_refused_by_name():
     play(script, memory=10_000)
 
 
-def test_a_peer_that_does_not_keep_up_is_let_go(monkeypatch: pytest.MonkeyPatch):
+def test_slow_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch):
     async def script(w: World) -> None:
         w.records._replication = replication.Replication(max_behind=10_000)
         await w.join()
         record = w.begin()
         tasks = [asyncio.create_task(record.output([b"x" * 2_000], n)) for n in range(6)]
         await asyncio.gather(*tasks)
-        assert w.rejected == [("b", "it does not keep up with what this frontend records")]
+        assert w.rejected == [("b", "it cannot keep up with this frontend's records")]
 
     play(script)
 
 
-def test_ended_ones_are_no_burden_to_whoever_takes_up():
+def test_finished_streams_are_adopted_only_on_demand():
     async def script(w: World) -> None:
         await w.join("b", None, opened("r", key="k"), ended("r"))
         w.records.left("b")
@@ -391,8 +391,8 @@ def test_ended_ones_are_no_burden_to_whoever_takes_up():
     play(script)
 
 
-def test_a_frontend_that_joins_gets_the_records_in_portions(monkeypatch):
-    monkeypatch.setattr(records_module, "SENT_AT_ONCE", 10_000)
+def test_joining_peer_receives_the_records_in_chunks(monkeypatch):
+    monkeypatch.setattr(records_module, "FLUSH_BUDGET_BYTES", 10_000)
 
     async def script(w: World) -> None:
         for number in range(100):

@@ -1,4 +1,4 @@
-"""Kept requests of several frontends over HTTP: read at another, taken up by another, refused by name."""
+"""Resumable streams across several frontends, over HTTP: forwarding, adoption and refusals."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def say(cluster: Cluster, name: str, *words: str | None, prompt: str = "p") -> N
 # ---- read at another
 
 
-def test_a_request_is_answered_from_where_it_runs():
+def test_request_is_forwarded_to_the_frontend_that_runs_it():
     async def script(c: Cluster) -> None:
         say(c, "a", *WORDS, None)
         first = await c.answer("a")
@@ -62,7 +62,7 @@ def test_a_request_is_answered_from_where_it_runs():
     play(script)
 
 
-def test_it_comes_as_it_is_made():
+def test_forwarded_response_is_streamed_as_it_is_generated():
     # A response's headers come with its first token.
     async def script(c: Cluster) -> None:
         say(c, "a", "zero")
@@ -80,7 +80,7 @@ def test_it_comes_as_it_is_made():
     play(script)
 
 
-def test_one_without_a_stream_too():
+def test_non_streaming_request_is_forwarded_too():
     async def script(c: Cluster) -> None:
         say(c, "a", *WORDS, None)
         answers = await asyncio.gather(
@@ -97,7 +97,7 @@ async def _later(coroutine):
     return await coroutine
 
 
-def test_another_request_under_the_key_is_refused_from_anywhere():
+def test_different_request_with_the_same_key_is_refused_by_every_frontend():
     async def script(c: Cluster) -> None:
         say(c, "a", *WORDS, None)
         await c.answer("a")
@@ -109,7 +109,7 @@ def test_another_request_under_the_key_is_refused_from_anywhere():
     play(script)
 
 
-def test_whose_it_is_is_asked_everywhere():
+def test_every_frontend_checks_the_principal():
     async def script(c: Cluster) -> None:
         say(c, "a", *WORDS, None)
         first = await c.answer("a", authorization="Bearer one")
@@ -129,11 +129,11 @@ def test_whose_it_is_is_asked_everywhere():
     play(script)
 
 
-def test_what_nobody_has_is_not_found():
+def test_request_that_no_frontend_has_is_not_found():
     async def script(c: Cluster) -> None:
         for name in "ab":
             missing = await c.client.get(f"{c[name].url}/kevlar/requests/unknown")
-            assert missing.status_code == 404 and "no frontend keeps" in missing.text
+            assert missing.status_code == 404 and "no frontend has this request" in missing.text
             begun = await c.answer(name, key="new", last_event_id="r:1.0~a1")
             assert begun.status_code == 404
             begun = await c.answer(name, key="new", x_kevlar_request_id="r")
@@ -143,7 +143,7 @@ def test_what_nobody_has_is_not_found():
     play(script, "abc")
 
 
-def test_why_it_is_gone_is_said_by_the_frontend_that_had_it():
+def test_expiry_reason_comes_from_the_frontend_that_had_the_stream():
     async def script(c: Cluster) -> None:
         say(c, "a", "one", None)
         rid = (await c.answer("a")).headers["x-kevlar-request-id"]
@@ -155,8 +155,8 @@ def test_why_it_is_gone_is_said_by_the_frontend_that_had_it():
     play(script)
 
 
-def test_passing_on_ends():
-    """Whoever gets what was passed on answers it itself, also when it knows of somebody else."""
+def test_forwarded_request_is_not_forwarded_again():
+    """The receiver of a forwarded request responds itself, even if it knows the owner."""
 
     async def script(c: Cluster) -> None:
         say(c, "a", *WORDS, None)
@@ -177,7 +177,7 @@ def test_passing_on_ends():
     play(script)
 
 
-def test_where_an_application_is_mounted_is_said_once():
+def test_forwarded_path_has_no_root_path():
     def path(raw: str, root: str) -> str:
         return forward.path_of({"raw_path": raw.encode(), "root_path": root})
 
@@ -185,10 +185,10 @@ def test_where_an_application_is_mounted_is_said_once():
     assert path("/rooted/generate", "/root") == "/rooted/generate"
 
 
-# ---- taken up by another
+# ---- adoption
 
 
-def test_it_is_taken_up_by_one_and_again_by_another():
+def test_stream_is_adopted_twice_in_a_row():
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a") as response:
@@ -210,7 +210,7 @@ def test_it_is_taken_up_by_one_and_again_by_another():
     play(script, "abc")
 
 
-def test_one_that_was_chosen_to_go_on_with_it_and_has_no_record_of_it_holds_nobody():
+def test_successor_without_the_record_does_not_block_the_client():
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a") as response:
@@ -225,7 +225,7 @@ def test_one_that_was_chosen_to_go_on_with_it_and_has_no_record_of_it_holds_nobo
     play(script, "abc")
 
 
-def test_one_that_has_just_started_again_does_not_end_what_others_may_have():
+def test_restarted_frontend_does_not_deny_a_stream_that_a_peer_may_have():
     async def script(c: Cluster) -> None:
         # What a knows of b is from before b died.
         c["a"].records.directory._peers["b"].apply(opened("r", principal=""))
@@ -240,7 +240,7 @@ def test_one_that_has_just_started_again_does_not_end_what_others_may_have():
     play(script)
 
 
-def test_of_which_nothing_was_given_it_runs_anew_also_a_batch():
+def test_request_without_output_restarts_even_if_it_is_a_batch():
     async def script(c: Cluster) -> None:
         for key, body in (("k1", {}), ("k2", {"n": 3}), ("k3", {"stream": False})):
             task = asyncio.ensure_future(c.answer("a", prompt=key, key=key, body=body))
@@ -258,7 +258,7 @@ def test_of_which_nothing_was_given_it_runs_anew_also_a_batch():
     play(script)
 
 
-def test_a_batch_is_refused_by_name_once_something_of_it_was_given():
+def test_batch_with_delivered_output_is_refused_with_the_reason():
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a", body={"n": 2}) as response:
@@ -272,7 +272,7 @@ def test_a_batch_is_refused_by_name_once_something_of_it_was_given():
     play(script)
 
 
-def test_the_responses_api_is_refused_by_name_after_its_first_token():
+def test_responses_api_is_not_resumed_after_its_first_token():
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a", path="/v1/responses") as response:
@@ -285,9 +285,9 @@ def test_the_responses_api_is_refused_by_name_after_its_first_token():
     play(script)
 
 
-def test_what_only_a_lost_frontend_may_have(monkeypatch: pytest.MonkeyPatch):
-    """A client that has had something of it waits for that one; one that has had nothing is served."""
-    monkeypatch.setattr(records_module, "PATIENCE", 0.5)
+def test_only_resuming_clients_wait_for_a_lost_frontend(monkeypatch: pytest.MonkeyPatch):
+    """A client with partial output is told to retry; a new request is served."""
+    monkeypatch.setattr(records_module, "LOST_PEER_TIMEOUT_S", 0.5)
 
     async def script(c: Cluster) -> None:
         await c.lose("a")
@@ -301,7 +301,7 @@ def test_what_only_a_lost_frontend_may_have(monkeypatch: pytest.MonkeyPatch):
     play(script)
 
 
-def test_without_room_it_is_said_and_tried_again(monkeypatch: pytest.MonkeyPatch):
+def test_adoption_without_capacity_is_refused_and_succeeds_on_retry(monkeypatch: pytest.MonkeyPatch):
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a") as response:
@@ -323,7 +323,7 @@ def test_without_room_it_is_said_and_tried_again(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_a_peer_that_hangs_holds_nobody(begun: bool):
+def test_hung_peer_does_not_block_clients(begun: bool):
     """Its session ends, with the lease; its connections stay open."""
 
     async def script(c: Cluster) -> None:
@@ -354,18 +354,18 @@ def test_a_peer_that_hangs_holds_nobody(begun: bool):
     play(script)
 
 
-def test_a_peer_whose_http_is_out_of_reach():
+def test_unreachable_peer_gives_a_retryable_503():
     async def script(c: Cluster) -> None:
         say(c, "a", "one", None)
         await c.answer("a")
         c["b"].records.urls["a"] = "http://127.0.0.1:1"
         answer = await c.answer("b")
-        assert answer.status_code == 503 and "does not answer" in answer.text and answer.headers["retry-after"] == "1"
+        assert answer.status_code == 503 and "is unreachable" in answer.text and answer.headers["retry-after"] == "1"
 
     play(script)
 
 
-def test_the_certificate_of_a_peer_may_have_another_name(tmp_path: Path):
+def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
     """Clients may know only the name of a balancer. Whoever has not that certificate is no peer."""
     port, files = free_port(), certificate(tmp_path)
     launch = msgspec.structs.replace(plan(KevlarArgs(frontend_name="a", listen="127.0.0.1:1")), port=port)
@@ -391,7 +391,7 @@ def test_the_certificate_of_a_peer_may_have_another_name(tmp_path: Path):
     asyncio.run(main())
 
 
-def test_where_others_reach_a_frontend_and_that_they_cannot(caplog: pytest.LogCaptureFixture):
+def test_advertised_url_and_warning_for_a_loopback_host(caplog: pytest.LogCaptureFixture):
     cases = [
         ("0.0.0.0", "10.0.0.1", "http://10.0.0.1:5"),
         ("10.9.9.9", "10.0.0.1", "http://10.9.9.9:5"),
@@ -408,7 +408,7 @@ def test_where_others_reach_a_frontend_and_that_they_cannot(caplog: pytest.LogCa
     assert "--host 127.0.0.1: frontends on other hosts cannot" in caplog.text
 
 
-def test_no_request_is_sent_on_a_connection_that_may_end():
+def test_forwarder_does_not_reuse_connections():
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
@@ -428,7 +428,7 @@ def test_no_request_is_sent_on_a_connection_that_may_end():
     asyncio.run(main())
 
 
-def test_a_client_that_leaves_ends_what_is_passed_on():
+def test_client_disconnect_ends_the_forwarded_request():
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a") as first, c.post("b") as second:
@@ -444,7 +444,7 @@ def test_a_client_that_leaves_ends_what_is_passed_on():
 # ---- begun twice, and ends
 
 
-def test_one_that_was_begun_at_two_at_once_is_answered_by_one():
+def test_request_started_on_two_frontends_at_once_is_served_by_one():
     """Neither has heard of the other's: what b has begun is given up before its client has anything of it."""
 
     async def script(c: Cluster) -> None:
@@ -475,7 +475,7 @@ def test_one_that_was_begun_at_two_at_once_is_answered_by_one():
     play(script)
 
 
-def test_a_key_may_be_used_at_once_when_its_request_was_refused():
+def test_key_is_reusable_immediately_after_a_refusal():
     async def script(c: Cluster) -> None:
         c["a"].runs._sweep = lambda: None  # it may be long until the next look
         for _ in range(3):
@@ -487,8 +487,8 @@ def test_a_key_may_be_used_at_once_when_its_request_was_refused():
     play(script)
 
 
-def test_ends_in_order():
-    """One that ends goes on with nobody's requests, and the others go on with what it had."""
+def test_frontend_that_shuts_down_adopts_nothing_and_its_streams_are_adopted():
+    """A frontend that shuts down adopts no streams, and its peers adopt its own."""
 
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
@@ -505,8 +505,8 @@ def test_ends_in_order():
     play(script)
 
 
-def test_what_was_to_be_taken_up_and_is_not(caplog: pytest.LogCaptureFixture):
-    """Its client was back first, or its frontend."""
+def test_adoption_is_skipped_if_the_client_or_the_owner_returns_first(caplog: pytest.LogCaptureFixture):
+    """The client or the lost frontend reconnects before the scheduled adoption."""
 
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
@@ -521,13 +521,13 @@ def test_what_was_to_be_taken_up_and_is_not(caplog: pytest.LogCaptureFixture):
         say(c, "b", "two", None)
         rest = await c.answer("b", last_event_id=events.last_id)
         assert rest.status_code == 200
-        await node.peers._take_up_all(taken)
+        await node.peers._adopt_all(taken)
         assert node.peers.take_up(found) is node.runs.find("", "k")
         assert node.started == ["p"]
 
     play(script)
 
 
-def test_positions_in_last_ids():
-    assert takeover._event("r:x:7.2~a1") == takeover._event("r:7~a1") == EventId("a1", 7)
-    assert [takeover._event(other) for other in ("r:7.2", "r~a1", "", None)] == [None] * 4
+def test_last_event_id_is_parsed_into_tag_and_offset():
+    assert takeover._parse_event_id("r:x:7.2~a1") == takeover._parse_event_id("r:7~a1") == EventId("a1", 7)
+    assert [takeover._parse_event_id(other) for other in ("r:7.2", "r~a1", "", None)] == [None] * 4

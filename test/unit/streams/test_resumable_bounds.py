@@ -1,4 +1,4 @@
-"""How long requests are kept, and what goes when memory is short, over a small endpoint of our own."""
+"""Retention and memory limits of resumable streams, on a small test endpoint."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sglang_kevlar.streams.resumable import run as run_module
 from sglang_kevlar.streams.resumable.retention import MAX_STREAMS, REQUEST_OVERHEAD_BYTES
 
 
-def test_what_nobody_comes_back_for_is_aborted() -> None:
+def test_request_is_aborted_if_no_client_reconnects() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         world.put("a")
@@ -29,7 +29,7 @@ def test_what_nobody_comes_back_for_is_aborted() -> None:
     play(test, retention=0.1)
 
 
-def test_what_has_ended_is_kept_for_the_retention() -> None:
+def test_finished_stream_is_retained_for_the_retention_period() -> None:
     async def test(world: World) -> None:
         world.put("a", None)
         await world.post(b'{"rid": "r"}').end()
@@ -42,7 +42,7 @@ def test_what_has_ended_is_kept_for_the_retention() -> None:
     play(test)
 
 
-def test_a_shutdown_does_not_wait_the_retention_out() -> None:
+def test_shutdown_does_not_wait_for_the_retention_period() -> None:
     async def test(world: World) -> None:
         world.runs.drain()
         assert world.runs.requests.retention == 5.0
@@ -50,8 +50,8 @@ def test_a_shutdown_does_not_wait_the_retention_out() -> None:
     play(test)
 
 
-def test_a_slow_client_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_module, "PIECE", 1)
+def test_slow_client_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_module, "MAX_CHUNK_BYTES", 1)
 
     async def test(world: World) -> None:
         slow, fast = world.post(read=1), world.post()
@@ -67,8 +67,8 @@ def test_a_slow_client_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
     play(test)
 
 
-def test_a_client_that_stopped_reading_does_not_hold_an_ended_log_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_module, "PIECE", 1)
+def test_stalled_client_does_not_pin_a_finished_log_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_module, "MAX_CHUNK_BYTES", 1)
 
     async def test(world: World) -> None:
         slow = world.post(b'{"rid": "r"}', read=1)
@@ -88,7 +88,7 @@ def big(number: int) -> str:
     return random.Random(number).randbytes(10_000).hex()
 
 
-def test_a_running_request_whose_log_does_not_fit_goes_on_and_cannot_be_taken_up() -> None:
+def test_request_whose_log_does_not_fit_continues_but_is_not_resumable() -> None:
     async def test(world: World) -> None:
         fast, slow = world.post(b'{"rid": "r"}'), world.post(b'{"rid": "r"}', read=0)
         for i in range(40):
@@ -117,7 +117,7 @@ def test_a_running_request_whose_log_does_not_fit_goes_on_and_cannot_be_taken_up
     play(test, memory=100_000)
 
 
-def test_one_that_is_closed_ends_with_its_last_client() -> None:
+def test_closed_stream_is_aborted_with_its_last_client() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         for i in range(10):
@@ -131,7 +131,7 @@ def test_one_that_is_closed_ends_with_its_last_client() -> None:
     play(test, memory=100_000)
 
 
-def test_bodies_are_bounded() -> None:
+def test_request_body_size_is_bounded() -> None:
     async def test(world: World) -> None:
         large = await world.post(b"x" * (100_001 - REQUEST_OVERHEAD_BYTES)).end()
         assert large.status == 413 and "--stream-memory" in large.message
@@ -144,7 +144,7 @@ def test_bodies_are_bounded() -> None:
     play(test, memory=100_000)
 
 
-def test_their_number_is_bounded() -> None:
+def test_number_of_streams_is_bounded() -> None:
     async def test(world: World) -> None:
         world.runs.requests._max_streams = 3
         running = []

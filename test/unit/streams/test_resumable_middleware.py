@@ -1,4 +1,4 @@
-"""Kept requests over a small endpoint of our own: runs, readers, keys, ids, and failures."""
+"""Resumable streams on a small test endpoint: runs, readers, keys, event ids and failures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sglang_kevlar.streams.resumable import middleware
 from sglang_kevlar.upstream.adapter import http_api
 
 
-def test_without_the_header_nothing_is_kept() -> None:
+def test_request_without_the_header_is_not_retained() -> None:
     async def test(world: World) -> None:
         world.put("a", "b", None)
         response = await world.post(headers={}).end()
@@ -32,7 +32,7 @@ def test_without_the_header_nothing_is_kept() -> None:
     play(test)
 
 
-def test_ids_count_tokens_and_events_of_each() -> None:
+def test_event_ids_count_tokens_and_events_per_token() -> None:
     async def test(world: World) -> None:
         world.put("a", "b", "c", None)
         response = await world.post(b'{"rid": "mine"}').end()
@@ -43,7 +43,7 @@ def test_ids_count_tokens_and_events_of_each() -> None:
     play(test)
 
 
-def test_the_same_request_sent_at_once_runs_once() -> None:
+def test_concurrent_duplicates_run_once() -> None:
     async def test(world: World) -> None:
         exchanges = [world.post() for _ in range(5)]
         world.put("a", "b", None)
@@ -55,7 +55,7 @@ def test_the_same_request_sent_at_once_runs_once() -> None:
     play(test)
 
 
-def test_one_that_does_not_stream_gives_the_same_response() -> None:
+def test_repeated_non_streaming_request_gets_the_same_response() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"stream": false}')
         await until(lambda: world.started == 1)
@@ -73,7 +73,7 @@ def test_one_that_does_not_stream_gives_the_same_response() -> None:
     play(test)
 
 
-def test_json_lines_have_no_ids_and_are_given_whole() -> None:
+def test_json_lines_have_no_ids_and_are_resent_from_the_start() -> None:
     async def test(world: World) -> None:
         body = b'{"type": "application/x-ndjson"}'
         first = world.post(body)
@@ -101,7 +101,7 @@ def test_a_key_belongs_to_one_request() -> None:
 
 
 @pytest.mark.parametrize("key", ["", " ", '""', "a\tb", "\u00e4", "x" * 256, '"' + "x" * 256 + '"'])
-def test_keys_that_are_none(key: str) -> None:
+def test_malformed_key_is_rejected(key: str) -> None:
     async def test(world: World) -> None:
         response = await world.post(headers={"Idempotency-Key": key}).end()
         assert response.status == 400 and "Idempotency-Key" in response.message
@@ -120,7 +120,7 @@ def test_keys_that_are_none(key: str) -> None:
         (["a", "A", "a b", "a  b", '" a"', '"a', '"a";p=1'], 7),
     ],
 )
-def test_a_key_is_the_same_in_quotes_and_without(forms: list[str], runs: int) -> None:
+def test_quoted_and_unquoted_key_are_the_same(forms: list[str], runs: int) -> None:
     async def test(world: World) -> None:
         world.put(*("a", None) * runs)
         answers = {(await world.post(headers={"Idempotency-Key": form}).end()).body for form in forms}
@@ -129,7 +129,7 @@ def test_a_key_is_the_same_in_quotes_and_without(forms: list[str], runs: int) ->
     play(test)
 
 
-def test_an_event_source_that_has_everything_is_told_to_connect_no_more() -> None:
+def test_event_source_that_has_all_events_gets_204() -> None:
     """It connects again after the end of a stream, with the last id that it had, until it gets a 204."""
 
     async def test(world: World) -> None:
@@ -159,10 +159,10 @@ def test_an_event_source_that_has_everything_is_told_to_connect_no_more() -> Non
     play(test)
 
 
-def test_errors_of_kept_requests_are_of_openais_shape_and_not_repeated() -> None:
+def test_errors_have_the_openai_format_and_disable_client_retries() -> None:
     async def test(world: World) -> None:
         missing = await world.get("r").end()
-        message = "no request r is kept here"
+        message = "no request r is known here"
         assert missing.json() == {
             "error": {"message": message, "type": "invalid_request_error", "param": None, "code": 404}
         }
@@ -178,7 +178,7 @@ def test_errors_of_kept_requests_are_of_openais_shape_and_not_repeated() -> None
 
 
 @pytest.mark.parametrize("rid", ["", "a b", "a/b", "a\\n", "x" * 129])
-def test_rids_that_cannot_name_a_kept_request(rid: str) -> None:
+def test_malformed_rid_is_rejected(rid: str) -> None:
     async def test(world: World) -> None:
         response = await world.post(b'{"rid": "%s"}' % rid.encode()).end()
         assert response.status == 400 and "rid" in response.message
@@ -188,7 +188,7 @@ def test_rids_that_cannot_name_a_kept_request(rid: str) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"[1]", b'{"rid": 1}', b"[" * 100_000])
-def test_what_is_no_request_is_the_endpoints_to_refuse(body: bytes) -> None:
+def test_invalid_body_is_left_to_the_endpoint_to_reject(body: bytes) -> None:
     async def test(world: World) -> None:
         exchange = world.post(body)
         world.put("a", None)
@@ -198,7 +198,7 @@ def test_what_is_no_request_is_the_endpoints_to_refuse(body: bytes) -> None:
     play(test)
 
 
-def test_a_rid_is_one_request() -> None:
+def test_rid_cannot_be_reused_under_another_key() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         world.put("a")
@@ -211,7 +211,7 @@ def test_a_rid_is_one_request() -> None:
     play(test)
 
 
-def test_taking_up_what_is_not_there_never_starts_it() -> None:
+def test_resuming_an_unknown_request_never_starts_it() -> None:
     async def test(world: World) -> None:
         for headers in ({"Last-Event-ID": "r:1.0"}, {"X-Kevlar-Request-Id": "r"}):
             response = await world.post(headers={**KEY, **headers}).end()
@@ -238,7 +238,7 @@ def test_taking_up_what_is_not_there_never_starts_it() -> None:
         ("r:" + "9" * 500, 400),
     ],
 )
-def test_ids_of_events(last_id: str, status: int) -> None:
+def test_last_event_id_is_validated(last_id: str, status: int) -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         world.put("a", "b")
@@ -263,7 +263,7 @@ def test_ids_of_events(last_id: str, status: int) -> None:
     ("start", "expected"),
     [("0", 0), ("1", 0), ("1.1", 1), ("2", 2), ("2.5", 3), ("3.2", 5), ("3.3", 409), ("x", 400), ("-1", 400)],
 )
-def test_from_a_position(start: str, expected: int) -> None:
+def test_stream_resumes_from_a_position(start: str, expected: int) -> None:
     async def test(world: World) -> None:
         world.put("a", "b", "c", None)
         whole = await world.post(b'{"rid": "r"}').end()
@@ -276,7 +276,7 @@ def test_from_a_position(start: str, expected: int) -> None:
     play(test)
 
 
-def test_state() -> None:
+def test_state_endpoint_describes_the_stream() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         world.put("a", "b")
@@ -301,7 +301,7 @@ def test_state() -> None:
     play(test)
 
 
-def test_requests_are_their_principals() -> None:
+def test_streams_are_private_to_their_principal() -> None:
     async def test(world: World) -> None:
         one, other = {"Authorization": "Bearer one"}, {"Authorization": "Bearer other"}
         world.put("a", None)
@@ -317,7 +317,7 @@ def test_requests_are_their_principals() -> None:
     play(test)
 
 
-def test_servers_keys_are_asked_for_first() -> None:
+def test_api_key_is_checked_first() -> None:
     async def test(world: World) -> None:
         torchvision_shim.install()
 
@@ -336,7 +336,7 @@ def test_servers_keys_are_asked_for_first() -> None:
     play(test)
 
 
-def test_refusals_are_not_kept() -> None:
+def test_error_responses_are_not_retained() -> None:
     failure = Failure(503, "no worker group", "no_group", retry_after=5)
 
     async def test(world: World) -> None:
@@ -373,22 +373,22 @@ def test_a_failure_in_the_stream_is_an_event_with_an_id() -> None:
     play(test)
 
 
-def test_an_endpoint_that_breaks_off_breaks_its_clients_responses_off() -> None:
+def test_endpoint_failure_mid_response_truncates_client_responses() -> None:
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
         world.put("a")
         await first.until(events(2))
         world.put(ValueError("bug"))
-        with pytest.raises(Exception, match=r"bug|broke off"):
+        with pytest.raises(Exception, match=r"bug|failed mid-response"):
             await first.end()
         assert not first.complete
         gone = await world.post(b'{"rid": "r"}').end()
-        assert gone.status == 410 and "broke off" in gone.message
+        assert gone.status == 410 and "failed mid-response" in gone.message
 
     play(test)
 
 
-def test_the_id_of_a_long_request_is_found_without_reading_the_rest() -> None:
+def test_rid_is_found_without_decoding_the_whole_body() -> None:
     ids = list(range(300_000))
     body = json.dumps({"input_ids": ids, "rid": "chosen"}).encode()
 

@@ -1,7 +1,6 @@
-"""Kept requests on upstream's own endpoints: ids, taking up again, and an endpoint that runs again over what it saw.
+"""Resumable streams on SGLang's own endpoints: event ids, resuming and replay.
 
-The last is what a frontend rests on that takes a request over from another: the same request and the same outputs make
-the same events.
+Adoption by a peer relies on replay: the same request and the same outputs must produce the same events.
 """
 
 from __future__ import annotations
@@ -218,7 +217,7 @@ def timeless(body: bytes) -> bytes:
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("stream", [True, False])
-def test_an_endpoint_run_again_over_the_same_outputs_sends_the_same_events(case: str, stream: bool) -> None:
+def test_replay_of_the_same_outputs_sends_the_same_events(case: str, stream: bool) -> None:
     async def once(app: Any, runs: ResumableStreams) -> Exchange:
         return await post(app, case, stream).end()
 
@@ -237,7 +236,7 @@ def test_an_endpoint_run_again_over_the_same_outputs_sends_the_same_events(case:
 
 @pytest.mark.parametrize("case", [case for case in CASES if not CASES[case][0].startswith("/api")])
 @pytest.mark.parametrize("seed", range(3))
-def test_cut_anywhere_each_endpoint_gives_every_event_once(case: str, seed: int) -> None:
+def test_each_event_arrives_once_wherever_the_connection_is_cut(case: str, seed: int) -> None:
     chance = random.Random(seed)
 
     async def cuts(app: Any, runs: ResumableStreams) -> tuple[list[bytes], Exchange]:
@@ -278,12 +277,10 @@ class Silent(StubManager):
 
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize("stream", [True, False])
-def test_an_endpoint_that_nobody_comes_back_for_is_ended(
-    path: str, stream: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_endpoint_is_ended_if_no_client_reconnects(path: str, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each by the way it deals with a client that leaves; or, where the stub has no such way, in the end by force."""
-    monkeypatch.setattr(registry, "ABORT_GRACE", 0.2)
-    monkeypatch.setattr(registry, "SWEEP", 0.05)
+    monkeypatch.setattr(registry, "ABORT_GRACE_S", 0.2)
+    monkeypatch.setattr(registry, "SWEEP_INTERVAL_S", 0.05)
 
     async def leave(app: Any, runs: ResumableStreams) -> None:
         exchange = post(app, path, stream)
@@ -317,7 +314,7 @@ class Broken(Recording):
 
 
 @pytest.mark.parametrize("fails", [1, 3])
-def test_what_is_not_recorded_does_not_go_out(fails: int) -> None:
+def test_unrecorded_output_is_not_delivered(fails: int) -> None:
     async def requests(app: Any, runs: ResumableStreams) -> Exchange:
         exchange = post(app, "/v1/chat/completions")
         await asyncio.wait([exchange.task])
@@ -332,7 +329,7 @@ def test_what_is_not_recorded_does_not_go_out(fails: int) -> None:
     assert record.ends == 1
 
 
-def test_the_engines_request_has_the_id_of_the_http_request() -> None:
+def test_generation_request_has_the_id_of_the_http_request() -> None:
     async def requests(app: Any, runs: ResumableStreams) -> list[str]:
         body = json.dumps(REQUESTS["/v1/chat/completions"] | {"stream": True}).encode()
         one = await Exchange(app, "POST", "/v1/chat/completions", body, {"Idempotency-Key": "a"}).end()
@@ -346,7 +343,7 @@ def test_the_engines_request_has_the_id_of_the_http_request() -> None:
     assert batch not in ("x", "y")
 
 
-def test_failures_end_as_each_endpoints_clients_expect() -> None:
+def test_failures_use_the_error_format_of_each_endpoint() -> None:
     async def each(app: Any, runs: ResumableStreams) -> None:
         for path in SSE:
             body, key = json.dumps({**REQUESTS[path], "stream": True}).encode(), {"Idempotency-Key": path}

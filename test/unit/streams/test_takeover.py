@@ -1,4 +1,4 @@
-"""The next rank makes SGLang's radix tree of the KV that it finds. Tree and allocator are SGLang's own."""
+"""A restarted rank rebuilds the radix tree from the persistent KV cache. Tree and allocator are SGLang's own."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def written(pool: Pool, draw: random.Random, left: int) -> list[tuple[Namespace,
 
 @pytest.mark.parametrize("page", [1, 4])
 @pytest.mark.parametrize("seed", range(5))
-def test_the_next_rank_has_all_contexts_and_loses_no_slot(path, page, seed):
+def test_restarted_rank_restores_all_prefixes_and_leaks_no_slot(path, page, seed):
     draw, pool = random.Random(seed), Pool(path, page)
     contexts = written(pool, draw, 60)
     after = Pool(path, page)
@@ -119,7 +119,7 @@ def test_the_next_rank_has_all_contexts_and_loses_no_slot(path, page, seed):
         assert (after._hashes._tokens[slots // page, slots % page] == tokens).all()
 
 
-def test_what_was_used_last_is_evicted_last(path):
+def test_most_recently_used_prefix_is_evicted_last(path):
     pool = Pool(path, 1)
     order = random.Random(0).sample(range(10), 10)
     for number in order:
@@ -135,7 +135,7 @@ def test_what_was_used_last_is_evicted_last(path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("length", "page"), [(250, 1), (2000, 1), (16_000, 1), (2000, 16)])
-def test_how_long_a_million_tokens_take(path, length, page):
+def test_time_to_restore_a_million_tokens(path, length, page):
     slots, draw = 1_000_000, np.random.default_rng(0)
     pool = Pool(path, page, slots)
     pool.allocator.free_pages = torch.from_numpy(draw.permutation(slots // page) + 1)  # as after long service
@@ -166,7 +166,7 @@ def request(namespace: Namespace, tokens: np.ndarray) -> Any:
 
 @pytest.mark.parametrize("page", [1, 4])
 @pytest.mark.parametrize("seed", range(12))
-def test_requests_find_their_context_while_the_tree_is_made_between_steps(path, page, seed):
+def test_requests_hit_their_prefix_while_the_tree_is_rebuilt_between_steps(path, page, seed):
     draw, pool = random.Random(seed), Pool(path, page, 4000)
     contexts = written(pool, draw, 60 if seed % 2 else 2000)
     after = Pool(path, page, 4000)

@@ -1,4 +1,4 @@
-"""Passes a client's request on to the frontend that has it, and passes that frontend's answer back as it comes."""
+"""Forwards a client's request to the frontend that owns it, and streams that frontend's response back."""
 
 from __future__ import annotations
 
@@ -11,32 +11,31 @@ import aiohttp
 from starlette.types import Receive, Scope, Send
 from yarl import URL
 
-#: A frontend puts this header, with its name, into a request that it passes on. The receiver must not pass it on again.
+#: Marks a forwarded request with the sender's name. The receiver must not forward the request again.
 FORWARDED = "x-kevlar-forwarded"
-#: With this status a frontend says that it does not have a request that was passed on to it, and that another frontend,
-#: which is away, may have it.
-UNSURE = 425
-#: With one of these statuses a frontend says that it cannot go on with a request. Then another one is asked.
-CANNOT = (404, 409, 410, UNSURE)
-CONNECT_TIMEOUT = 2.0
-#: With this an address begins that is the path of a Unix socket.
+#: The receiver does not have the forwarded request, but a frontend that is currently disconnected may have it.
+STATUS_UNSURE = 425
+#: The receiver cannot resume the request, so the sender tries the next peer.
+CANNOT_RESUME_STATUSES = (404, 409, 410, STATUS_UNSURE)
+CONNECT_TIMEOUT_S = 2.0
+#: Prefix of an address that is the path of a Unix socket.
 UNIX = "unix:"
-#: the most bytes to read of a refusal, and the most seconds to wait for them
-MESSAGE_BYTES, MESSAGE_TIMEOUT = 65_536, 5.0
-#: Headers that are not passed on: they concern one connection only, or are computed again.
-_NOT_PASSED = frozenset(
+#: Size limit and timeout for reading the body of a refusal.
+MAX_MESSAGE_BYTES, MESSAGE_TIMEOUT_S = 65_536, 5.0
+#: Headers that are not forwarded: they are hop-by-hop, or are recomputed.
+_NOT_FORWARDED = frozenset(
     (b"connection", b"keep-alive", b"transfer-encoding", b"te", b"trailer", b"upgrade", b"host", b"content-length")
 )
 
 
 class UnreachableError(Exception):
-    """The other frontend could not be connected to, or did not answer."""
+    """The connection to the other frontend failed, or that frontend did not respond."""
 
 
 class CutOffError(Exception):
-    """The other frontend's answer broke off.
+    """The other frontend's response ended prematurely.
 
-    The connection to the client is then closed, and the client tries again.
+    The connection to the client is then closed, and the client retries.
     """
 
 
@@ -44,9 +43,10 @@ class Forwarder:
     """Sends requests to other frontends."""
 
     def __init__(self, name: str | None) -> None:
-        """``name``: of this frontend. None: the receiver may pass the requests on, as if a client had sent them."""
-        self._marks = [] if name is None else [(FORWARDED, name)]
-        #: one for each Unix socket, and one for all that is reached over a network
+        """``name`` is this frontend's, and marks requests as forwarded. With None they are not marked, so the receiver
+        may forward them again."""
+        self._extra_headers = [] if name is None else [(FORWARDED, name)]
+        #: One session per Unix socket path, and one under the empty key for all TCP addresses.
         self._sessions: dict[str, aiohttp.ClientSession] = {}
 
     async def ask(
@@ -54,27 +54,27 @@ class Forwarder:
     ) -> aiohttp.ClientResponse:
         """Send the request to the frontend at ``url``, which may be ``unix:PATH``.
 
-        Behind a ``#`` it may have the SHA-256 of that frontend's certificate. That is made for clients, who may know
-        the frontend by another name.
+        A ``#`` fragment in ``url`` pins the SHA-256 of that frontend's certificate. The host name cannot be verified
+        instead, because the certificate is issued for the name that clients use.
 
         ``gone`` is done when that frontend is lost. Raises UnreachableError.
         """
-        asking = asyncio.ensure_future(self._ask(url, scope, body))
+        request = asyncio.ensure_future(self._ask(url, scope, body))
         try:
-            await asyncio.wait((asking, gone) if gone else (asking,), return_when=asyncio.FIRST_COMPLETED)
-            if asking.done():
-                return asking.result()
+            await asyncio.wait((request, gone) if gone else (request,), return_when=asyncio.FIRST_COMPLETED)
+            if request.done():
+                return request.result()
         finally:
-            # If the answer comes just now, its connection is closed when the object is garbage-collected.
-            asking.cancel()
-        raise UnreachableError("it has just gone")
+            # If the response arrives at this very moment, its connection is closed when it is garbage-collected.
+            request.cancel()
+        raise UnreachableError("the frontend has just disconnected")
 
     def _session(self, socket: str) -> aiohttp.ClientSession:
-        """``socket``: path of a Unix socket; empty: the network."""
+        """The client session for the Unix socket at ``socket``, or for TCP if ``socket`` is empty."""
         session = self._sessions.get(socket)
         if session is None:
-            timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT, sock_connect=CONNECT_TIMEOUT)
-            # A connection that was idle may end just when it is used again.
+            timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
+            # No keep-alive: the server may close an idle connection just as it is reused.
             options: dict[str, Any] = {"limit": 0, "force_close": True}
             connector = aiohttp.UnixConnector(socket, **options) if socket else aiohttp.TCPConnector(**options)
             session = aiohttp.ClientSession(timeout=timeout, connector=connector, auto_decompress=False)
@@ -90,14 +90,14 @@ class Forwarder:
         headers = [
             (name.decode("latin-1"), value.decode("latin-1"))
             for name, value in scope["headers"]
-            if name not in _NOT_PASSED
+            if name not in _NOT_FORWARDED
         ]
         try:
             return await self._session(socket).request(
                 scope["method"],
                 target,
                 data=body,
-                headers=[*headers, *self._marks],
+                headers=[*headers, *self._extra_headers],
                 allow_redirects=False,
                 ssl=aiohttp.Fingerprint(bytes.fromhex(digest)) if digest else True,
             )
@@ -113,27 +113,28 @@ async def message_of(response: aiohttp.ClientResponse) -> str:
     """The error message in a refusal. Raises UnreachableError."""
     body = b""
     try:
-        async with asyncio.timeout(MESSAGE_TIMEOUT):
-            while len(body) < MESSAGE_BYTES and (piece := await response.content.read(MESSAGE_BYTES)):
+        async with asyncio.timeout(MESSAGE_TIMEOUT_S):
+            while len(body) < MAX_MESSAGE_BYTES and (piece := await response.content.read(MAX_MESSAGE_BYTES)):
                 body += piece
-        answer = json.loads(body)
+        content = json.loads(body)
     except (aiohttp.ClientError, OSError, TimeoutError) as error:
         raise UnreachableError(str(error)) from error
     except ValueError:
-        answer = None
+        content = None
     finally:
         response.close()
-    answer = answer.get("error", answer) if isinstance(answer, dict) else answer
-    message = answer.get("message") if isinstance(answer, dict) else answer
+    content = content.get("error", content) if isinstance(content, dict) else content
+    message = content.get("message") if isinstance(content, dict) else content
     return str(message or f"status {response.status}")
 
 
 async def relay(
     response: aiohttp.ClientResponse, receive: Receive, send: Send, gone: asyncio.Future[None] | None = None
 ) -> None:
-    """Pass ``response`` on until it ends or the client leaves. Raises CutOffError.
+    """Relay ``response`` until it ends or the client disconnects. Raises CutOffError.
 
-    This ends, too, when ``gone`` is done: a frontend that hangs, or whose host is off, does not close its connections.
+    Relaying also stops when ``gone`` is done, because a frontend that hangs or whose host is down does not close its
+    connections.
     """
     try:
         await until_left(_copy(response, send), receive, gone)
@@ -142,16 +143,18 @@ async def relay(
 
 
 async def until_left(
-    answer: Coroutine[Any, Any, None], receive: Receive, gone: asyncio.Future[None] | None = None
+    respond: Coroutine[Any, Any, None], receive: Receive, gone: asyncio.Future[None] | None = None
 ) -> None:
-    """Let ``answer`` go on while its client is there. Raises CutOffError when ``gone`` is done before."""
-    tasks = answering, leaving = asyncio.ensure_future(answer), asyncio.ensure_future(left(receive))
+    """Run ``respond`` until it returns or the client disconnects. Raises CutOffError if ``gone`` is done first."""
+    responding = asyncio.ensure_future(respond)
+    disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
+    tasks = responding, disconnected
     try:
         await asyncio.wait(tasks if gone is None else (*tasks, gone), return_when=asyncio.FIRST_COMPLETED)
-        if answering.done() and not leaving.done():
-            answering.result()
-        elif not leaving.done():
-            raise CutOffError("the frontend that it came from has gone")
+        if responding.done() and not disconnected.done():
+            responding.result()
+        elif not disconnected.done():
+            raise CutOffError("the frontend that was sending the response is lost")
     finally:
         for task in tasks:
             task.cancel()
@@ -159,7 +162,9 @@ async def until_left(
 
 
 async def _copy(response: aiohttp.ClientResponse, send: Send) -> None:
-    await send({"type": "http.response.start", "status": response.status, "headers": list(_passed(response))})
+    await send(
+        {"type": "http.response.start", "status": response.status, "headers": list(_forwarded_headers(response))}
+    )
     try:
         async for chunk in response.content.iter_any():
             await send({"type": "http.response.body", "body": chunk, "more_body": True})
@@ -171,18 +176,18 @@ async def _copy(response: aiohttp.ClientResponse, send: Send) -> None:
 def path_of(scope: Scope) -> str:
     """The request's path as the client sent it.
 
-    It keeps its escapes, because a decoded path could mean another request. It has no ``root_path``, because the server
-    of the other frontend adds that itself.
+    Percent-escapes are preserved, because a decoded path could name another request. ``root_path`` is removed, because
+    the other frontend's server adds it again.
     """
     raw, root = bytes(scope["raw_path"]).decode("latin-1"), scope.get("root_path", "")
     return raw.removeprefix(root) if raw.startswith(f"{root}/") else raw
 
 
-def _passed(response: aiohttp.ClientResponse) -> Iterable[tuple[bytes, bytes]]:
-    return ((name.lower(), value) for name, value in response.raw_headers if name.lower() not in _NOT_PASSED)
+def _forwarded_headers(response: aiohttp.ClientResponse) -> Iterable[tuple[bytes, bytes]]:
+    return ((name.lower(), value) for name, value in response.raw_headers if name.lower() not in _NOT_FORWARDED)
 
 
-async def left(receive: Receive) -> None:
-    """Returns when the client has left. The body of its request must have been read."""
+async def _wait_for_disconnect(receive: Receive) -> None:
+    """Returns when the client disconnects. The request body must have been read."""
     while (await receive())["type"] != "http.disconnect":
         pass

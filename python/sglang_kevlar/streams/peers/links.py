@@ -1,7 +1,7 @@
-"""Keeps one session with each other frontend. Of two frontends, the one whose name sorts first dials the other.
+"""Maintains one session with each peer frontend. In each pair, the frontend whose name sorts first dials.
 
-Where the name of a Service stands for all frontends, nobody knows who is at an address. So each dials all of them, and
-leaves those that are to dial it.
+When one Service name resolves to all frontends, the name behind an address is unknown until the handshake. So each
+frontend dials every address, and disconnects from the peers that are supposed to dial it.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 
 logger = logging.getLogger(__name__)
 
-#: Messages are sent together in payloads of at most this many bytes, unless one message is longer.
-PIECE = 4 << 20
-#: Sessions were made for worker groups, and expect an epoch. Frontends have none.
+#: Messages are batched into payloads of at most this size, unless a single message is larger.
+MAX_PAYLOAD_BYTES = 4 << 20
+#: The session protocol requires a worker group's epoch. Frontends have none.
 _EPOCH = 0
 _STATE = GroupState(epoch=_EPOCH, phase="ready")
-#: seconds after which an address is dialled again where a frontend was that is to dial this one: another may have it
-DIAL_AGAIN = 60.0
+#: Interval for redialling an address whose frontend is supposed to dial us: another frontend may have the address by
+#: then.
+REDIAL_INTERVAL_S = 60.0
 
 
 class PeerHandler(Protocol):
-    """Is told what happens on the sessions (`streams.peers.records`)."""
+    """Receives the events of peer sessions. Implemented by `streams.peers.records`."""
 
     def joined(self, peer: Identity) -> None: ...
 
@@ -59,9 +60,9 @@ class PeerLinks:
         tick: float = TICK_INTERVAL_S,
         service: str | None = None,
     ) -> None:
-        """``addresses`` says where each other frontend listens, by its name. ``identity`` is this frontend's. The
-        ``handler`` is told what happens on the sessions. ``service``: HOST:PORT that stands for all frontends, whose
-        names nobody knows."""
+        """``identity`` is this frontend's. ``addresses`` maps each peer's name to its listen address. ``listener``
+        accepts the sessions that peers dial, and ``handler`` receives the events of all sessions. ``service`` is a
+        HOST:PORT that resolves to all frontends, for when their names are not known in advance."""
         self._identity = identity
         self._addresses = addresses
 
@@ -73,17 +74,17 @@ class PeerLinks:
         self._lookup = None if service is None else Lookup([service], self._connected, self._dial)
         self._listener = listener
         self._handler = handler
-        #: by name, or by address with a service
+        #: Keyed by peer name, or by address with a service.
         self._diallers = {
             name: self._dialler_of(name, address) for name, address in addresses.items() if name > identity.name
         }
-        #: the frontends that were dialled and have a session: the keys of their diallers by name
+        #: Outgoing sessions that are established: peer name -> key in `_diallers`.
         self._dialled: dict[str, str] = {}
-        #: addresses of those that are to dial this one, or are this one, and since when that is known
-        self._left: dict[str, float] = {}
-        #: why others refuse this one, by name
+        #: Addresses that turned out to be our own or those of peers that dial us -> time of that handshake.
+        self._skipped_since: dict[str, float] = {}
+        #: The last permanent refusal that was logged, by key in `_diallers`.
         self._refusals: dict[str, str] = {}
-        #: the frontends that dialled this one: their names by session, and their sessions by name
+        #: Incoming sessions: session -> peer name, and its inverse.
         self._names: dict[str, str] = {}
         self._sessions: dict[str, str] = {}
 
@@ -97,7 +98,7 @@ class PeerLinks:
         if self._lookup is not None:
             self._lookup.close()
         for dialler in self._diallers.values():
-            dialler.close("the frontend ends")
+            dialler.close("the frontend is shutting down")
 
     def _connected(self) -> list[str]:
         return list(self._dialled.values())
@@ -106,9 +107,9 @@ class PeerLinks:
         """Dial the frontends at these addresses, and no others."""
         now = time.monotonic()
         for address in list(self._diallers):
-            if address not in addresses or now - self._left.get(address, now) > DIAL_AGAIN:
-                self._diallers.pop(address).close("the address is none of --peers any more")
-                self._left.pop(address, None)
+            if address not in addresses or now - self._skipped_since.get(address, now) > REDIAL_INTERVAL_S:
+                self._diallers.pop(address).close("the address is no longer in --peers")
+                self._skipped_since.pop(address, None)
         for address in addresses:
             if address not in self._diallers:
                 dialler = self._diallers[address] = self._dialler_of(address, address)
@@ -120,7 +121,7 @@ class PeerLinks:
         size = 0
         for message in messages:
             piece = encode(message)
-            if pieces and size + len(piece) > PIECE:
+            if pieces and size + len(piece) > MAX_PAYLOAD_BYTES:
                 self._send_pieces(name, pieces)
                 pieces, size = [], 0
             pieces.append(piece)
@@ -128,7 +129,7 @@ class PeerLinks:
         self._send_pieces(name, pieces)
 
     def reject(self, name: str, problem: str) -> None:
-        """End the session with a frontend that sent something impossible. A new session then begins from the start."""
+        """End the session with a peer after a protocol violation. The next session resends all records."""
         if (session := self._sessions.get(name)) is not None:
             self._listener.end(session, problem)
         elif name in self._dialled:
@@ -167,12 +168,12 @@ class PeerLinks:
         return True
 
     def _on_dialled(self, key: str, event: Event) -> None:
-        """``key``: of the dialler."""
+        """Handle an event of the dialler ``self._diallers[key]``."""
         if isinstance(event, WelcomeMessage):
             self._welcomed(key, event.identity)
         elif isinstance(event, NotJoined) and event.retry_s is None and self._refusals.get(key) != event.reason:
-            self._refusals[key] = event.reason  # it is tried again and again
-            logger.error("frontend %s refuses this one for good: %s", key, event.reason)
+            self._refusals[key] = event.reason  # log once, although the dialler keeps retrying
+            logger.error("Frontend %s permanently refuses this frontend: %s", key, event.reason)
         name = next((name for name, used in self._dialled.items() if used == key), None)
         if name is not None and isinstance(event, RequestsMessage):
             self._arrived(name, event.payload)
@@ -182,33 +183,33 @@ class PeerLinks:
 
     def _welcomed(self, key: str, peer: Identity | None) -> None:
         if peer is not None and self._lookup is not None and peer.name <= self._identity.name:
-            self._left[key] = time.monotonic()
+            self._skipped_since[key] = time.monotonic()
             self._diallers[key].leave(f"frontend {peer.name} dials {self._identity.name}, not the other way")
         elif peer is None or peer.kind != "frontend" or (self._lookup is None and peer.name != key):
             found = "no frontend with --peers" if peer is None else f"frontend {peer.name}"
             logger.error("--peers: at %s there is %s, not %s", self._addresses.get(key, key), found, key)
-            self._diallers[key].reject(f"it is not {key}")
+            self._diallers[key].reject(f"expected frontend {key} at this address")
         else:
             self._dialled[peer.name] = key
             self._joined(peer)
 
     def _joined(self, peer: Identity) -> None:
-        logger.info("connected to frontend %s (%s)", peer.name, peer.url.partition("#")[0])
+        logger.info("Connected to frontend %s (%s)", peer.name, peer.url.partition("#")[0])
         self._handler.joined(peer)
 
     def _arrived(self, name: str, payload: bytes) -> None:
         try:
             messages = decoder.decode(payload)
         except (msgspec.MsgspecError, ValueError) as error:
-            self.reject(name, f"records that cannot be read: {error}"[:300])
+            self.reject(name, f"cannot decode its records: {error}"[:300])
             return
         try:
             self._handler.arrived(name, messages)
         except Exception:
-            # Without a new session, the other frontend would wait for ever for these messages to be acknowledged.
-            logger.exception("the messages of frontend %s cannot be taken in", name)
-            self.reject(name, "its messages cannot be taken in")
+            # Without a new session, the peer would wait forever for these messages to be acknowledged.
+            logger.exception("Failed to process messages from frontend %s; ending the session", name)
+            self.reject(name, "its messages could not be processed")
 
     def _ended(self, name: str, event: Ended) -> None:
-        logger.warning("the session with frontend %s ended: %s: %s", name, event.kind, event.reason)
+        logger.warning("Session with frontend %s ended: %s: %s", name, event.kind, event.reason)
         self._handler.left(name)

@@ -1,8 +1,8 @@
-"""Sends records of this frontend's kept requests to the other frontends, and keeps theirs.
+"""Replicates the records of this frontend's resumable streams to its peers, and stores theirs.
 
-An output may go to its client only when the other frontends have recorded it. So if this frontend is lost, another one
-can go on from a point that the client has not passed. `streams.peers.directory` decides who has which request, and
-`streams.peers.replication` which records are safe.
+An output is released to its client only after the peers have acknowledged it. So if this frontend is lost, a peer has
+everything that the client has received, and can resume from there. `streams.peers.directory` decides which frontend
+owns a request, and `streams.peers.replication` which records are safely replicated.
 """
 
 from __future__ import annotations
@@ -39,29 +39,28 @@ from sglang_kevlar.streams.resumable.lineage import Lineage
 
 logger = logging.getLogger(__name__)
 
-#: When a frontend was lost, it may come back and have a request that is asked for. For so many seconds, clients are
-#: told to try again, and after that, that no frontend has the request.
-PATIENCE = 10.0
+#: A lost frontend may reconnect, and may have a request that no other frontend knows. For this long, clients that ask
+#: for such a request are told to retry; afterwards, that no frontend has it.
+LOST_PEER_TIMEOUT_S = 10.0
 
-#: A frontend that joins gets all records, which may be 128 MiB. So many bytes of them are sent in one turn of the event
-#: loop.
-SENT_AT_ONCE = 4 << 20
-#: about how many bytes a message has that is no output and no request
-SMALL = 128
+#: A peer that joins receives all records, up to 128 MiB. About this much is sent per event loop iteration.
+FLUSH_BUDGET_BYTES = 4 << 20
+#: Estimated size of a message that carries neither an output nor a request.
+SMALL_MESSAGE_BYTES = 128
 
 
 class PeerRecords:
-    """The records of all frontends. `streams.peers.startup` sets the three attributes below first.
+    """The records of all frontends. `streams.peers.startup` sets the three attributes below before use.
 
-    ``take_up`` is called with the requests of a lost frontend that this one has to go on with. ``abandon`` ends the run
-    of a principal and request id, because another frontend has the same request.
+    ``take_up`` is called with the streams of a lost frontend that this frontend must adopt. ``abandon`` is called with
+    a principal, a request id and a reason, and ends that local run because a peer has the same request.
     """
 
     links: PeerLinks
     take_up: Callable[[list[Adopt]], None]
     abandon: Callable[[str, str, str], None]
-    #: whether the others end, too, when this frontend is told to
-    end_together = False
+    #: Whether the peers shut down together with this frontend, as those of one launch do.
+    peers_stop_together = False
 
     def __init__(
         self,
@@ -71,24 +70,28 @@ class PeerRecords:
         memory: int,
         retention: float,
     ) -> None:
-        self.directory = Directory(name, tag, expected, time.monotonic(), PATIENCE)
+        """``name`` and ``tag`` identify this frontend and its process. ``expected`` names the peers that should join.
+
+        ``memory`` bounds the records, in bytes. A lost peer's records expire after ``retention`` seconds.
+        """
+        self.directory = Directory(name, tag, expected, time.monotonic(), LOST_PEER_TIMEOUT_S)
         self._replication = Replication()
         self._memory = memory
         self._retention = retention
-        #: the HTTP address of each other frontend, by name, as `Forwarder.ask` takes it
+        #: The HTTP address of each connected peer, by name, in the form that `Forwarder.ask` takes.
         self.urls: dict[str, str] = {}
-        #: one future for each frontend with a session, which is done when that session ends
+        #: One future per connected peer, done when its session ends.
         self._leaving: dict[str, asyncio.Future[None]] = {}
         self._records: dict[Name, RunRecord] = {}
         self._outboxes: dict[str, list[PeerMessage]] = {}
-        self._taken: dict[str, int] = {}
+        self._received: dict[str, int] = {}
         self._flush: asyncio.Handle | None = None
-        #: who waits until a record is safe, in the order of the records' positions
+        #: Waiters for records to be replicated, ordered by record position.
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._closed = False
 
     def close(self) -> None:
-        """To be called when this frontend ends. All its sessions end then, but no other frontend is lost by that."""
+        """Call at shutdown, so that the sessions that end then are not treated as lost peers."""
         self._closed = True
 
     def leaving(self, name: str) -> asyncio.Future[None]:
@@ -98,9 +101,9 @@ class PeerRecords:
     # -- this frontend's own records
 
     def begin(self, rid: str, identity: Identity, lineage: Lineage | None, request: HttpRequest) -> RunRecord:
-        """Begin the record of a run, before its endpoint runs. ``lineage``: given if another frontend began the run."""
+        """Open the record of a run, before its endpoint starts. ``lineage`` is given if the run was adopted."""
         for stale in self.directory.conflicting_runs(rid, identity):
-            self._records[stale.name].drop("its key, or its id, is used again")
+            self._records[stale.name].drop("its key or id was reused")
         run = self.directory.started(rid, identity, lineage)
         principal, key = identity
         before = list(run.lineage.before)
@@ -109,7 +112,7 @@ class PeerRecords:
         record = self._records[run.name] = RunRecord(self, run)
         self._publish(opened if why_not is None else without_content(opened))
         if why_not is not None:
-            record.go_alone(why_not)
+            record.stop_recording(why_not)
         return record
 
     def forget(self, record: RunRecord) -> None:
@@ -118,12 +121,12 @@ class PeerRecords:
         self.directory.dropped(record.run)
 
     @property
-    def outlive_this(self) -> bool:
-        """Whether another frontend has all of them, and goes on when this one ends."""
-        return not self.end_together and bool(self._replication.current)
+    def has_successor(self) -> bool:
+        """Whether an up-to-date peer will adopt this frontend's streams after it shuts down."""
+        return not self.peers_stop_together and bool(self._replication.current)
 
     def status(self) -> list[dict[str, Any]]:
-        """The part ``frontends`` of /kevlar/status."""
+        """The ``frontends`` field of /kevlar/status."""
         current = set(self._replication.current)
         return [
             {
@@ -135,18 +138,18 @@ class PeerRecords:
         ]
 
     def _publish(self, record: Record) -> int:
-        """Send a record to the other frontends. Returns its position, for `_safe`."""
+        """Send a record to the other frontends. Returns its position, for `_wait_replicated`."""
         position = self._replication.publish(record)
         for name in self._outboxes:
-            self._put(name, record)
+            self._enqueue(name, record)
         for name in self._replication.too_slow():
-            self.links.reject(name, "it does not keep up with what this frontend records")
+            self.links.reject(name, "it cannot keep up with this frontend's records")
         if (largest := self._replication.largest(min(self._memory, MAX_TOTAL_RECORD_BYTES))) is not None:
-            self._records[largest].go_alone("there was not enough memory for its output (--stream-memory)")
+            self._records[largest].stop_recording("there was not enough memory for its output (--stream-memory)")
         return position
 
-    async def _safe(self, position: int) -> None:
-        """Wait until the other frontends have all records up to this position."""
+    async def _wait_replicated(self, position: int) -> None:
+        """Wait until the peers have acknowledged all records up to this position."""
         if self._replication.safe > position:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -164,31 +167,31 @@ class PeerRecords:
     def joined(self, peer: protocol.Identity) -> None:
         """A session has begun. Messages sent from now on arrive in order, or else the session ends."""
         name = peer.name
-        taken = self.directory.joined(name, peer.instance, time.monotonic())
+        adopted = self.directory.joined(name, peer.instance, time.monotonic())
         self.urls[name] = peer.url
-        self._taken[name] = 0
+        self._received[name] = 0
         self._outboxes[name] = []
         self._leaving[name] = asyncio.get_running_loop().create_future()
         for message in self._replication.joined(name):
-            self._put(name, message)
+            self._enqueue(name, message)
         self._wake()
-        self.take_up(taken)
+        self.take_up(adopted)
 
     def left(self, name: str) -> None:
-        del self._outboxes[name], self._taken[name], self.urls[name]
+        del self._outboxes[name], self._received[name], self.urls[name]
         self._leaving.pop(name).set_result(None)
         self._replication.left(name)
         self._wake()
         now = time.monotonic()
-        taken = self.directory.lost(name, now)
+        adopted = self.directory.lost(name, now)
         if self._closed:
             return
-        # The time of the loss is passed on, and not read again then: uvloop rounds to milliseconds, and may call a
-        # little too early.
+        # Pass the time of the loss instead of reading the clock in the callback: uvloop rounds to milliseconds, and may
+        # fire slightly early.
         asyncio.get_running_loop().call_later(self._retention, self.directory.expire, now)
-        if taken:
-            logger.warning("frontend %s is lost: going on with %d requests of its clients", name, len(taken))
-        self.take_up(taken)
+        if adopted:
+            logger.warning("Frontend %s is lost; adopting %d of its requests", name, len(adopted))
+        self.take_up(adopted)
 
     def arrived(self, name: str, messages: list[PeerMessage]) -> None:
         for message in messages:
@@ -200,17 +203,17 @@ class PeerRecords:
             except (ContradictionError, ValueError) as problem:
                 self.links.reject(name, str(problem))
                 return
-            self._taken[name] += 1
+            self._received[name] += 1
             if abandoned is not None:
-                self.abandon(abandoned.identity[0], abandoned.rid, f"frontend {name} has it, too")
-                if name not in self._taken:
-                    return  # the session ended when it was sent that the request is abandoned
+                self.abandon(abandoned.identity[0], abandoned.rid, f"frontend {name} has the same request")
+                if name not in self._received:
+                    return  # publishing the drop of the abandoned run ended the session
         if any(not isinstance(message, TakenMessage) for message in messages):
             self.directory.make_room(self._memory)
-            self._put(name, TakenMessage(count=self._taken[name]))
+            self._enqueue(name, TakenMessage(count=self._received[name]))
         self._wake()
 
-    def _put(self, name: str, message: PeerMessage) -> None:
+    def _enqueue(self, name: str, message: PeerMessage) -> None:
         self._outboxes[name].append(message)
         if self._flush is None:
             self._flush = asyncio.get_running_loop().call_soon(self._send)
@@ -219,25 +222,25 @@ class PeerRecords:
         self._flush = None
         for name in list(self._outboxes):
             if messages := self._outboxes.get(name):
-                count = _first(messages)
+                count = _count_within_budget(messages)
                 self._outboxes[name] = messages[count:]
                 self.links.send(name, messages[:count])
         if self._flush is None and any(self._outboxes.values()):
             self._flush = asyncio.get_running_loop().call_soon(self._send)
 
 
-def _first(messages: list[PeerMessage]) -> int:
-    """How many of these messages are sent in one turn of the event loop."""
+def _count_within_budget(messages: list[PeerMessage]) -> int:
+    """How many of these messages to send in one event loop iteration."""
     size = 0
     for count, message in enumerate(messages):
-        if size > SENT_AT_ONCE:
+        if size > FLUSH_BUDGET_BYTES:
             return count
-        size += size_of(message) if isinstance(message, OpenedMessage | YieldedMessage) else SMALL
+        size += size_of(message) if isinstance(message, OpenedMessage | YieldedMessage) else SMALL_MESSAGE_BYTES
     return len(messages)
 
 
 class RunRecord:
-    """The record of one run of this frontend, which the others get in order."""
+    """The record of one local run. Peers receive its messages in order."""
 
     def __init__(self, records: PeerRecords, run: Run) -> None:
         self._records = records
@@ -245,49 +248,52 @@ class RunRecord:
         self.lineage = run.lineage
         self._yields = 0
         self._ended = False
-        #: whether nothing more is recorded
+        #: Once set, nothing more is published.
         self._dropped = False
-        #: position of the record `UnrecordedMessage`, after which no further outputs are recorded, or None
-        self._alone: int | None = None
+        #: Position of the `UnrecordedMessage` that stopped the recording of outputs; None while they are recorded.
+        self._unrecorded_at: int | None = None
 
     @property
-    def is_whole(self) -> bool:
-        """Whether the other frontends have it, and can go on with the run."""
-        return self._alone is None and not self._dropped and self._records.outlive_this
+    def is_adoptable(self) -> bool:
+        """Whether a peer has the complete record, and can adopt the run."""
+        return self._unrecorded_at is None and not self._dropped and self._records.has_successor
 
     def close(self) -> None:
-        """Record nothing more, and leave what there is to the other frontends."""
+        """Stop recording, and leave the existing record with the peers."""
         self._dropped = True
 
     def read(self) -> None:
-        """A client reads this run, so it must not be abandoned in favour of another frontend's any more."""
+        """Mark the run as read by a client. From now on it must not be abandoned in favour of a peer's duplicate."""
         self.run.read = True
 
     async def output(self, messages: list[bytes], offset: int) -> None:
-        """Record an output, with the number of tokens up to its end. Returns when the other frontends have it."""
+        """Record an output; ``offset`` is the token count up to its end. Returns when the peers have acknowledged
+        it."""
         if self._dropped:
             return
         principal, rid = self.run.name
         record = YieldedMessage(rid=rid, principal=principal, number=self._yields, offset=offset, messages=messages)
-        if self._alone is None and size_of(record) > MAX_RECORD_BYTES:
-            self.go_alone(f"one of its outputs is larger than {MAX_RECORD_BYTES >> 20} MiB")
-        if self._alone is None:
+        if self._unrecorded_at is None and size_of(record) > MAX_RECORD_BYTES:
+            self.stop_recording(f"one of its outputs is larger than {MAX_RECORD_BYTES >> 20} MiB")
+        if self._unrecorded_at is None:
             self._yields += 1
-            await self._records._safe(self._records._publish(record))
+            await self._records._wait_replicated(self._records._publish(record))
         else:
-            await self._records._safe(self._alone)
+            await self._records._wait_replicated(self._unrecorded_at)
 
     async def alone(self, why: str) -> None:
-        """Record no further outputs. Returns when the other frontends know that they cannot go on with this run."""
-        self.go_alone(why)
-        if self._alone is not None:
-            await self._records._safe(self._alone)
+        """Stop recording outputs. Returns when the peers know that they cannot resume this run."""
+        self.stop_recording(why)
+        if self._unrecorded_at is not None:
+            await self._records._wait_replicated(self._unrecorded_at)
 
-    def go_alone(self, why: str) -> None:
+    def stop_recording(self, why: str) -> None:
         """Like `alone`, without waiting."""
-        if self._alone is None and not self._dropped:
+        if self._unrecorded_at is None and not self._dropped:
             principal, rid = self.run.name
-            self._alone = self._records._publish(UnrecordedMessage(rid=rid, principal=principal, why=why[:1000]))
+            self._unrecorded_at = self._records._publish(
+                UnrecordedMessage(rid=rid, principal=principal, why=why[:1000])
+            )
 
     def end(self, failure: tuple[int, str, str, int | None] | None) -> None:
         """Record that the endpoint has ended."""
@@ -297,9 +303,9 @@ class RunRecord:
             self._records._publish(EndedMessage(rid=rid, principal=principal, failure=failure))
 
     def drop(self, why: str) -> None:
-        """Tell the other frontends to delete the record, because no client can read the run any more.
+        """Tell the peers to delete the record, because no client can read the run any more.
 
-        This is called last, and perhaps twice.
+        This is the last call on a record, and is idempotent.
         """
         if not self._dropped:
             self._dropped = True

@@ -23,7 +23,7 @@ class PeersPlugin(ServerPlugin):
         self._paths = paths
         self._runs = runs
         self._cluster = cluster
-        #: None in an Engine
+        #: None in an offline Engine, which has no HTTP application.
         self._app: FastAPI | None = None
         #: None before `start`
         self._peers: PeerTakeover | None = None

@@ -1,4 +1,4 @@
-"""Connects a frontend to the others that --peers names."""
+"""Wires a frontend to its peers: those that --peers names, or the other frontends of the same launch."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Seconds between two ticks of sessions on one host, where the end of a process is known at once. There may be many
-#: sessions, and ticks are most of what they cost.
-BESIDE_TICK = 0.25
+#: Tick interval of sessions within one host. It can be long, because a process exit is noticed immediately there. There
+#: may be many sessions, and ticks are most of their cost.
+LOCAL_TICK_INTERVAL_S = 0.25
 
 #: These addresses mean "listen on all interfaces", and cannot be connected to.
-_ANY = ("0.0.0.0", "::", "[::]", "*", "")
+_WILDCARD_HOSTS = ("0.0.0.0", "::", "[::]", "*", "")
 
 
 def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
@@ -44,13 +44,13 @@ def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
     # The HTTP server listens at --host, which may be of another network than --advertise.
     addresses = [plan.host, args.advertise or "", address_flags.address(args.listen)[0]]
     own = plan.host if keys.is_loopback(plan.host) else "127.0.0.1"
-    host = next((host for host in addresses if host not in _ANY and not keys.is_loopback(host)), own)
+    host = next((host for host in addresses if host not in _WILDCARD_HOSTS and not keys.is_loopback(host)), own)
     if keys.is_loopback(plan.host) and host != own:
-        logger.warning("--host %s: frontends on other hosts cannot pass on requests to this one", plan.host)
+        logger.warning("--host %s: frontends on other hosts cannot forward requests to this frontend", plan.host)
     certificate = server_args.ssl_certfile
     at = f"[{host}]" if ":" in host and not host.startswith("[") else host
     url = f"{'https' if certificate else 'http'}://{at}:{plan.port}"
-    if certificate and not server_args.enable_ssl_refresh:  # a renewed one has another digest
+    if certificate and not server_args.enable_ssl_refresh:  # a renewed certificate has another digest
         url += f"#{_digest_of(certificate)}"
     return Identity(
         kind="frontend",
@@ -62,7 +62,7 @@ def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
 
 
 def _digest_of(certificate: str) -> str:
-    """Of the first certificate in a file, which is the server's own."""
+    """The SHA-256 of the first certificate in a PEM file, which is the server's own."""
     with open(certificate, encoding="utf-8") as file:
         _, begin, rest = file.read().partition(ssl.PEM_HEADER)
     own = begin + rest.partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
@@ -70,10 +70,10 @@ def _digest_of(certificate: str) -> str:
 
 
 def start_beside(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
-    """The same for the frontends of one launch, which all have the same configuration."""
+    """Like `start`, for the frontends of one launch. They connect over Unix sockets, and share one configuration."""
     identity = Identity(
         kind="frontend",
-        name=_beside(paths.frontend),
+        name=_sibling_name(paths.frontend),
         host="here",
         instance=secrets.token_hex(4),
         url=f"{UNIX}{paths.passed_on}",
@@ -84,26 +84,27 @@ def start_beside(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: An
     )  # fmt: skip
     sessions = Sessions(identity.name, configuration, plan.kevlar.lease, identity=identity)
     addresses = {
-        _beside(number): f"{sockets.UNIX}{Paths(paths.run_dir, number).peers}" for number in range(plan.frontends)
+        _sibling_name(number): f"{sockets.UNIX}{Paths(paths.run_dir, number).peers}" for number in range(plan.frontends)
     }
     own = addresses.pop(identity.name)
-    listener = Listener(own, None, sessions, lambda event: peers.links.on_session(event), BESIDE_TICK)
-    peers = _connect(plan, identity, addresses, configuration, None, listener, runs, app, BESIDE_TICK)
-    peers.records.end_together = True
+    listener = Listener(own, None, sessions, lambda event: peers.links.on_session(event), LOCAL_TICK_INTERVAL_S)
+    peers = _connect(plan, identity, addresses, configuration, None, listener, runs, app, LOCAL_TICK_INTERVAL_S)
+    peers.records.peers_stop_together = True
     listener.start()
     peers.links.start()
     return peers
 
 
-def _beside(number: int) -> str:
-    """The name of a frontend for the others of its launch. Two digits, because of two names the lesser one dials."""
+def _sibling_name(number: int) -> str:
+    """The peer name of a frontend within its launch. Zero-padded, because the name that sorts first dials."""
     return f"frontend{number:02}"
 
 
 def start(
     plan: LaunchPlan, identity: Identity, sessions: GroupSessions, runs: ResumableStreams, app: Any
 ) -> PeerTakeover:
-    """To be called on the event loop, after ``sessions`` has started and before the HTTP server answers."""
+    """Connect to the frontends of --peers. Call on the event loop, after ``sessions`` has started and before the HTTP
+    server accepts requests."""
     args = plan.kevlar
     assert args.peers is not None and plan.configuration is not None
     service = address_flags.peer_service(args.peers)
@@ -129,7 +130,7 @@ def _connect(
     service: str | None = None,
 ) -> PeerTakeover:
     args = plan.kevlar
-    expected = others if service is None else [service]  # until some have told what they have
+    expected = others if service is None else [service]  # a placeholder until peers have sent their records
     records = PeerRecords(identity.name, identity.instance, expected, args.stream_memory << 20, args.stream_retention)
     links = PeerLinks(identity, others, configuration, key, listener, records, tick, service)
     peers = PeerTakeover(runs, records, links, app)

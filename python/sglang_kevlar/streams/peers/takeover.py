@@ -1,4 +1,4 @@
-"""Finds the frontend that has a kept request, and takes up the kept requests of a lost frontend."""
+"""Finds the frontend that owns a resumable stream, and adopts the streams of a lost frontend."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from sglang_kevlar.streams.peers.directory import (
     Where,
 )
 from sglang_kevlar.streams.peers.forward import (
-    CANNOT,
+    CANNOT_RESUME_STATUSES,
     FORWARDED,
-    UNSURE,
+    STATUS_UNSURE,
     Forwarder,
     UnreachableError,
     message_of,
@@ -44,12 +44,12 @@ from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position,
 
 logger = logging.getLogger(__name__)
 
-#: a status and the reason, for the client or for the frontend that has passed its request on
+#: HTTP status and message, for the client or for the frontend that forwarded the request.
 Refusal: TypeAlias = tuple[int, str]
 
 
 class PeerTakeover:
-    """Answers for this frontend's kept requests, and asks the others for theirs."""
+    """Resolves a request to a local run, forwards it to the peer that owns it, or adopts it from a lost peer."""
 
     def __init__(self, runs: ResumableStreams, records: PeerRecords, links: PeerLinks, app: Any) -> None:
         """``app`` is the HTTP application, which endpoints expect in their ASGI scope."""
@@ -60,11 +60,11 @@ class PeerTakeover:
         self._forwarder = Forwarder(records.directory.name)
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        #: answers of other frontends, for clients that asked here
+        #: Responses that are being relayed from peers to clients of this frontend.
         self.under_way = RelayedResponses()
 
     async def close(self) -> None:
-        """Leave the other frontends, which go on with the requests of this one. It may be called twice."""
+        """Disconnect from the peers, which then adopt this frontend's streams. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -74,7 +74,7 @@ class PeerTakeover:
         self.links.close()
         await self._forwarder.close()
 
-    # -- requests that come in, for `ResumableStreamMiddleware` and the endpoints
+    # -- incoming requests, for `ResumableStreamMiddleware` and the endpoints
 
     async def find(
         self,
@@ -89,58 +89,59 @@ class PeerTakeover:
         receive: Receive,
         send: Send,
     ) -> Run | Gone | None:
-        """The run with which a client can go on behind ``last_id``. None: no frontend has the request.
+        """The run from which a client can resume after ``last_id``, or None if no frontend has the request.
 
-        ``here``: what this frontend has of it. ``begun``: the client has had an answer, so a frontend must have it.
-        Raises RefusedError, and Answered.
+        ``here`` is this frontend's own entry for the request. ``begun`` means that the client has already received part
+        of a response, so some frontend must have the request. Raises RefusedError, or AlreadyAnsweredError after
+        relaying a peer's response.
         """
-        behind = _event(last_id)
-        # If the client has read that event from another frontend, this run may have made other outputs instead.
-        if isinstance(here, Run) and (here.lineage is None or behind is None or here.lineage.shares(behind)):
+        last_event = _parse_event_id(last_id)
+        # If the client read that event from another frontend, the local run may have generated different output.
+        if isinstance(here, Run) and (here.lineage is None or last_event is None or here.lineage.shares(last_event)):
             return here
 
         def refuse(refusal: Refusal) -> Gone:
             status, why = refusal
             if isinstance(here, Gone) and status == HTTPStatus.NOT_FOUND:
-                return here  # which says more
-            raise RefusedError(status, why, 1 if status in (UNSURE, HTTPStatus.SERVICE_UNAVAILABLE) else None)
+                return here  # its reason is more informative than a 404
+            raise RefusedError(status, why, 1 if status in (STATUS_UNSURE, HTTPStatus.SERVICE_UNAVAILABLE) else None)
 
-        # A request that another frontend has passed on must not be passed on again.
-        passed_on = any(name == FORWARDED.encode() for name, _ in scope["headers"])
-        #: peers that cannot go on with the request, and the refusal of the last one
+        # A request is forwarded at most once, which rules out loops.
+        forwarded = any(name == FORWARDED.encode() for name, _ in scope["headers"])
+        #: Peers that cannot resume the request, and the latest refusal.
         asked: set[str] = set()
         refused: Refusal | None = None
-        #: what a peer said that cannot go on with the request now, and may be able to later
+        #: The refusal of a peer that cannot resume the request now, but may be able to later.
         unsure: Refusal | None = None
         while True:
             where = self.records.directory.find(
-                identity, rid, principal, behind, time.monotonic(), asked, begun, passed_on
+                identity, rid, principal, last_event, time.monotonic(), asked, begun, forwarded
             )
             if isinstance(where, Local):
                 found = self._runs.find_rid(principal, where.rid)
-                return found if isinstance(found, Run) else refuse(_NOT_YET)
+                return found if isinstance(found, Run) else refuse(_JUST_ENDED)
             if isinstance(where, Adopt):
-                return self.take_up(where) or refuse(_NO_ROOM)
+                return self.take_up(where) or refuse(_NO_CAPACITY)
             if isinstance(where, Unknown):
                 missing = ", ".join(where.missing)
-                why = f"frontend {missing} may have this request and is not there: try again"
-                # Whoever has passed the request on may have what is missing here.
-                return refuse((UNSURE if passed_on else 503, why))
+                why = f"frontend {missing} may have this request but is not connected; retry"
+                # The forwarding frontend may have the records that are missing here.
+                return refuse((STATUS_UNSURE if forwarded else 503, why))
             if unsure is not None and not isinstance(where, Remote):
                 return refuse(unsure)
-            if isinstance(where, NotFound) and not begun and not passed_on:
-                # It may have been sent to this one again meanwhile, so look again.
+            if isinstance(where, NotFound) and not begun and not forwarded:
+                # A retry may have started the request on this frontend meanwhile, so check again.
                 return None if identity is None else self._runs.find(*identity)
-            if passed_on or (asked and not isinstance(where, Remote)):
+            if forwarded or (asked and not isinstance(where, Remote)):
                 return refuse(refused if refused is not None and isinstance(where, NotFound) else _refusal(where))
-            # If it is not known which frontend has the request, all are asked: one may have recorded more of it, or may
-            # just have taken it up.
+            # If the owner is unknown, ask all peers: one may have recorded more of the request, or may just have
+            # adopted it.
             names = [where.name] if isinstance(where, Remote) else self.records.directory.peers
             try:
                 refused = await self._forward(names, scope, body, receive, send)
             except UnreachableError as problem:
-                return refuse((503, f"a frontend that may have this request does not answer ({problem})"))
-            if refused is not None and refused[0] == UNSURE:
+                return refuse((503, f"a frontend that may have this request is unreachable ({problem})"))
+            if refused is not None and refused[0] == STATUS_UNSURE:
                 unsure = 503, refused[1]
             if not isinstance(where, Remote):
                 return refuse(unsure or _refusal(where))
@@ -149,62 +150,62 @@ class PeerTakeover:
     async def _forward(
         self, names: list[str], scope: Scope, body: bytes, receive: Receive, send: Send
     ) -> Refusal | None:
-        """Ask these frontends one after the other, and pass on the answer of the first that can go on with the request.
+        """Try these frontends in order, and relay the response of the first that can resume the request.
 
-        If none can, returns the refusal of the first, or of one that is not sure. Raises AlreadyAnsweredError,
-        Unreachable, CutOffError.
+        If none can, returns the first refusal, or a refusal with `STATUS_UNSURE` if there is one. Raises
+        AlreadyAnsweredError after relaying a response, UnreachableError and CutOffError.
         """
         refused: Refusal | None = None
         for name in names:
             url = self.records.urls.get(name)
             if url is None:
-                raise UnreachableError(f"frontend {name} has just gone")
+                raise UnreachableError(f"frontend {name} has just disconnected")
             gone = self.records.leaving(name)
             response = await self._forwarder.ask(url, scope, body, gone)
-            if response.status in CANNOT:
-                said = response.status, await message_of(response)
-                refused = said if refused is None or said[0] == UNSURE else refused
+            if response.status in CANNOT_RESUME_STATUSES:
+                refusal = response.status, await message_of(response)
+                refused = refusal if refused is None or refusal[0] == STATUS_UNSURE else refused
                 continue
-            await self._pass_on(response, scope, receive, send, gone)
+            await self._relay(response, scope, receive, send, gone)
             raise AlreadyAnsweredError
         return refused
 
-    async def _pass_on(
+    async def _relay(
         self, response: ClientResponse, scope: Scope, receive: Receive, send: Send, gone: asyncio.Future[None]
     ) -> None:
-        await self.under_way.run(scope, receive, send, lambda answer: relay(response, receive, answer.send, gone))
+        await self.under_way.run(scope, receive, send, lambda client: relay(response, receive, client.send, gone))
 
     # -- requests of lost frontends
 
     def take_up_all(self, taken: list[Adopt]) -> None:
-        """Take up all requests of a lost frontend, with pauses, since each has to be tokenized again."""
+        """Adopt the streams of a lost frontend, one per event loop iteration, because each is tokenized again."""
         if taken:
-            task = asyncio.get_running_loop().create_task(self._take_up_all(taken))
+            task = asyncio.get_running_loop().create_task(self._adopt_all(taken))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _take_up_all(self, taken: list[Adopt]) -> None:
+    async def _adopt_all(self, taken: list[Adopt]) -> None:
         for found in taken:
             if self.records.directory.may_be_adopted(found):
                 self.take_up(found)
                 await asyncio.sleep(0)
 
     def take_up(self, found: Adopt) -> Run | None:
-        """Go on with a request of a lost frontend. Returns its run, or None if there is no room for it."""
+        """Adopt one stream of a lost frontend. Returns its run, or None if there is no capacity or its id is in use."""
         opened, record, runs = found.record.opened, found.record, self._runs
         if isinstance(here := runs.find(opened.principal, opened.key), Run):
-            return here  # the client came back first, and its request was taken up then
+            return here  # the client reconnected first, which already adopted the stream
         request = opened.request
-        assert runs.endpoints is not None, "the application has begun to serve before there are sessions"
+        assert runs.endpoints is not None, "the middleware must be built before peer sessions start"
         failure = None if record.ended is None else record.ended.failure
         if request.path.endswith(RESPONSES_PATH) and record.yields:
-            failure = (500, f"request {opened.rid}: its frontend was lost, and its answer cannot be continued by "
-                       "another one", "not_continuable", None)  # fmt: skip
+            failure = (500, f"request {opened.rid}: its frontend was lost, and its response cannot be continued by "
+                       "another frontend", "not_continuable", None)  # fmt: skip
         try:
             digest = request_digest(request.path, request.query, request.body)
             run = runs.begin(opened.principal, opened.key, opened.rid, digest, len(request.body), found.lineage)
         except (NoCapacityError, RidTakenError) as problem:
-            logger.error("request %s of a lost frontend is not taken up: %s", opened.rid, problem or "its id is taken")
+            logger.error("Cannot adopt request %s of a lost frontend: %s", opened.rid, problem or "its id is in use")
             return None
         self.records.directory.taken_up(name_of(opened))
         outputs = [each.messages for each in record.yields]
@@ -217,19 +218,19 @@ def _refusal(where: Where) -> Refusal:
     if isinstance(where, NotContinuable):
         return 409, where.why
     if isinstance(where, Remote):
-        return 503, f"frontend {where.name} has this request: ask it"
-    return 404, "no frontend keeps such a request: it cannot be taken up again"
+        return 503, f"frontend {where.name} has this request; send the request there"
+    return 404, "no frontend has this request, so it cannot be resumed"
 
 
 #: The directory still names a run that has just ended.
-_NOT_YET: Refusal = 503, "this request has just failed, or is gone: try again"
-_NO_ROOM: Refusal = 503, "its frontend was lost, and there is no room to go on with it here"
+_JUST_ENDED: Refusal = 503, "this request has just failed or expired; retry"
+_NO_CAPACITY: Refusal = 503, "the request's frontend was lost, and this frontend has no capacity to adopt it"
 
 
-def _event(last_id: str | None) -> EventId | None:
-    """The event that an id names, or None if the id is not one of ours.
+def _parse_event_id(last_id: str | None) -> EventId | None:
+    """The event that ``last_id`` names, or None if the id is malformed or has no frontend tag.
 
-    The frontend with the request then refuses it.
+    The frontend that owns the request rejects an invalid id.
     """
     if last_id is None:
         return None

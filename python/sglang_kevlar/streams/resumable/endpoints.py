@@ -1,4 +1,4 @@
-"""The endpoints ``/kevlar/requests/{rid}``, the state of a kept request, and ``.../stream``, the rest of its answer."""
+"""The endpoints ``/kevlar/requests/{rid}`` (a resumable stream's state) and ``.../stream`` (its response)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from starlette.types import Receive, Scope, Send
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.streams.resumable.middleware import TRIES, attachable, index_behind, principal_of, rest_of
+from sglang_kevlar.streams.resumable.middleware import MAX_LOOKUPS, attachable, index_after, principal_of, response_from
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Run
+from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Run, SupersededError
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position
 
 
@@ -33,23 +33,25 @@ def install(app: FastAPI, runs: ResumableStreams) -> None:
                 }
             )
 
-        return _Answer(runs, request, rid, describe)
+        return _LookupResponse(runs, request, rid, describe)
 
     async def stream(request: Request, rid: str) -> Response:
         if (outcome := outcome_of(request)) is not None:
             # `OutcomeMiddleware` holds a stream back until the first token, which is not needed for a recorded one.
             outcome.first_token = True
-        return _Answer(runs, request, rid, lambda run: rest_of(run, _index(run, request), request.headers))
+        return _LookupResponse(
+            runs, request, rid, lambda run: response_from(run, _index(run, request), request.headers)
+        )
 
     app.add_api_route("/kevlar/requests/{rid}", state, methods=["GET"])
     app.add_api_route("/kevlar/requests/{rid}/stream", stream, methods=["GET"])
 
 
-class _Answer(Response):
-    """Finds the run with this id, here or at another frontend, and answers with what ``respond`` makes of it."""
+class _LookupResponse(Response):
+    """Finds the run with this id, locally or on a peer, and sends the response that ``respond`` builds from it."""
 
     def __init__(self, runs: ResumableStreams, request: Request, rid: str, respond: Callable[[Run], Response]) -> None:
-        """``respond`` may raise Refused."""
+        """``respond`` may raise RefusedError."""
         super().__init__()
         self._runs = runs
         self._principal = principal_of(request.headers)
@@ -58,41 +60,41 @@ class _Answer(Response):
         self._respond = respond
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        for _ in range(TRIES):
+        for _ in range(MAX_LOOKUPS):
             try:
                 response = self._respond(await self._run(scope, receive, send))
             except AlreadyAnsweredError:
                 return
             except RefusedError as refused:
                 response = own_refusal(refused.failure)
-            with contextlib.suppress(MovedAwayError):
+            with contextlib.suppress(SupersededError):
                 await response(scope, receive, send)
                 return
-        moving = RefusedError(503, "several frontends have begun this request: try again", 1)
+        moving = RefusedError(503, "several frontends have started this request; retry", 1)
         await own_refusal(moving.failure)(scope, receive, send)
 
     async def _run(self, scope: Scope, receive: Receive, send: Send) -> Run:
-        """Raises RefusedError, and Answered."""
+        """Raises RefusedError and AlreadyAnsweredError."""
         found = self._runs.find_rid(self._principal, self._rid)
         if (others := self._runs.elsewhere) is not None:
             search = (found, None, self._rid, self._principal, self._last_id, True)
             found = await others.find(*search, scope, b"", receive, send)
         if found is None:
-            raise RefusedError(404, f"no request {self._rid[:128]} is kept here")
+            raise RefusedError(404, f"no request {self._rid[:128]} is known here")
         run = attachable(found)
-        await run.come_to(self._last_id)
+        await run.wait_for_event(self._last_id)
         return run
 
 
 def _index(run: Run, request: Request) -> int:
-    """Where in the run's events to begin. Raises RefusedError.
+    """The index of the first event to send. Raises RefusedError.
 
-    ``Last-Event-ID`` counts more than the parameter ``from``: a browser sends it when it connects again to the same
-    URL.
+    ``Last-Event-ID`` takes precedence over the ``from`` parameter, because a browser sends it when it reconnects to the
+    same URL.
     """
     last_id, start = request.headers.get("last-event-id"), request.query_params.get("from")
     if last_id is not None:
-        return index_behind(run, last_id)
+        return index_after(run, last_id)
     if start is None:
         return 0
     try:
@@ -105,5 +107,5 @@ def _index(run: Run, request: Request) -> int:
             400, f"the response of request {run.kept.rid} has no events: it can only be read from the start"
         )
     if position > (0, 0) and (last is None or position > last):
-        raise RefusedError(409, f"from: request {run.kept.rid} has not come to {start}")
+        raise RefusedError(409, f"from: request {run.kept.rid} has not reached {start}")
     return run.kept.log.from_position(position)

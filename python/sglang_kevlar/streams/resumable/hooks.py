@@ -1,4 +1,4 @@
-"""The part of resumable streams in the failover core: recording outputs, and replaying a lost frontend's record."""
+"""The `RequestHooks` of resumable streams: they record outputs, and replay a lost frontend's record."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class ResumableStreamHooks(RequestHooks):
         try:
             batch = messages.read(message)
         except wire.NotEncodableError as problem:
-            why = f"request {entry.rid}: what its frontend recorded of it cannot be used: {problem}"
+            why = f"request {entry.rid}: the record from its lost frontend cannot be replayed: {problem}"
             self._dispatcher.refuse(request, Failure(500, why, "not_continuable"))
             return
         batch.rids[0] = entry.rid

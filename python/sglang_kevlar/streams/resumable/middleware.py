@@ -1,8 +1,8 @@
-"""Keeps requests with an ``Idempotency-Key``, so that a client that lost its connection can read on.
+"""Turns requests with an ``Idempotency-Key`` into resumable streams, which a client can resume after a disconnect.
 
-The endpoint of such a request runs in a task of its own (`kept.run`), and each HTTP response reads what that task has
-sent. If a client sends the same request again, the request does not run again: the client gets the same answer, from
-the start, or from behind the event that ``Last-Event-ID`` names. Requests without the header pass through unchanged.
+The endpoint of such a request runs in its own task (`streams.resumable.run`), and each HTTP response reads what that
+task has sent. A repeated request does not run again: the client gets the same response, from the start or after the
+event that ``Last-Event-ID`` names. Requests without the header pass through unchanged.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ from sglang_kevlar.streams.resumable.retention import (
     NoCapacityError,
     RidTakenError,
 )
-from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, MovedAwayError, Reader, Run
+from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Reader, Run, SupersededError
 from sglang_kevlar.streams.resumable.sse import RID, BadEventIdError, digest_of, parse_id
 
 KEY_HEADER = b"idempotency-key"
 _KEY = re.compile(r"[\x20-\x7e]{1,255}")
 #: a quoted string, as RFC 8941 defines it
 _QUOTED = re.compile(r'"((?:[ !#-\[\]-~]|\\["\\])*)"')
-#: How often to look for a request that moves from one frontend to another meanwhile.
-TRIES = 3
-#: seconds that a client is told to wait when there is no room to keep its request
-RETRY_AFTER = 5
+#: Maximum number of lookups for a request that changes frontends during the lookup.
+MAX_LOOKUPS = 3
+#: ``Retry-After`` when there is no capacity for another resumable stream.
+RETRY_AFTER_S = 5
 
 
-class _Named(msgspec.Struct):
-    """Of a request's body: its id, if the client chose one."""
+class _RidField(msgspec.Struct):
+    """The only field of a request body that is decoded here: the request id, if the client chose one."""
 
     rid: Any = None
 
 
 class ResumableStreamMiddleware:
-    """The ASGI middleware that answers requests with an ``Idempotency-Key``."""
+    """The ASGI middleware that serves requests with an ``Idempotency-Key``."""
 
     def __init__(self, app: ASGIApp, runs: ResumableStreams, routes: Sequence[BaseRoute]) -> None:
-        """``routes`` are those of the endpoints that generate. The header has no effect on other endpoints."""
+        """``routes`` are the generation endpoints. The header has no effect on other endpoints."""
         self.app = runs.endpoints = app
         self._runs = runs
         self._routes = routes
@@ -67,33 +67,33 @@ class ResumableStreamMiddleware:
         if endpoint is None:
             await self.app(scope, receive, send)
             return
-        # If the endpoint raises an error, Starlette answers outside of all middleware, and reads the form of the error
-        # (`framing_of`) from this.
+        # If the endpoint raises, Starlette responds outside all middleware, and the error format (`framing_of`) is
+        # derived from this entry.
         scope["endpoint"] = endpoint["endpoint"]
         try:
-            await self._answer(scope, receive, send)
+            await self._serve(scope, receive, send)
         except RefusedError as refused:
             await refusal(endpoint, refused.failure)(scope, receive, send)
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Raises RefusedError."""
         headers = Headers(scope=scope)
         key, principal = key_of(headers["idempotency-key"]), principal_of(headers)
-        # If the request is here already, its body is only compared by its digest, and need not be kept again.
+        # The body of a known request is only compared by digest, and need not be buffered again.
         is_new = self._runs.find(principal, key) is None
         body = _Body(scope)
         if not await self._read(receive, body, is_new or self._runs.elsewhere is not None):
-            return  # the client left before it had sent its whole request
-        for _ in range(TRIES):
+            return  # the client disconnected before sending the whole body
+        for _ in range(MAX_LOOKUPS):
             try:
                 response = await self._response(scope, receive, send, principal, key, body, is_new)
                 await response(scope, receive, send)
                 return
             except AlreadyAnsweredError:
                 return
-            except MovedAwayError:
+            except SupersededError:
                 is_new = True
-        raise RefusedError(503, "several frontends have begun this request: try again", 1)
+        raise RefusedError(503, "several frontends have started this request; retry", 1)
 
     def _endpoint(self, scope: Scope) -> Scope | None:
         for route in self._routes:
@@ -105,7 +105,7 @@ class ResumableStreamMiddleware:
     async def _response(
         self, scope: Scope, receive: Receive, send: Send, principal: str, key: str, body: _Body, is_new: bool
     ) -> Response:
-        """Raises RefusedError, and Answered."""
+        """Raises RefusedError and AlreadyAnsweredError."""
         headers, others = Headers(scope=scope), self._runs.elsewhere
         wanted, last_id = headers.get(RID_HEADER.decode()), headers.get("last-event-id")
         # There is no await between the last `find` and `_begin`. So if a client sends the same request twice at once,
@@ -116,33 +116,32 @@ class ResumableStreamMiddleware:
             found = await others.find(*search, scope, body.whole(), receive, send)
         if found is None:
             if wanted is not None or last_id is not None:
-                raise RefusedError(
-                    404, "no request with this Idempotency-Key is kept here: it cannot be taken up again"
-                )
+                raise RefusedError(404, "no request with this Idempotency-Key is known here, so it cannot be resumed")
             if not is_new:
-                raise RefusedError(503, "the request with this Idempotency-Key has just failed: try again", 1)
+                raise RefusedError(503, "the request with this Idempotency-Key has just failed; retry", 1)
             run = self._begin(principal, key, body)
             self._runs.serve(run, self.app, dict(scope), body.whole())
             return Reader(run, 0)
         run = attachable(found)
-        await run.come_to(last_id)
+        await run.wait_for_event(last_id)
         if run.kept.digest != body.digest():
             raise RefusedError(422, "this Idempotency-Key was used with another request: path, query or body differ")
         if wanted is not None and wanted != run.kept.rid:
             raise RefusedError(409, f"this Idempotency-Key belongs to request {run.kept.rid}, not {wanted[:128]}")
-        return rest_of(run, 0 if last_id is None else index_behind(run, last_id), headers)
+        return response_from(run, 0 if last_id is None else index_after(run, last_id), headers)
 
     def _begin(self, principal: str, key: str, body: _Body) -> Run:
         rid = _rid(body.whole())
         try:
             return self._runs.begin(principal, key, rid, body.digest(), body.size)
         except NoCapacityError as error:
-            raise RefusedError(503, f"cannot keep this request: {error}", RETRY_AFTER) from None
+            raise RefusedError(503, f"cannot make this request resumable: {error}", RETRY_AFTER_S) from None
         except RidTakenError:
-            raise RefusedError(409, f"request {rid} is kept under another Idempotency-Key") from None
+            raise RefusedError(409, f"request {rid} already exists under another Idempotency-Key") from None
 
     async def _read(self, receive: Receive, body: _Body, keep: bool) -> bool:
-        """Read the request's body. Returns False if the client left. Raises RefusedError if the body is too large."""
+        """Read the request body. Returns False if the client disconnected. Raises RefusedError if the body is too large
+        or memory is full."""
         requests, reserved = self._runs.requests, 0
         try:
             while True:
@@ -155,7 +154,7 @@ class ResumableStreamMiddleware:
                         413, "the request is larger than --stream-memory: send it without Idempotency-Key"
                     )
                 if keep and not requests.reserve(len(piece)):
-                    raise RefusedError(503, f"cannot keep this request: {MEMORY_FULL}", RETRY_AFTER)
+                    raise RefusedError(503, f"cannot make this request resumable: {MEMORY_FULL}", RETRY_AFTER_S)
                 reserved += len(piece) if keep else 0
                 body.add(piece, keep)
                 if not message.get("more_body", False):
@@ -166,7 +165,7 @@ class ResumableStreamMiddleware:
 
 
 class _Body:
-    """The body of a request as it arrives: its digest, and its bytes if they have to be kept."""
+    """A request body as it arrives: its digest, and its bytes if they must be buffered."""
 
     def __init__(self, scope: Scope) -> None:
         self._digest = digest_of(scope["path"], scope.get("query_string", b""))
@@ -191,14 +190,14 @@ class _Body:
 def attachable(found: Run | Gone) -> Run:
     """The run, if a client can still read it. Raises RefusedError if not."""
     if isinstance(found, Gone):
-        raise RefusedError(410, f"request {found.rid} is not kept any more: {found.reason}")
+        raise RefusedError(410, f"request {found.rid} is no longer retained: {found.reason}")
     if found.kept.closed is not None:
-        raise RefusedError(410, f"request {found.kept.rid} cannot be taken up again: {found.kept.closed}")
+        raise RefusedError(410, f"request {found.kept.rid} cannot be resumed: {found.kept.closed}")
     return found
 
 
-def index_behind(run: Run, last_id: str) -> int:
-    """The index of the first event that a client lacks, when ``last_id`` is its last one. Raises RefusedError."""
+def index_after(run: Run, last_id: str) -> int:
+    """The index of the first event after ``last_id``. Raises RefusedError."""
     log, rid = run.kept.log, run.kept.rid
     if run.start is not None and not run.numbered:
         raise RefusedError(
@@ -209,19 +208,19 @@ def index_behind(run: Run, last_id: str) -> int:
     except BadEventIdError as error:
         raise RefusedError(400, f"Last-Event-ID: {error}") from None
     if log.last is None or position > log.last:
-        raise RefusedError(409, f"Last-Event-ID: request {rid} has not come to event {last_id[:200]}")
+        raise RefusedError(409, f"Last-Event-ID: request {rid} has not reached event {last_id[:200]}")
     index = log.behind(position)
     if index is None:
         raise RefusedError(409, f"Last-Event-ID: request {rid} has no event {last_id[:200]}")
     return index
 
 
-def rest_of(run: Run, index: int, headers: Headers) -> Response:
-    """The response to a client that has all events before ``index``.
+def response_from(run: Run, index: int, headers: Headers) -> Response:
+    """The response for a client that has received all events before ``index``.
 
-    If there are no further events, the response has status 204, because a browser's EventSource connects again after
-    every end of a stream until it gets a 204. Clients that name the request by its id, as `sglang_kevlar.client` does,
-    get an empty stream instead: they expect the same kind of response as before.
+    If there are no further events, the status is 204, because a browser's EventSource reconnects after every end of a
+    stream until it gets a 204. Clients that name the request by its id, as `sglang_kevlar.client` does, get an empty
+    stream instead: they expect the same kind of response as before.
     """
     log, rid = run.kept.log, RID_HEADER.decode()
     if run.numbered and log.complete and index == log.end and rid not in headers:
@@ -238,12 +237,12 @@ def key_of(header: str) -> str:
     quoted = _QUOTED.fullmatch(header)
     key = header.strip() if quoted is None else re.sub(r'\\(["\\])', r"\1", quoted[1])
     if not _KEY.fullmatch(key):
-        raise RefusedError(400, "Idempotency-Key: 1 to 255 printable ASCII characters")
+        raise RefusedError(400, "Idempotency-Key must be 1 to 255 printable ASCII characters")
     return key
 
 
 def principal_of(headers: Headers) -> str:
-    """Names the client by its API key, so that no client can read another's requests. Empty without an API key."""
+    """Identifies the client by its API key, so that no client can read another's requests. Empty without an API key."""
     scheme, _, key = headers.get("authorization", "").partition(" ")
     return hashlib.sha256(key.encode()).hexdigest() if scheme.lower() == "bearer" and key else ""
 
@@ -254,10 +253,10 @@ def _rid(body: bytes) -> str:
     A body that is not JSON gets a new id, too, and the endpoint then refuses it.
     """
     try:
-        # This skips all other fields, in a tenth of the time that reading a long prompt takes.
-        rid = msgspec.json.decode(body, type=_Named).rid
+        # Skipping all other fields takes a tenth of the time of decoding a long prompt.
+        rid = msgspec.json.decode(body, type=_RidField).rid
     except (msgspec.DecodeError, RecursionError):
-        try:  # Python's JSON may have NaN
+        try:  # unlike msgspec, Python's parser accepts NaN
             request = json.loads(body)
         except (ValueError, RecursionError):
             request = None
@@ -265,5 +264,7 @@ def _rid(body: bytes) -> str:
     if not isinstance(rid, str):
         return uuid.uuid4().hex
     if not RID.fullmatch(rid):
-        raise RefusedError(400, "rid: to be kept, 1 to 128 of the characters A-Z a-z 0-9 . _ : ~ @ + = -")
+        raise RefusedError(
+            400, "rid of a resumable stream must be 1 to 128 of the characters A-Z a-z 0-9 . _ : ~ @ + = -"
+        )
     return rid

@@ -1,9 +1,9 @@
-"""Records the outputs of a kept request before its endpoint gets them, so that another frontend can repeat them.
+"""Records the outputs of a resumable stream before its endpoint receives them, so that a peer can replay them.
 
-An endpoint makes the same events if it gets the same request and the same outputs. So these two are all that another
-frontend needs: it runs the endpoint again with the recorded outputs, and gets the same events with the same ids. The
-outputs of the tokenizer manager pass through `Progress.watch` on their way to the endpoint. The record has the messages
-from which each output was made.
+An endpoint produces the same events from the same request and the same outputs. So a peer needs only those two: it runs
+the endpoint again on the recorded outputs, and gets the same events with the same ids. The tokenizer manager's outputs
+pass through `Progress.watch` on their way to the endpoint. The record holds the worker messages from which each output
+was built.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import RunRecord
 
-#: the fields of a `Failure`: status, message, kind, and the seconds after which to try again
+#: The fields of a `Failure`: status, message, kind, and retry delay in seconds.
 FailureValues = tuple[int, str, str, int | None]
 
 
 class Recorded:
-    """The outputs that a lost frontend recorded. The endpoint gets them again before any new output."""
+    """The outputs that a lost frontend recorded. They are replayed to the endpoint before any new output."""
 
     def __init__(self, outputs: Sequence[Sequence[bytes]], ended: bool, failure: FailureValues | None) -> None:
         self.outputs = outputs
@@ -48,7 +48,7 @@ class Recorded:
 
 
 class Progress:
-    """How far the answer to one kept HTTP request has come, and what of it is still to be recorded."""
+    """The progress of one resumable stream's response, and the messages that are not yet recorded."""
 
     __slots__ = ("_record", "_rid", "messages", "offset", "recorded", "requests", "unrecordable")
 
@@ -56,13 +56,13 @@ class Progress:
         self._rid: str | None = rid
         self._record = record
         self.recorded = recorded
-        #: how many tokens the endpoint has got, in all choices together
+        #: Tokens that the endpoint has received, summed over all choices.
         self.offset = 0
-        #: messages of groups that came since the last output
+        #: Worker messages received since the last output.
         self.messages: list[bytes] = []
-        #: how many requests to groups the endpoint has made of the HTTP request
+        #: The number of generation requests that the endpoint has created for this HTTP request.
         self.requests = 0
-        #: why further outputs cannot be recorded, as half a sentence, or None
+        #: Why further outputs cannot be recorded, or None. Clients read it after "its frontend was lost, and".
         self.unrecordable: str | None = None
 
     @property
@@ -72,17 +72,17 @@ class Progress:
     def made_a_request(self) -> None:
         self.requests += 1
         if self.requests > 1:
-            # The messages of several requests come in any order, and their ids are random. So another frontend could
-            # not make the same events.
-            self.unrecordable = "a batch, or several choices, is not continued by another one"
+            # The messages of several requests interleave arbitrarily, and their ids are random, so a peer could not
+            # reproduce the events.
+            self.unrecordable = "a batch, or several choices, cannot be resumed by another frontend"
 
     def name(self, obj: Any) -> None:
-        """Give the first request to a group the id of the HTTP request, unless the client chose an id."""
+        """Give the first generation request the id of the HTTP request, unless the client chose an id."""
         if obj.rid is None:
             obj.rid, self._rid = self._rid, None
 
     async def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
-        """Pass the tokenizer manager's outputs on to the endpoint, each after it was recorded."""
+        """Yield the tokenizer manager's outputs to the endpoint, each only after it is recorded."""
         before = self.offset
         tokens: dict[int, int] = {}
         try:
@@ -99,11 +99,11 @@ class Progress:
                 self.offset = before + sum(tokens.values())
                 messages, self.messages = self.messages, []
                 if self._record is not None and self.unrecordable is not None:
-                    output = _as_it_is(output)
+                    output = _snapshot(output)
                     await self._record.alone(self.unrecordable)
                 elif self._record is not None and messages:
-                    # Copied, because upstream appends to the lists in the output while we wait.
-                    output = _as_it_is(output)
+                    # Copied, because SGLang appends to the output's lists while we wait.
+                    output = _snapshot(output)
                     await self._record.output(messages, self.offset)
                 yield output
         finally:
@@ -112,8 +112,8 @@ class Progress:
             await outputs.aclose()
 
 
-def _as_it_is(value: Any) -> Any:
+def _snapshot(value: Any) -> Any:
     """A copy of an output. Its dictionaries and lists are copied, the elements of those lists are not."""
     if isinstance(value, dict):
-        return {name: list(each) if isinstance(each, list) else _as_it_is(each) for name, each in value.items()}
-    return [_as_it_is(each) for each in value] if isinstance(value, list) else value
+        return {name: list(each) if isinstance(each, list) else _snapshot(each) for name, each in value.items()}
+    return [_snapshot(each) for each in value] if isinstance(value, list) else value

@@ -1,4 +1,4 @@
-"""Finds the run of a kept request, and ends runs that no client has come back for in time."""
+"""Looks up the run of a resumable stream, and ends runs whose client did not reconnect in time."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Recorded
 from sglang_kevlar.streams.resumable.retention import Gone, RetainedStream, Retention
-from sglang_kevlar.streams.resumable.run import ABORT_GRACE, Run
+from sglang_kevlar.streams.resumable.run import ABORT_GRACE_S, Run
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords
 
-#: seconds between two looks for what has expired
-SWEEP = 0.5
+#: Interval between two sweeps for expired streams.
+SWEEP_INTERVAL_S = 0.5
 
 
 class PeerLookup(Protocol):
@@ -38,15 +38,16 @@ class PeerLookup(Protocol):
 
 
 class ResumableStreams:
-    """All kept requests of this frontend. Call its methods on the event loop's thread only."""
+    """All resumable streams of this frontend. Call its methods on the event loop's thread only."""
 
     def __init__(self, retention: float, memory: int, recorder: PeerRecords | None = None) -> None:
+        """``retention``: seconds for which a stream without a client is retained. ``memory``: bytes for all streams."""
         self.requests = Retention(retention, memory)
-        #: the application that answers kept requests: all middleware and endpoints inside `ResumableStreamMiddleware`
+        #: The ASGI application that runs the requests: all middleware and endpoints inside `ResumableStreamMiddleware`.
         self.endpoints: ASGIApp | None = None
-        #: the other frontends, or None without --peers
+        #: Finds streams on peer frontends. None without peers.
         self.elsewhere: PeerLookup | None = None
-        #: records the runs for the other frontends, or None without --peers
+        #: Replicates the runs to peer frontends. None without peers.
         self.recorder = recorder
         self._runs: dict[RetainedStream, Run] = {}
         self._sweeper: asyncio.TimerHandle | None = None
@@ -63,8 +64,10 @@ class ResumableStreams:
     def begin(
         self, principal: str, key: str, rid: str, digest: bytes, body: int, lineage: Lineage | None = None
     ) -> Run:
-        """Create a run, which `serve` then starts. ``body`` is the length of its body. Raises NoCapacityError,
-        RidTakenError."""
+        """Create a run, which `serve` then starts.
+
+        ``body`` is the size of the request body in bytes. Raises NoCapacityError and RidTakenError.
+        """
         now = asyncio.get_running_loop().time()
         kept = self.requests.add(principal, key, rid, digest, body, now)
         run = self._runs[kept] = Run(kept, self.requests, lineage)
@@ -77,29 +80,30 @@ class ResumableStreams:
         run.task = asyncio.create_task(run.serve(app, scope))
 
     def abandon(self, principal: str, rid: str, why: str) -> None:
-        """End a run because another frontend has the same request. Clients that ask for it are sent there."""
+        """End a run because a peer has the same request. Its clients are forwarded to that peer."""
         kept = self.requests.find_rid(principal, rid)
         if isinstance(kept, RetainedStream):
             run = self._runs[kept]
-            run.moved_away = True
+            run.superseded = True
             self.requests.forget(kept, why)
             self._end(run)
             self._drop_record(run, why)
 
     def drain(self) -> None:
-        """To be called when the server shuts down: runs without a client end soon, or go on at another frontend."""
-        if self.recorder is None or not self.recorder.outlive_this:
+        """Call at shutdown: runs without a client expire early, unless a peer will adopt them."""
+        if self.recorder is None or not self.recorder.has_successor:
             self.requests.drain()
 
     @property
-    def for_others(self) -> list[Run]:
-        """The runs with which other frontends can go on when this one ends."""
+    def migratable_runs(self) -> list[Run]:
+        """The runs that peers can adopt when this frontend shuts down."""
         return [run for run in self._runs.values() if run.is_migratable]
 
     @property
     def needed_here(self) -> int:
-        """How many runs have a client here, or can go on nowhere else."""
-        running = [run for run in self._runs.values() if not run.through]
+        """The number of unfinished runs that a drain must wait for: those with a client, and those that cannot
+        migrate."""
+        running = [run for run in self._runs.values() if not run.endpoint_returned]
         return sum(run.kept.clients > 0 or not run.is_migratable for run in running)
 
     def status(self) -> dict[str, Any]:
@@ -107,7 +111,7 @@ class ResumableStreams:
         return {"running": len(requests) - requests.ended, "ended": requests.ended, "bytes": requests.used}
 
     def expires_in(self, run: Run) -> float | None:
-        """Seconds until the run is forgotten if no client comes back. None while a client reads it."""
+        """Seconds until the run expires if no client reconnects. None while a client reads it."""
         due = self.requests.expires(run.kept)
         return None if due is None else max(0.0, due - asyncio.get_running_loop().time())
 
@@ -117,14 +121,14 @@ class ResumableStreams:
             self._end(self._runs[kept])
         for run in [run for run in self._runs.values() if run.kept.gone is not None]:
             self._drop_record(run, run.kept.gone or "")
-            if run.through:
+            if run.endpoint_returned:
                 del self._runs[run.kept]
-        self._sweeper = loop.call_later(SWEEP, self._sweep) if self._runs else None
+        self._sweeper = loop.call_later(SWEEP_INTERVAL_S, self._sweep) if self._runs else None
 
     def _end(self, run: Run) -> None:
         run.abandon()
         if run.task is not None:
-            asyncio.get_running_loop().call_later(ABORT_GRACE, run.task.cancel)
+            asyncio.get_running_loop().call_later(ABORT_GRACE_S, run.task.cancel)
 
     @staticmethod
     def _drop_record(run: Run, why: str) -> None:

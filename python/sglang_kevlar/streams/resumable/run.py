@@ -1,4 +1,4 @@
-"""Runs the endpoint of a kept request in a task of its own, while clients come, read its response, and leave."""
+"""Runs the endpoint of a resumable stream in its own task, while clients attach, read the response and detach."""
 
 from __future__ import annotations
 
@@ -26,47 +26,50 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: A client that is behind gets at most this many bytes in one message.
-PIECE = 64 << 10
-#: seconds that an endpoint has to end, after it was told that its client has gone
-ABORT_GRACE = 10.0
-#: A browser connects again after so many milliseconds, and `sglang_kevlar.client` when it sees this line of an event.
-CONNECT_AGAIN = b"retry: 1000\n"
-#: The path of the Responses API ends with this. Its events contain random ids, which would differ when the endpoint
-#: runs again.
+#: A client that is catching up gets at most this much in one ASGI message.
+MAX_CHUNK_BYTES = 64 << 10
+#: How long an endpoint may take to return after ``http.disconnect``, before its task is cancelled.
+ABORT_GRACE_S = 10.0
+#: Makes a browser reconnect after 1000 ms. `sglang_kevlar.client` also reconnects when an event has this line.
+RECONNECT_LINE = b"retry: 1000\n"
+#: Path suffix of the Responses API. Its events contain random ids, which would differ in a replay.
 RESPONSES_PATH = "/v1/responses"
 
 
-class BrokenOffError(Exception):
-    """The response cannot be completed: the server closes the connection, and the client sees that it was cut."""
+class IncompleteResponseError(Exception):
+    """The response cannot be completed. The server closes the connection, so the client sees the truncation."""
 
 
-class MovedAwayError(Exception):
-    """Another frontend has the same request, and no client has read this run yet. So the client is sent there."""
+class SupersededError(Exception):
+    """A peer has the same request, and no client has read this run yet. The client is forwarded to that peer."""
 
 
 class AlreadyAnsweredError(Exception):
-    """Another frontend has answered the client, or the client has left."""
+    """No response remains to be sent: a peer's response was relayed, or the client has disconnected."""
 
 
 class Run:
-    """One kept request. To its endpoint, this object is the server and the client; to clients, it is the endpoint."""
+    """The execution of one resumable stream.
+
+    To the endpoint, this object is the ASGI server of a client that stays connected. Real clients read the buffered
+    response through a `Reader`.
+    """
 
     def __init__(self, kept: RetainedStream, requests: Retention, lineage: Lineage | None = None) -> None:
         self.kept = kept
-        #: The frontends that had this request, one after the other, or None without --peers. Event ids contain them.
+        #: The frontends that have owned this request, in order, or None without --peers. Event ids carry their tags.
         self.lineage = lineage
         self.record: RunRecord | None = None
-        #: how many tokens an earlier frontend had got, or -1
+        #: The token count at which this frontend adopted the run, or -1.
         self._base = -1
-        #: whether this run was ended because another frontend has the same request
-        self.moved_away = False
-        #: what clients are told when this frontend ends and another one goes on; None until then
-        self.goes_on_elsewhere: Failure | None = None
+        #: Whether this run was ended because a peer has the same request.
+        self.superseded = False
+        #: The error that tells clients to reconnect, once this frontend has handed the run over at shutdown.
+        self.handover_failure: Failure | None = None
         self._requests = requests
-        #: the message with the response's status and headers, or None as long as the endpoint has not sent it
+        #: The ``http.response.start`` message, or None until the endpoint has sent it.
         self.start: Message | None = None
-        #: whether the response is a stream of events, which then have ids
+        #: Whether the response is an SSE stream, whose events get ids.
         self.numbered = False
         #: why the response is incomplete, or None
         self.failure: Exception | None = None
@@ -84,7 +87,7 @@ class Run:
     # ---- the endpoint's side
 
     def begin(self, scope: Scope, body: bytes, recorder: PeerRecords | None, recorded: Recorded | None = None) -> None:
-        """To be called before `serve`. ``recorded`` has the outputs of an earlier frontend, if one began this run."""
+        """Call before `serve`. For an adopted run, ``recorded`` has the outputs of the previous frontend."""
         self._body = body
         if recorder is not None:
             request = HttpRequest(
@@ -104,19 +107,19 @@ class Run:
             self._base = self.lineage.before[-1][1]
 
     async def serve(self, app: ASGIApp, scope: Scope) -> None:
-        """Run the endpoint until it returns. This raises nothing: errors are in ``failure``."""
+        """Run the endpoint until it returns. Never raises: errors are stored in ``failure``."""
         outcome = scope[SCOPE_KEY] = RequestOutcome(kept=self._progress)
         try:
-            # From version 2.4 of ASGI on, a server may raise an error in `send` when the client has left. We report
-            # that through `receive` only, as version 2.3 has it.
+            # Since ASGI 2.4, a server may raise from `send` when the client disconnects. We report a disconnect only
+            # through `receive`, as in ASGI 2.3.
             scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.3"}
             await app(scope, self._receive, self._send)
             if not self.kept.ended:
-                raise BrokenOffError("the endpoint did not complete its response")
+                raise IncompleteResponseError("the endpoint did not complete its response")
         except Exception as error:
             self._failed(error)
         except asyncio.CancelledError:
-            self._failed(BrokenOffError("the endpoint was cancelled"))
+            self._failed(IncompleteResponseError("the endpoint was cancelled"))
         finally:
             if self.record is not None and not self._abandoned.is_set():
                 failure = outcome.failure
@@ -125,7 +128,7 @@ class Run:
                 )
 
     @property
-    def through(self) -> bool:
+    def endpoint_returned(self) -> bool:
         """Whether the endpoint has returned. It may do so some time after the end of its response."""
         return self.task is not None and self.task.done()
 
@@ -136,13 +139,13 @@ class Run:
 
     @property
     def is_migratable(self) -> bool:
-        """Whether other frontends know all that it takes, if this one ends."""
+        """Whether a peer has everything needed to resume this run after this frontend shuts down."""
         running = not (self.kept.ended or self._abandoned.is_set())
         repeatable = self.start is None or not self._has_random_ids
-        return running and repeatable and self.record is not None and self.record.is_whole
+        return running and repeatable and self.record is not None and self.record.is_adoptable
 
     def leave(self) -> None:
-        """End this run, but not its record: another frontend goes on with it when this one has gone."""
+        """End this run but not its record, so that a peer adopts it once this frontend has disconnected."""
         assert self.record is not None
         self.record.close()
         self.abandon()
@@ -150,7 +153,7 @@ class Run:
     def _failed(self, error: Exception) -> None:
         if self.kept.ended:
             # The response is complete, so clients need not know of an error that came later.
-            logger.error("kept request %s: its endpoint failed after its response", self.kept.rid, exc_info=error)
+            logger.error("Resumable stream %s: the endpoint failed after responding", self.kept.rid, exc_info=error)
             return
         if self._abandoned.is_set():
             return
@@ -158,7 +161,7 @@ class Run:
         if self.start is None:
             self._forget("its endpoint failed")
         else:
-            self._requests.drop(self.kept, f"its endpoint broke off: {type(error).__name__}")
+            self._requests.drop(self.kept, f"its endpoint failed mid-response: {type(error).__name__}")
         self.wake()
 
     async def _receive(self) -> Message:
@@ -189,7 +192,7 @@ class Run:
         return event_id(self.kept.rid, position, None if self.lineage is None else self.lineage.tag_at(position.tokens))
 
     def offset(self) -> int:
-        """How many tokens the endpoint has got."""
+        """The number of tokens that the endpoint has received."""
         return self._progress.offset if self._progress is not None else 0
 
     def _begin(self, message: Message) -> None:
@@ -200,14 +203,13 @@ class Run:
     def _end(self) -> None:
         self._requests.end(self.kept, asyncio.get_running_loop().time())
         if self.start is not None and self.start["status"] >= 400:
-            # There is no answer that could be lost. And if the client sends the request again, it should be tried
-            # again.
+            # An error response has no output to lose, and a retry with the same key should run the request again.
             self._forget("it was refused")
 
     def _forget(self, why: str) -> None:
         self._requests.forget(self.kept, why)
         if self.record is not None:
-            # Dropped at once, because a client may use the key again now.
+            # Drop the record immediately, because a client may reuse the key now.
             self.record.drop(why)
 
     async def _append(self, events: list[bytes], tokens: int) -> None:
@@ -224,8 +226,8 @@ class Run:
     async def _caught_up(self) -> bool:
         """Wait until all clients have read all events. Returns False if no client is left.
 
-        This is for a closed run, which got too large to be kept: it holds one event at a time, and no new client can
-        read it.
+        This is the backpressure for a closed run, which grew too large to retain: it buffers one event at a time, and
+        no new client can attach.
         """
         while any(reader.index < self.kept.log.end for reader in self._readers):
             self.wake()
@@ -237,20 +239,20 @@ class Run:
 
     # ---- the clients' side
 
-    async def come_to(self, last_id: str | None) -> None:
-        """Wait until this run has come to the event ``last_id``, which the client has read from another frontend."""
+    async def wait_for_event(self, last_id: str | None) -> None:
+        """Wait until the replay reaches the event ``last_id``, which the client received from another frontend."""
         with contextlib.suppress(BadEventIdError):
             position = None if last_id is None else parse_id(last_id, self.kept.rid)
-            while position is not None and position.tokens <= self._base and not self._is_at(position):
+            while position is not None and position.tokens <= self._base and not self._has_reached(position):
                 await self.changed()
 
-    def _is_at(self, position: Position) -> bool:
+    def _has_reached(self, position: Position) -> bool:
         log = self.kept.log
-        has_come = log.last is not None and log.last >= position
-        return has_come or log.complete or self.failure is not None or self.kept.gone is not None
+        reached = log.last is not None and log.last >= position
+        return reached or log.complete or self.failure is not None or self.kept.gone is not None
 
     async def changed(self) -> None:
-        """Wait until something has happened to the run (`wake`)."""
+        """Wait for the next state change of the run (`wake`)."""
         waiter = asyncio.get_running_loop().create_future()
         self._waiting.add(waiter)
         try:
@@ -270,10 +272,10 @@ class Run:
     def detach(self, reader: Reader) -> None:
         self._readers.discard(reader)
         self._requests.detach(self.kept, asyncio.get_running_loop().time())
-        self.moved()
+        self.on_reader_progress()
 
-    def moved(self) -> None:
-        """To be called when a client has read something, or has left."""
+    def on_reader_progress(self) -> None:
+        """Call when a client has read events or has detached."""
         self.kept.touched = asyncio.get_running_loop().time()
         if self.kept.closed is not None:
             self._requests.discard(self.kept, min((reader.index for reader in self._readers), default=0))
@@ -281,7 +283,7 @@ class Run:
 
 
 class Reader(Response):
-    """The response to one client. It has all events of the run from ``index`` on, also those that are still to come."""
+    """The response to one client: all events of the run from ``index`` on, including future ones."""
 
     def __init__(self, run: Run, index: int) -> None:
         super().__init__()
@@ -299,39 +301,39 @@ class Reader(Response):
             listener.cancel()
             run.detach(self)
 
-    async def _copy(self, listener: asyncio.Task[None], answer: StartedResponse) -> None:
+    async def _copy(self, listener: asyncio.Task[None], response: StartedResponse) -> None:
         run, log = self._run, self._run.kept.log
         while not listener.done():
-            if run.moved_away and answer.start is None:
-                raise MovedAwayError
+            if run.superseded and response.start is None:
+                raise SupersededError
             if run.start is None:
                 if run.failure is not None:
                     raise run.failure
-                if run.goes_on_elsewhere is not None:
-                    await answer.fail(run.goes_on_elsewhere)
+                if run.handover_failure is not None:
+                    await response.fail(run.handover_failure)
                     return
                 await run.changed()
                 continue
-            if answer.start is None:
+            if response.start is None:
                 if run.record is not None:
                     run.record.read()
-                await answer.send(run.start)
+                await response.send(run.start)
             try:
-                piece, behind = log.read(self.index, PIECE)
+                piece, next_index = log.read(self.index, MAX_CHUNK_BYTES)
             except DiscardedError:
-                raise BrokenOffError(f"request {run.kept.rid}: {run.kept.gone}") from None
+                raise IncompleteResponseError(f"request {run.kept.rid}: {run.kept.gone}") from None
             if piece:
-                await answer.send({"type": "http.response.body", "body": piece, "more_body": True})
-                self.index = behind
-                run.moved()
+                await response.send({"type": "http.response.body", "body": piece, "more_body": True})
+                self.index = next_index
+                run.on_reader_progress()
             elif log.complete:
-                await answer.send({"type": "http.response.body", "body": b"", "more_body": False})
+                await response.send({"type": "http.response.body", "body": b"", "more_body": False})
                 return
-            elif run.goes_on_elsewhere is not None:
-                await answer.fail(run.goes_on_elsewhere, CONNECT_AGAIN if run.numbered else b"")
+            elif run.handover_failure is not None:
+                await response.fail(run.handover_failure, RECONNECT_LINE if run.numbered else b"")
                 return
             elif run.kept.gone is not None:
-                raise BrokenOffError(f"request {run.kept.rid}: {run.kept.gone}")
+                raise IncompleteResponseError(f"request {run.kept.rid}: {run.kept.gone}")
             else:
                 await run.changed()
 

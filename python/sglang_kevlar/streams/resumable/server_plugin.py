@@ -1,4 +1,4 @@
-"""The frontend's part in resumable streams: requests with an ``Idempotency-Key``, which outlive their connection."""
+"""The `ServerPlugin` of resumable streams: requests with an ``Idempotency-Key``, which outlive their connection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sglang_kevlar.streams.resumable.run import Run
 
 _HANDED_OVER = Failure(
     503,
-    "this server is shutting down, and another one goes on with the answer: ask again with the same Idempotency-Key",
+    "this server is shutting down, and a peer resumes the response: ask again with the same Idempotency-Key",
     "shutdown",
     1,
 )
@@ -51,7 +51,7 @@ class ResumableStreamsPlugin(ServerPlugin):
         return self._runs.needed_here
 
     def hand_over(self) -> Sequence[str]:
-        runs = self._runs.for_others
+        runs = self._runs.migratable_runs
         for run in runs:
             run.leave()
         self._handed_over += runs
@@ -60,5 +60,5 @@ class ResumableStreamsPlugin(ServerPlugin):
     def on_stopped(self) -> None:
         """The peers know by now that this frontend is leaving, so a client that retries there finds its request."""
         for run in self._handed_over:
-            run.goes_on_elsewhere = _HANDED_OVER
+            run.handover_failure = _HANDED_OVER
             run.wake()
