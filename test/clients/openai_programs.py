@@ -59,7 +59,8 @@ class Lookup(pydantic.BaseModel):
     limit: int = pydantic.Field(ge=0, le=99)
 
 
-#: tokens of each tiny model (scripts/make_models.py), and what is one of them: the end of an answer, and of a call
+#: tokens of each tiny model (tools/tiny_models/make_models.py), and what is one of them: the end of an answer, and of a
+#: call
 VOCABULARY, END, END_OF_CALL = 2048, "<|im_end|>", "</tool_call>"
 JSON_SCHEMA = {"type": "json_schema", "json_schema": {"name": "city", "schema": _SCHEMA, "strict": True}}
 

@@ -45,7 +45,7 @@ IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 class Family(NamedTuple):
     #: for the table
     says: str
-    #: as `scripts/make_models.py` makes it
+    #: as `tools/tiny_models/make_models.py` makes it
     model: str
     #: `{models}` is the folder of the models
     flags: str = ""
@@ -119,7 +119,9 @@ def report(out: Path) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run", nargs="*", choices=FAMILIES, default=list(FAMILIES), help="default: all")
-    parser.add_argument("--models", type=Path, default=ROOT / "models", help="as scripts/make_models.py makes them")
+    parser.add_argument(
+        "--models", type=Path, default=ROOT / "models", help="as tools/tiny_models/make_models.py makes them"
+    )
     parser.add_argument("--out", type=Path, default=Path(tempfile.gettempdir()) / "conformance-families")
     parser.add_argument("--update", type=Path, help="the document that gets the table; default: print it")
     args, options = parser.parse_known_args()

@@ -318,7 +318,9 @@ def main() -> None:
     parser.add_argument("--run", nargs="*", choices=SYSTEMS, default=list(SYSTEMS), help="default: all")
     parser.add_argument("--routers", type=Path, help="virtual environment with sglang-router and smg")
     parser.add_argument("--dynamo", type=Path, help="virtual environment with NVIDIA Dynamo: see docs/conformance.md")
-    parser.add_argument("--models", type=Path, default=ROOT / "models", help="as scripts/make_models.py makes them")
+    parser.add_argument(
+        "--models", type=Path, default=ROOT / "models", help="as tools/tiny_models/make_models.py makes them"
+    )
     parser.add_argument("--out", type=Path, default=Path(tempfile.gettempdir()) / "conformance-results")
     parser.add_argument("--update", type=Path, help="the document that gets the table; default: print it")
     args, options = parser.parse_known_args()

@@ -8,7 +8,7 @@ import torch
 
 
 def fill(model: torch.nn.Module) -> None:
-    """Attention and logits become as sharp as in the models of `scripts/make_models.py`."""
+    """Attention and logits become as sharp as in the models of `tools/tiny_models/make_models.py`."""
     for name, tensor in model.state_dict().items():
         if not tensor.is_floating_point():
             continue

@@ -17,9 +17,9 @@ import warm
 from cases import Answer, Case
 from server import Server
 from test_live_weights import post
-from test_lone_group import kill, run_through_a_kill
-from test_neighbour_kv import copied_by_the_other
+from test_peer_kv_copy import copied_by_the_other
 from test_shadow import flush, request, run_all, tokens, update
+from test_single_group_recovery import kill, run_through_a_kill
 
 FLAGS = ["--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch"]
 FLAGS += ["--dtype", "bfloat16", "--disable-cuda-graph", "--max-total-tokens", "4000", "--mem-fraction-static", "0.5"]

@@ -185,7 +185,11 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Dropped("speculative_skip_dp_mlp_sync", False, "SGLang 0.5.23 removed it"),
     # ---- Models
     Kind("Multimodal models", lambda config: bool(config.is_multimodal), ran="test/e2e/test_images.py"),
-    Kind("Models with sliding windows", lambda config: bool(config.is_hybrid_swa), ran="test/e2e/test_windows.py"),
+    Kind(
+        "Models with sliding windows",
+        lambda config: bool(config.is_hybrid_swa),
+        ran="test/e2e/test_sliding_window_models.py",
+    ),
     Kind("Models with linear attention or recurrent states", _is_mamba, ran="test/e2e/test_hybrid.py"),
     # ---- Speculative decoding
     _one_of("speculative_algorithm", _TESTED_SPECULATION, ran="test/e2e/test_speculation.py"),
@@ -200,21 +204,21 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Sets the number of worker groups (`--worker-groups`), each a full model replica. 1 is the same as unset.",
         ran="test/unit/upstream/test_upstream_commands.py",
     ),
-    Served("tp_size", _RANKS, ran="test/e2e/test_neighbour_kv.py"),
-    Served("pp_size", _RANKS, ran="test/e2e/test_neighbour_kv.py"),
+    Served("tp_size", _RANKS, ran="test/e2e/test_peer_kv_copy.py"),
+    Served("pp_size", _RANKS, ran="test/e2e/test_peer_kv_copy.py"),
     Served(
         "ep_size",
         "Within a group, across its tensor-parallel ranks. " + _GROUP_RESTARTS,
         ran="test/e2e/test_expert_parallel.py",
     ),
-    Served("attn_dp_size", _DP_ATTENTION, ran="test/e2e/test_attention_parts.py"),
+    Served("attn_dp_size", _DP_ATTENTION, ran="test/e2e/test_dp_attention_failover.py"),
     Served(
         "enable_dp_attention", "`--dp-size` then means what `--attn-dp-size` means in SGLang 0.5.23. " + _DP_ATTENTION
     ),
     Served(
         "nnodes",
         "Command line only. The nodes form one worker group, with the frontend on the first node.",
-        ran="test/e2e/test_own_nodes.py",
+        ran="test/e2e/test_multinode_launch.py",
     ),
     _other_than("moe_a2a_backend", ("none",), _GROUP_RESTARTS),
     Served("enable_megamoe_for_layernorm_sp"),
@@ -273,7 +277,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Applies to all groups. fp8 needs CUDA (or AMX). fp4, and fp8 on CPUs, are not replicated, so migrated "
         "requests are recomputed.",
     ),
-    Served("hicache_size", _PER_GROUP, ran="test/e2e/test_lone_group.py"),
+    Served("hicache_size", _PER_GROUP, ran="test/e2e/test_single_group_recovery.py"),
     Served("hicache_ratio", _PER_GROUP),
     Served(
         "hicache_host_memory_fraction",
@@ -283,7 +287,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "enable_hierarchical_cache",
         "Each group has its own cache, which is empty after a restart. Other groups cannot copy KV that is only in "
         "the host tier. On CPUs it needs SGLang 0.5.23 and a model without recurrent states.",
-        ran="test/e2e/test_lone_group.py",
+        ran="test/e2e/test_single_group_recovery.py",
     ),
     Served(
         "hicache_storage_backend",
@@ -303,7 +307,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served(
         "disable_overlap_schedule",
         "Needed only if a custom logit processor reads the output. Penalties are exact with overlap too.",
-        ran="test/e2e/test_neighbour_kv.py",
+        ran="test/e2e/test_peer_kv_copy.py",
     ),
     Served(
         "enable_deterministic_inference",
@@ -315,7 +319,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "chunked_prefill_size",
         "Use at least 4096 for deterministic inference with Triton or FlashInfer. With less, SGLang never schedules a "
         "prompt longer than the chunk size, nor the requests queued behind it.",
-        ran="test/e2e/test_neighbour_kv.py",
+        ran="test/e2e/test_peer_kv_copy.py",
     ),
     Served(
         "dtype",
@@ -361,7 +365,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "is_embedding",
         "Requests are retried on another group. BERT and RoBERTa run without prefix cache and chunked prefill, which "
         "would produce wrong embeddings.",
-        ran="test/e2e/test_embeddings_again.py",
+        ran="test/e2e/test_embedding_retry.py",
     ),
     Served("enable_mis", "Score requests are retried on another group."),
     Served("max_running_requests", _PER_GROUP, ran="test/e2e/test_failover.py"),
