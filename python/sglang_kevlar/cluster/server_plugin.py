@@ -1,4 +1,4 @@
-"""The frontend's part in worker groups that join from other hosts (--listen)."""
+"""The frontend's plugin for worker groups that join from other hosts (--listen)."""
 
 from __future__ import annotations
 

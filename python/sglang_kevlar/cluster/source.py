@@ -1,7 +1,7 @@
-"""Worker groups of other hosts, which are reached over sessions (`cluster.listener`).
+"""Remote worker groups, which are reached over sessions (`cluster.listener`).
 
-This module turns the events of sessions into events for `Failover`, opens channels to the groups, and sends them
-orders.
+This module translates session events into membership events for `Failover`, opens channels to the groups, and sends
+them commands.
 """
 
 from __future__ import annotations
@@ -35,27 +35,27 @@ from sglang_kevlar.kv.replication.status import summary
 
 logger = logging.getLogger(__name__)
 
-#: seconds between two looks for groups that have been gone for so long that they are forgotten
+#: how often to remove the groups that have been missing for too long
 FORGET_INTERVAL = 10.0
-#: When this frontend ends, it tells its groups to connect again after this many seconds: to the one that replaces it.
+#: When this frontend shuts down, it tells its groups to reconnect after this delay, to its replacement.
 RETRY = 0.5
 PIECE = 4 << 20
-#: A piece is sent while fewer bytes than this are on their way. On a line of 100 Mbit/s they take 1.3 seconds.
+#: A chunk is sent only while fewer bytes than this are in flight. They take 1.3 seconds on a link of 100 Mbit/s.
 ON_THE_WAY = 16 << 20
-#: seconds between two looks whether something has arrived
+#: how often to check whether the bytes in flight have arrived
 POLL = 0.02
 
 
 class InPieces:
-    """Sends payloads to one group, in the order of the calls: large ones in pieces, and no faster than they arrive.
+    """Sends payloads to one group in call order. Large payloads are split into chunks, with flow control.
 
-    The features of one image are larger than a frame may be. And a beat that waits behind all images of a second comes
-    too late, so that a group would be lost that only has a slow line.
+    The features of one image exceed the maximum frame size. And a heartbeat that is queued behind a second's worth of
+    images arrives too late, so that a group would be declared lost just because its link is slow.
     """
 
     def __init__(self, send: Callable[[bytes, bool], None], unread: Callable[[], int]) -> None:
-        """``send`` takes a piece, and whether more of the same payload follow. ``unread``: how many bytes have not
-        arrived yet, as far as we know."""
+        """``send`` takes a chunk, and whether more chunks of the same payload follow. ``unread`` returns how many bytes
+        are not yet known to have arrived."""
         self._send = send
         self._unread = unread
         self._waiting: deque[tuple[bytes, bool]] = deque()
@@ -76,7 +76,7 @@ class InPieces:
             self._go_on()
 
     def _go_on(self) -> None:
-        # If the group does not read, the session's own limit ends it.
+        # If the group stops reading, the session's own buffer limit ends the session.
         while self._waiting and (self._unread() < ON_THE_WAY or self._bytes > 2 * MAX_WHOLE_BYTES):
             piece, more = self._waiting.popleft()
             self._bytes -= len(piece)
@@ -95,8 +95,8 @@ def listener_of(
     args = plan.kevlar
     assert args.listen is not None and plan.configuration is not None
     setup = Setup(argv=plan.argv, kevlar=msgspec.to_builtins(args))
-    # The sessions have the name of the launch and not of this process: a frontend that replaces this one knows which
-    # weights and adapters were changed at run time, so groups may treat both as the same.
+    # Sessions carry the id of the launch, not of this process: a replacement frontend inherits the update log, so
+    # groups may treat both frontends as the same.
     sessions = Sessions(plan.launch_id, plan.configuration, args.lease, setup, identity)
     return Listener(args.listen, keys.load(args.cluster_key_file), sessions, on_event)
 
@@ -130,7 +130,7 @@ class GroupSessions(GroupSource):
             self._listener.close("the frontend ends", RETRY)
             self._listener = None
 
-    # ---- what the frontend asks ----------------------------------------------------------------------------------
+    # ---- calls from the frontend ---------------------------------------------------------------------------------
 
     def open(self, ready: GroupReady) -> SessionChannel:
         lifecycle, current = ready.lifecycle, ready.lifecycle.known
@@ -162,7 +162,7 @@ class GroupSessions(GroupSource):
         return channel
 
     def offer_weights(self, group: int, endpoints: object) -> None:
-        """Tell groups that start where the ranks of this one offer their weights. It may be of this host or another."""
+        """Tell starting groups where the ranks of ``group``, local or remote, offer their weights."""
         known = self.listener.sessions.weights
         for gone in [g for g in known if g >= self._plan.kevlar.worker_groups and g not in self.table.groups]:
             del known[gone]
@@ -194,7 +194,7 @@ class GroupSessions(GroupSource):
             "version": group.version,
             "link": group.link,
             "shadow": None if state is None else summary(state.shadow, self._ranks),
-            "kv": None,  # which is known on its own host only
+            "kv": None,  # known only on the group's own host
         }
 
     # ---- events of sessions --------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Plain SGLang servers (--worker-urls, /workers) as worker groups of this frontend."""
+"""External workers (unmodified SGLang servers; --worker-urls, /workers) as worker groups of this frontend."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def source_of(
     model: Callable[[], Model],
     client_request: Callable[[str], ClientRequest],
 ) -> ExternalWorkers:
-    """The workers that an earlier frontend has left in the run directory, or else those of the flags."""
+    """The workers that a previous frontend has saved in the run directory, or else those from the flags."""
     if os.path.exists(paths.servers):
         named = read_json(paths.servers, list[WorkerAddress])
     else:
@@ -63,9 +63,10 @@ def client_request_of(wire_rid: str, dispatcher: Dispatcher[SglangRequest], stat
 async def take_over(
     failover: SglangFailover, side: WorkerCompatibility, app: Any, server: WorkerAddress, differs: str
 ) -> None:
-    """A server comes when all others are gone. ``differs``: why it cannot go on with their answers; empty if it can.
+    """Handle a worker that joins after all others are gone.
 
-    What waits ends with an error if it has begun there, or if this server would read it in another way.
+    ``differs``: why the worker cannot resume their responses; empty if it can. A waiting request fails if its response
+    has begun and cannot be resumed, or if the new worker would parse it differently.
     """
     groups = failover.groups
     known = side.unread
@@ -82,7 +83,7 @@ async def take_over(
 
 
 class FrontendWorkerRegistry(WorkerRegistry):
-    """Gives the requests of servers that leave to the others."""
+    """Migrates the requests of removed workers to the remaining ones."""
 
     def __init__(
         self,
@@ -109,7 +110,7 @@ class FrontendWorkerRegistry(WorkerRegistry):
         self._failover.spawn(self._empty(server))
 
     async def _empty(self, server: ExternalWorker) -> None:
-        """What cannot go on elsewhere ends there."""
+        """Drain a removed worker. Requests that cannot be migrated finish on it."""
         while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
             if not await self._failover.drainer.move_away(server.id) and not self._relayed.running(server):
                 self.plain.forget(server)

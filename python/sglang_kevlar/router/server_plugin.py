@@ -124,7 +124,7 @@ class RouterPlugin(ServerPlugin):
 
 
 class _FirstWorker:
-    """Waits for the first external worker that answers."""
+    """Waits for the first external worker that responds."""
 
     def __init__(self, urls: Sequence[str], key: str | None) -> None:
         self._probe = FirstWorkerProbe(urls, key)

@@ -27,7 +27,7 @@ class WeightsAdmin:
     def __init__(
         self, plan: LaunchPlan, paths: Paths, frontend: Frontend, control: ReplayingControlRequests, changes: UpdateLog
     ) -> None:
-        """``control`` sends changes to the groups, and records them in ``changes``."""
+        """``control`` sends updates to the groups, and records them in ``changes``."""
         args = plan.kevlar
         self.plan = plan
         self.manager = frontend.manager
@@ -40,7 +40,7 @@ class WeightsAdmin:
         self.process_groups = ProcessGroups(paths, args.control_timeout)
         version = self.manager.config_value("weight_version")
         self.policy_versions = PolicyVersions(version, paths.versions, paths.frontend == 0, args.hold_queue)
-        #: held during an update that the frontend begins and ends for its trainer (`weights.control_calls`)
+        #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
         self.whole_updates = asyncio.Lock()
         #: None if this is the only frontend of its launch
         self.others: WeightSiblings | None = None
@@ -53,7 +53,7 @@ class WeightsAdmin:
         )
 
     def share_with(self, others: WeightSiblings, follower: RollingState | None) -> None:
-        """Coordinate all changes with the other frontends of this launch. To be called before the frontend starts.
+        """Coordinate all updates with the sibling frontends of this launch. Call this before the frontend starts.
 
         ``follower`` tracks the rolling updates of the first frontend, and is None in that frontend.
         """
@@ -72,9 +72,9 @@ class WeightsAdmin:
         return all(source is self._local_groups or not source.table.groups for source in self._groups.sources)
 
     async def take_over_changes(self) -> None:
-        """Take over the weights' name and the adapters from what another frontend has changed.
+        """Adopt the weight version and the adapters from the updates that another frontend has made.
 
-        The groups have these changes, but the tokenizer manager does not know of them yet.
+        The groups already have these updates, but this tokenizer manager does not know about them yet.
         """
         self.name_weights()
         registry = self.manager.lora_registry
@@ -91,7 +91,7 @@ class WeightsAdmin:
             self.manager.lora_ref_cache[name] = wanted[name]
 
     def name_weights(self) -> None:
-        """Tell the tokenizer manager with which weights requests begin."""
+        """Tell the tokenizer manager which weights new requests use."""
         weights, version = self.changes.weights, self.changes.weight_version
         if weights is not None:
             self.manager._update_model_path_info(weights.model_path, weights.load_format)
@@ -119,10 +119,7 @@ class WeightsAdmin:
         )
 
     async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
-        """Begin to load weights from disk into one group after the other.
-
-        Raises the errors of `RollingWeights.start`.
-        """
+        """Start a rolling update from disk. Raises the errors of `RollingWeights.start`."""
         self.manager.auto_create_handle_loop()
         control_guards.refuse_writing(request)
         assert isinstance(self.rolling, RollingWeights), "another frontend than the first one was asked"

@@ -26,7 +26,7 @@ from sglang_kevlar.weights.control_guards import WEIGHTS, leaves_some, refuse_wr
 from sglang_kevlar.weights.pulled import newest
 from sglang_kevlar.weights.update_log import FOR_TRAINER
 
-#: methods of upstream whose calls are allowed while a weight update goes from group to group
+#: SGLang's methods that may be called during a rolling update
 _WHILE_ROLLING = ("check_weights", "init_weights_update_group", "slow_down")
 _OTHERS = (
     "load_lora_adapter",
@@ -36,7 +36,7 @@ _OTHERS = (
     "resume_memory_occupation",
     "unload_lora_adapter",
 )
-#: updates that SGLang takes only between `begin_weight_update` and `end_weight_update`
+#: updates that SGLang accepts only between `begin_weight_update` and `end_weight_update`
 _BETWEEN = ("update_weights_from_distributed", "update_weights_from_tensor")
 
 
@@ -61,7 +61,7 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
         if name not in _WHILE_ROLLING:
             admin.rolling.refuse_if_under_way()
         if isinstance(obj, UpdateWeightFromDiskReqInput):
-            obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network disk may take its time
+            obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network file system may be slow
         if admin.others is None or admin.others.is_first:
             if (reason := await why_refused(obj, admin.changes, admin.plan.kevlar.hang_timeout)) is not None:
                 if name not in WEIGHTS:
@@ -71,7 +71,7 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
             if isinstance(obj, memory) and not leaves_some(obj, admin.changes):
                 return None
             if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and admin.changes.paused:
-                # A group that is paused in place ends no request, and upstream would wait for their ends for ever.
+                # A group that is paused in place finishes no request, and SGLang would wait for them forever.
                 await method(PauseGenerationReqInput(mode="retract"))
         if admin.others is not None:
             return await admin.others.change(name, obj, lambda: method(obj, *args, **kwargs))
@@ -81,14 +81,14 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
 
 
 def _begun_and_ended(admin: WeightsAdmin, update: Any) -> Any:
-    """Begin and end an update whose trainer does not. Those made for an older SGLang never do, such as slime."""
+    """Wrap an update in begin and end calls if its trainer sends none, as those for older SGLang do (slime)."""
 
     @functools.wraps(update)
     async def whole(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
         if admin.changes.trainer_ends_update:
             return await update(obj, *args, **kwargs)
         async with admin.whole_updates:
-            if not admin.changes.update_open:  # else an earlier frontend has begun it, and was lost
+            if not admin.changes.update_open:  # else a previous frontend began it and crashed
                 begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
                 done, reason = await _in_spite_of_a_loss(admin.manager.begin_weight_update, begin)
                 if not done:
@@ -103,7 +103,7 @@ def _begun_and_ended(admin: WeightsAdmin, update: Any) -> Any:
 
 
 async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
-    """One loss of a group may be chance. At the second, the request is to blame."""
+    """Retry once: one lost group may be a coincidence, but a second one is blamed on the request."""
     try:
         return await call(request)
     except GroupLostError:
@@ -135,7 +135,8 @@ async def _destroy_weights_update_group(admin: WeightsAdmin, obj: Any, request: 
 
 
 def _received_first(admin: WeightsAdmin, update: Any) -> Any:
-    """The trainer waits until everybody has its broadcast. So that comes first, whatever becomes of the update."""
+    """Receive the broadcast first, even if the update then fails, because the trainer blocks until all members have it.
+    """
 
     async def receive_and_update(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
         async with admin.process_groups.received(obj) as reason:
@@ -149,7 +150,7 @@ def _received_first(admin: WeightsAdmin, update: Any) -> Any:
     async def received(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
         if admin.others is not None and not admin.others.is_first:
             return await update(obj, *args, **kwargs)
-        # Shielded: the ranks go on reading if the caller leaves.
+        # Shielded, because the ranks keep reading if the caller disconnects.
         updating = asyncio.ensure_future(receive_and_update(obj, *args, **kwargs))
         updating.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(updating)

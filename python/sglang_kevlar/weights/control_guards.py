@@ -1,7 +1,7 @@
-"""Refuses control calls that no worker group can follow now, before they abort, hold up or change anything.
+"""Refuses control calls that no worker group can execute now, before they abort, block or change anything.
 
-Upstream would first abort running requests, or take the lock for which all new requests wait. And some of these calls
-end its scheduler.
+SGLang would first abort running requests, or take the lock that blocks all new requests. Some of these calls also crash
+its scheduler.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from sglang_kevlar.weights.update_log import UpdateLog, changes_weights
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
 
-#: methods that change weights, and say in their answer why they failed
+#: methods that change weights, and report a failure in their return value
 WEIGHTS = (
     "begin_weight_update",
     "end_weight_update",
@@ -50,17 +50,17 @@ WEIGHTS = (
     "update_weights_from_ipc",
     "update_weights_from_tensor",
 )
-#: seconds that a trainer has to listen where the ranks are to meet it
+#: how long to wait for a trainer to listen at its rendezvous address
 TRAINER_TIMEOUT = 30.0
 _LOOK = 0.2
-#: flags for caches that find KV by its tokens alone, and outlive a flush
+#: flags for caches that key KV by tokens alone, and survive a flush
 _EXTERNAL_CACHES = ("enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker")
 
 
 def refuse_writing(request: Any) -> None:
-    """Raise HTTPException 400 when ``request`` would write to weights that daemons share, or that cached KV is of.
+    """Raise HTTPException 400 if ``request`` would modify weights that a daemon shares or an external cache depends on.
 
-    Upstream's scheduler would exit at such a request, or write to the daemon's memory, or go on with KV of old weights.
+    SGLang's scheduler would crash on such a request, write to the daemon's memory, or keep using KV of the old weights.
     """
     if get_model().weight_cache_mode != "off" and _writes(request):
         raise HTTPException(
@@ -88,10 +88,10 @@ def _writes(request: Any) -> bool:
 
 
 def why_unreadable(model_path: str) -> str | None:
-    """Why a weight file in the folder cannot be read, such as one that is still being copied. Otherwise None.
+    """Why a weight file in the folder is unreadable, for example because it is still being copied. Otherwise None.
 
-    Only headers are read, so it takes no time. Another host may have a folder that this one does not have, and a name
-    may be one on a model hub: None for both.
+    Only headers are read, so the check is fast. Also returns None for a path that does not exist here: it may exist on
+    another host, or name a model on a hub.
     """
     for file in _weight_files(Path(model_path)):
         try:
@@ -103,21 +103,21 @@ def why_unreadable(model_path: str) -> str | None:
 
 
 def _weight_files(folder: Path) -> list[Path]:
-    """Those that upstream loads, as far as they exist."""
+    """The existing weight files that SGLang would load."""
     index = folder / INDEX
     if index.is_file():
         try:
             names = set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())
         except (ValueError, LookupError, TypeError, AttributeError):
-            return []  # upstream says what is wrong with it, and has changed nothing then
+            return []  # SGLang reports the broken index before it changes anything
         return [folder / name for name in sorted(names) if (folder / name).is_file()]
     return [file for file in sorted(folder.glob("*.safetensors")) if not file.name.startswith("consolidated")]
 
 
 async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> str | None:
-    """Why the groups cannot follow the request after these ``changes``, or None if they can.
+    """Why the groups cannot execute the request after these ``changes``, or None if they can.
 
-    ``longest_step``: after so many seconds a forward pass counts as hanging.
+    ``longest_step``: seconds after which a forward pass counts as hung.
     """
     if isinstance(request, BeginWeightUpdateReqInput) and changes.update_open:
         return "a weight update is open already: end_weight_update comes first"
@@ -138,7 +138,7 @@ async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> 
 
 
 async def _why_no_trainer(host: str, port: int) -> str | None:
-    """Why the ranks would not meet a trainer there. They would wait for minutes, and compute nothing meanwhile."""
+    """Why no trainer can be reached at this address. The ranks would block on it for minutes, and serve nothing."""
     if not 0 < port < 1 << 16:
         return f"master_port must be 1 to 65535, got {port}"
     deadline = time.monotonic() + TRAINER_TIMEOUT
@@ -162,9 +162,9 @@ async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
 
 
 def leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog) -> bool:
-    """Leave out what is done already. Returns whether anything is left.
+    """Remove the tags that are already released or resumed. Returns whether any tag is left.
 
-    Trainers send these calls again, and a scheduler ends that is to release or resume memory twice.
+    Trainers repeat these calls, and a scheduler crashes if it has to release or resume the same memory twice.
     """
     tags = set(request.tags or GPU_MEMORY_ALL_TYPES)
     done = changes.released if isinstance(request, ReleaseMemoryOccupationReqInput) else tags - changes.released
@@ -173,35 +173,35 @@ def leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupatio
 
 
 def refuse_while_released(changes: UpdateLog) -> None:
-    """Raise HTTPException 503 for a request that would end every group, because they have no memory to compute in."""
+    """Raise HTTPException 503 while memory is released, because a request would then crash every group."""
     if changes.released and saves_memory():
         raise HTTPException(503, "memory is released: the server generates again after /resume_memory_occupation")
 
 
 def saves_memory() -> bool:
-    """Whether released memory is really gone (``--enable-memory-saver``). Otherwise groups go on with it."""
+    """Whether released memory is really freed (``--enable-memory-saver``). Otherwise groups keep serving with it."""
     return bool(get_exec().features.enable_memory_saver)
 
 
-#: Seconds that a group has to end requests that were aborted or moved. A request whose client has the last token, or
-#: has left, is in its group for a moment longer.
+#: How long a group may take to drop requests that were aborted or migrated. A request stays in its group briefly after
+#: the client has received the last token or has disconnected.
 IDLE_TIMEOUT = 30.0
-#: the same before a release of memory, which no request waits for
+#: the same before a memory release, which does not block new requests
 PATIENCE = 1.0
 IDLE_LOOK = 0.02
 
 
 def needs_idle_groups(request: Any) -> bool:
-    """Whether the request would end a scheduler that still runs something.
+    """Whether the request would crash a scheduler that is not idle.
 
-    Upstream flushes the cache after an update of the weights, and when it releases memory. A scheduler that cannot,
-    because requests still run, exits or goes on with KV of the old weights. So the groups are asked for a flush before.
+    SGLang flushes the cache after a weight update, and when it releases memory. If running requests prevent the flush,
+    the scheduler exits or keeps using KV of the old weights. So the groups are asked to flush beforehand.
     """
     return messages_api.flushes_cache(request) or isinstance(request, ReleaseMemoryOccupationReqInput)
 
 
 async def wait_until_idle(name: str, request: Any, failover: SglangFailover, changes: UpdateLog, flush: Any) -> None:
-    """Raise RefusedCallError if the groups do not get idle in time. Nothing was changed then.
+    """Raise RefusedCallError if the groups do not become idle in time. Nothing has been changed then.
 
     ``flush`` is the `GroupCommunicator` for flushes.
     """
@@ -209,14 +209,14 @@ async def wait_until_idle(name: str, request: Any, failover: SglangFailover, cha
     # New requests wait while generation is paused or weights change, but not for a release of memory.
     alone = changes.paused or not isinstance(request, ReleaseMemoryOccupationReqInput)
     while alone or not await _are_running(failover, deadline):
-        # While generation is paused, requests that wait may stay. Upstream counts them when it has time to wait.
+        # While generation is paused, queued requests may stay. SGLang would wait for them if the flush had a timeout.
         seconds = None if changes.paused else PATIENCE if not alone else IDLE_TIMEOUT
         answers = await flush(FlushCacheReqInput(timeout_s=seconds))
         if answers[0].success:
             if alone or not _running(failover):
                 return
         elif changes.paused and time.monotonic() < deadline:
-            await asyncio.sleep(IDLE_LOOK)  # KV may just be on its way from one group to another
+            await asyncio.sleep(IDLE_LOOK)  # a KV transfer between groups may be in progress
         else:
             break
     paused = ", paused in place: pause with mode retract or abort" if changes.paused else ""

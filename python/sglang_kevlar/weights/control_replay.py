@@ -1,7 +1,7 @@
-"""Keeps all worker groups the same when control requests change them: weights, adapters, settings, pauses.
+"""Keeps all worker groups consistent when control requests update them: weights, adapters, settings, pauses.
 
-Each change goes into the update log. If some groups fail at a change that others applied, they are restarted. A group
-that starts gets all earlier changes replayed before it serves.
+Each update goes into the update log. Groups that fail an update that others applied are restarted. A starting group
+gets all earlier updates replayed before it serves.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ class ReplayingControlRequests(ControlRequests):
         changes.channels = failover.groups.channels
         self.update_groups = UpdateGroups(tp_size, pp_size, self._worker_groups.ids)
         self._transfers = WeightTransfers(failover.groups, changes, self.weights_change, timeout, metrics)
-        #: the earlier changes that each living group was sent when it started
+        #: the recent updates that were replayed to each live group when it started
         self._replayed: dict[GroupEpoch, list[Any]] = {}
-        #: An update that came when no group served. The future gets None when the first new group has taken it, or the
-        #: reason why that group could not.
+        #: An update that arrived while no group served. The future gets None when the first new group has applied the
+        #: update, or the reason why that group failed.
         self._awaited: tuple[Any, asyncio.Future[str | None]] | None = None
-        #: Whether groups on other hosts have the open update. They may come back with it when all seem to be lost.
+        #: Whether remote groups have the open update. They may reconnect with it after all groups seemed lost.
         self._update_is_remote = False
-        #: the update that goes from group to group, or None when there is none
+        #: the rolling update in progress, or None
         self.rolling: _RollingUpdate | None = None
 
     @property
@@ -92,7 +92,7 @@ class ReplayingControlRequests(ControlRequests):
             await wait_until_idle(name, request, self._failover, self._changes, flush)
 
     async def _all_serve(self, name: str, groups: int) -> None:
-        """Wait until so many groups serve. A trainer that waits for the ranks of a lost one would do so for ever."""
+        """Wait until ``groups`` groups serve. A trainer would wait forever for the ranks of a lost group."""
         deadline = asyncio.get_running_loop().time() + self.timeout
         while (serving := len(self._up_to_date())) < groups:
             if asyncio.get_running_loop().time() > deadline:
@@ -100,14 +100,14 @@ class ReplayingControlRequests(ControlRequests):
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _record(self, request: Any, channels: Mapping[GroupEpoch, Channel]) -> Mapping[GroupEpoch, Any]:
-        """Log a change for groups that start later.
+        """Log an update for groups that start later.
 
         Raises HTTPException 400 if the groups would hang, 409 during a rolling update, and 507 when the disk is full.
         """
         if self.rolling is not None and self._changes.is_change(request):
             raise HTTPException(409, f"{type(request).__name__}: {ROLLING}")
         messages = self.update_groups.messages(request, channels.keys())
-        if self._changes.is_recent(request):  # the first group has done it
+        if self._changes.is_recent(request):  # the first group has applied it
             for channel in channels.values():
                 channel.lifecycle.has_changes = True
             self._changes.save_groups()
@@ -129,8 +129,8 @@ class ReplayingControlRequests(ControlRequests):
         if isinstance(request, BeginWeightUpdateReqInput):
             self._update_is_remote = any(channel.remote for channel in self._up_to_date().values())
         if weights:
-            # Each group gets this before the update, so it neither copies KV nor uses copies until the update is done.
-            # Those that get it later have the old weights until then.
+            # Each group gets this mark before the update, so it neither replicates KV nor uses replicas until the
+            # update is done. Groups that get the update later have the old weights until then.
             self._groups.set_weights(
                 [c for c in self._up_to_date().values() if c.lifecycle.weights != self._changes.content], CHANGING
             )
@@ -141,7 +141,7 @@ class ReplayingControlRequests(ControlRequests):
 
     def ended(self, request: Any) -> None:
         super().ended(request)
-        # The communicator still compares the answers, and may take the request back, in this step of the event loop.
+        # The communicator still compares the replies, and may roll the request back, in this loop iteration.
         asyncio.get_running_loop().call_soon(self._settle)
 
     def _settle(self) -> None:
@@ -166,15 +166,15 @@ class ReplayingControlRequests(ControlRequests):
             replay.set_exception(ConnectionError("the group was lost"))
 
     def weights_are_lost(self) -> bool:
-        """Whether no group is left that has the weights. None serves before they come from disk."""
+        """Whether the last group with the current weights is lost. No group serves until an update from disk."""
         return self._changes.not_replayable is not None and not self._up_to_date()
 
     async def update_weights_from_disk(self, request: UpdateWeightFromDiskReqInput) -> list[Any]:
-        """Update all groups, and return their answers.
+        """Update all groups, and return their replies.
 
-        After an update that cannot be sent again, it may be that no group is left that has the weights, so that none
-        can serve. The new weights then replace the lost ones. The first group that starts with them shows whether they
-        can be loaded, and its answer is returned.
+        After an update that cannot be replayed, all groups with those weights may be lost, so that none can serve. The
+        new weights then replace the lost ones. The first group that starts with them shows whether they can be loaded,
+        and its result is returned.
         """
         await self._failover.first_group()
         if not self.weights_are_lost():
@@ -200,19 +200,19 @@ class ReplayingControlRequests(ControlRequests):
     # ---- groups that start ---------------------------------------------------------------------------------------
 
     async def prepare(self, channel: Channel) -> str | None:
-        """Send all earlier changes to a group that starts, also those that come meanwhile.
+        """Replay all earlier updates to a starting group, including those that arrive meanwhile.
 
         Returns None, or why the group must not serve (`ResponseSink.prepare_group`).
         """
         if self._changes.is_doubtful(channel.place.name):
             return "its weights were being changed when the frontend was lost, and are not known"
-        # Epochs of groups on other hosts are counted by each frontend itself, so those of an earlier one say nothing.
+        # Each frontend numbers the epochs of remote groups itself, so a previous frontend's numbers mean nothing.
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
             channel.lifecycle.weights, channel.lifecycle.has_changes = self._changes.content, True
             return None  # the group served an earlier frontend, and is up to date
         if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
             return await self._bring_up_to_date(channel, [])
-        # Its epoch was made ahead, and goes on with what an update has left on a GPU.
+        # The epoch is a promoted warm standby, and reuses the weights that an update has left on the GPU.
         if found != self._changes.content or self.rolling is not None:
             return "the weights that it goes on with are not the current ones"
         had = [change for change in self._changes.replay() if changes_weights(change)]
@@ -223,9 +223,9 @@ class ReplayingControlRequests(ControlRequests):
         return await self._bring_up_to_date(channel, had, found=found)
 
     async def take_new_weights(self, channel: Channel) -> str | None:
-        """Like `prepare`, for a group that serves already and now gets the weights of a `weights.rolling_plan` update.
+        """Like `prepare`, for a serving group that now gets the weights of a rolling update.
 
-        The group must be empty and marked as not up to date. It must owe no answer (`GroupCommunicator.awaits`).
+        The group must be drained and marked as not up to date. It must owe no reply (`GroupCommunicator.awaits`).
         """
         wanted = self._changes.replay()
         had = [change for change in self._changes.replay(old=True) if any(change is other for other in wanted)]
@@ -234,15 +234,15 @@ class ReplayingControlRequests(ControlRequests):
     async def _bring_up_to_date(
         self, channel: Channel, applied: list[Any], new: bool = False, found: WeightsName | None = None
     ) -> str | None:
-        """Send the group all changes that it lacks. ``applied`` are those that it has, and ``found`` names its weights
-        if they are not those of the start.
+        """Send the group all updates that it lacks.
 
-        During an update that goes from group to group, ``new`` says that the group gets the new weights in any case.
+        ``applied``: the updates that the group already has. ``found``: the name of its weights, if they are not the
+        initial ones. ``new``: during a rolling update, give the group the new weights regardless of the progress.
         """
         rolling, old = self.rolling, self._starts_with_old() and not new
-        #: name of the weights that the group copied from another one, or found
+        #: name of the weights that the group has copied from a peer, or found on its GPU
         fetched: str | None = found
-        #: what the group has been given of `AddedCorpora`. A group that only changes its weights has them all.
+        #: the `AddedCorpora` sent to the group so far. A group that only changes its weights already has all.
         corpora: list[Any] = []
         while not channel.closed:
             if self.rolling is not rolling:
@@ -300,17 +300,18 @@ class ReplayingControlRequests(ControlRequests):
         return None if reason is None else f"{name} could not be replayed to it: {reason}"
 
     async def _idle(self, channel: Channel) -> str | None:
-        """Wait until the group has ended all requests. Returns None, or why it did not.
+        """Wait until the group is idle. Returns None, or why it did not become idle.
 
-        Upstream flushes the cache after a weight update. A scheduler that cannot, because requests still run, exits.
+        SGLang flushes the cache after a weight update. A scheduler exits if that fails because requests are still
+        running.
         """
         reason = await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT))
         return None if reason is None else f"its requests do not end: {reason}"
 
     async def _ask(self, channel: Channel, request: Any) -> str | None:
-        """Send one request to a group that is not up to date. Returns None, or why the group did not follow it.
+        """Send one request to a group that is not up to date. Returns None, or why the request failed.
 
-        Nobody else sends requests to such a group, so its next answer belongs to this one.
+        Such a group gets no other requests, so its next reply belongs to this one.
         """
         member = (channel.group, channel.epoch)
         self._replaying[member] = asyncio.get_running_loop().create_future()
@@ -325,16 +326,16 @@ class ReplayingControlRequests(ControlRequests):
         return None if messages_api.succeeded(answer) else messages_api.error_message(answer)
 
     def _starts_with_old(self) -> bool:
-        """Whether a group that starts now should get the old weights, while an update goes from group to group."""
+        """Whether a group that starts now should get the old weights of a rolling update."""
         return self.rolling is not None and self.rolling.starts_with_old()
 
     # ---- groups that differ --------------------------------------------------------------------------------------
 
     def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool:
-        """Restart the groups that failed at a request that others followed. The answer is then that of the others.
+        """Restart the groups that failed a request that others applied. The caller then gets the others' reply.
 
-        Returns False, and does nothing, if the request changes no group. A group that could not start a profile, for
-        example, goes on.
+        Returns False, and does nothing, if the request is not an update. For example, a group that could not start the
+        profiler keeps serving.
         """
         if not self._changes.is_change(request):
             return False
@@ -343,10 +344,10 @@ class ReplayingControlRequests(ControlRequests):
         return True
 
     def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
-        """Forget a request that no group is known to have followed, so that new groups do not get it.
+        """Roll back a request that no group is known to have applied, so that new groups do not get it.
 
-        Groups that did not answer may have followed it all the same, and others may have a mixture of old and new
-        weights. Those start again.
+        Groups that did not reply may have applied it anyway, and others may have a mix of old and new weights. Both are
+        restarted.
         """
         self._changes.corpora.retract(request)
         if is_change := self._changes.is_change(request):
@@ -356,12 +357,12 @@ class ReplayingControlRequests(ControlRequests):
                 self._end(group, epoch, f"{name} failed there: {why}")
 
     def _end(self, group: int, epoch: int, why: str) -> None:
-        """Let a group start again, and let no frontend use it meanwhile."""
+        """Restart a group, and keep every frontend from using it meanwhile."""
         self._worker_groups.kill(group, epoch, why)
         self._changes.save_groups()
 
     def _retract(self, request: Any, name: str) -> None:
-        """No group that stays up to date may have followed the request."""
+        """Roll back a request. No group that stays up to date may have applied it."""
         self._changes.retract(request)
         for channel in self._groups.channels.values():
             channel.lifecycle.has_changes |= channel.lifecycle.is_up_to_date
@@ -373,22 +374,22 @@ class ReplayingControlRequests(ControlRequests):
                 self._end(group, epoch, f"{name} was replayed to it and then failed in the others")
 
     def take_back(self, request: Any) -> None:
-        """Forget a `weights.rolling_plan` update that failed. No up-to-date group may have its weights."""
+        """Roll back a failed rolling update. No up-to-date group may have its weights."""
         self._retract(request, "the weight update")
 
     def changes_under_way(self) -> bool:
-        """Whether a change has been sent that not all groups have answered yet."""
+        """Whether an update still awaits replies from groups."""
         sent = [communicator.under_way for communicator in self._communicators.values()]
         return self._awaited is not None or any(self._changes.is_change(one) for one in sent if one is not None)
 
     def weights_change(self) -> bool:
-        """Whether a weight update is under way."""
+        """Whether a weight update is in progress."""
         return self.rolling is not None or any(
             communicator.under_way is not None and changes_weights(communicator.under_way)
             for communicator in self._communicators.values()
         )
 
     def _serve_weights(self, channels: Iterable[Channel]) -> None:
-        """Note that requests begin with the current weights, and that these groups have them."""
+        """Record that new requests use the current weights, and that these groups have them."""
         self._failover.journal.weights = self._changes.content
         self._groups.set_weights(channels, self._changes.content)

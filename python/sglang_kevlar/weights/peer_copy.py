@@ -1,8 +1,8 @@
-"""Copies the weights of a running group into a group that starts.
+"""Copies the weights of a running group (the donor) into a starting group.
 
-This is needed after an update that only running processes received (`weights.update_log`): the new weights are on no
-disk. A transfer counts only if no other update was under way when it began, and none came before it ended. Otherwise
-the copy could be a mixture.
+This is needed after an update that only running processes received (`weights.update_log`): the new weights are not on
+disk. A transfer is valid only if no other update was in progress when it began, and none arrived before it ended.
+Otherwise the copy could be a mix of two versions.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from sglang_kevlar.weights.update_log import UpdateLog
 
 logger = logging.getLogger(__name__)
 
-#: seconds until the next try, when the weights were being changed
+#: delay before a retry, when the weights were being updated
 RETRY = 0.2
-#: seconds that a group has to answer, in addition to the time for the transfer itself
+#: how long a group may take to reply, in addition to the time for the transfer itself
 ANSWER_GRACE = 40.0
 
 
 class WeightTransfers:
-    """Makes one transfer at a time. Two at once would share one group's memory bandwidth, and be no faster."""
+    """Runs one transfer at a time. Two at once would share the donor's memory bandwidth, and be no faster."""
 
     def __init__(
         self,
@@ -45,8 +45,8 @@ class WeightTransfers:
         timeout: float,
         metrics: NoMetrics,
     ) -> None:
-        """``changing`` returns whether a weight update is under way. ``timeout`` is how many seconds one group's tries
-        may take together."""
+        """``changing`` returns whether a weight update is in progress. ``timeout``: seconds for all attempts of one
+        group together."""
         self._groups = groups
         self._changes = changes
         self._changing = changing
@@ -56,7 +56,7 @@ class WeightTransfers:
         self._asked: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
-        """Take a group's answer. Returns False if it does not belong to a transfer."""
+        """Handle a group's reply. Returns False if the reply does not belong to a transfer."""
         if not isinstance(reply, ServeWeightsReqOutput | FetchWeightsReqOutput):
             return False
         ticket, future = self._asked.get(member, ("", None))
@@ -70,10 +70,10 @@ class WeightTransfers:
             future.set_exception(ConnectionError("it was lost"))
 
     async def bring(self, channel: Channel) -> tuple[str, str | None]:
-        """Copy the weights of a group that serves into this one. Returns their name and None, or "" and why it failed.
+        """Copy a serving group's weights into this group. Returns their name and None, or "" and why the copy failed.
 
-        It returns "" and None if a new update has made the weights available on disk meanwhile. The group must load
-        them from there, since it may have got a part of the others.
+        Returns "" and None if a new update has made the weights available on disk meanwhile. The group must then load
+        them from there, since it may hold a partial copy.
         """
         async with self._one_at_a_time:
             deadline = time.monotonic() + self._timeout
@@ -90,7 +90,7 @@ class WeightTransfers:
                     why = "the weights are being changed"
                     await asyncio.sleep(RETRY)
                     continue
-                # `_transfer` sends its request before it waits for anything. So any later update also reaches the donor
+                # `_transfer` sends its request before its first await, so any later update also reaches the donor
                 # later.
                 began = time.monotonic()
                 busy, reason, size = await self._transfer(donor, channel, deadline)
@@ -119,7 +119,7 @@ class WeightTransfers:
             if other.lifecycle.is_up_to_date and other.group != channel.group
             if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
         ]
-        # Best is a group on the same host, and a standby before a busy group.
+        # Prefer a group on the same host, and a standby over a busy group.
         return min(
             fit,
             key=lambda o: (
@@ -132,7 +132,7 @@ class WeightTransfers:
         )
 
     async def _transfer(self, donor: Channel, channel: Channel, deadline: float) -> tuple[bool, str | None, int]:
-        """Returns whether to try the same donor again, why the transfer failed (or None), and how many bytes came."""
+        """Returns whether to retry the same donor, why the transfer failed (or None), and the bytes transferred."""
         ticket, began = uuid.uuid4().hex, time.monotonic()
         logger.info("%s: copies the weights of worker group %d", channel.lifecycle, donor.group)
         network = not (donor.place.local and channel.place.local)
@@ -148,7 +148,7 @@ class WeightTransfers:
         return False, None, done.bytes
 
     async def _ask(self, channel: Channel, request: Any, timeout: float) -> Any:
-        """Send a request to a group. Returns its answer, or a string that says why there is none."""
+        """Send a request to a group. Returns its reply, or a string that says why there is none."""
         if (reason := channel.refusal(request)) is not None:
             return reason
         member = channel.group, channel.epoch

@@ -1,4 +1,4 @@
-"""Loads the versions of the weights that a trainer publishes to a folder, into one worker group after the other.
+"""Loads the weight versions that a trainer publishes to a folder, with rolling updates.
 
 FOLDER/weight_v000007/...             or FOLDER/updates/weight_v000007/...
 FOLDER/latest                         a file with the name of that folder, written last
@@ -23,16 +23,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: the file that makes a version count; its text may begin with the name of the trainer's run and a slash
+#: the file that publishes a version; its text may begin with the name of the trainer's run and a slash
 MARKER = "latest"
-#: the places of versions, as seen from the folder
+#: the subfolders that may contain versions
 _PLACES = ("", "updates")
 _LONGEST_NAME = 255
-#: seconds between two looks at the marker
+#: how often to read the marker
 LOOK = 0.5
-#: seconds until a version is tried again that could not be loaded
+#: delay before retrying a version that failed to load
 RETRY = 10.0
-#: Seconds to wait for a second group, so that one can serve while the other one loads. After that all requests wait.
+#: How long to wait for a second group, so that one can serve while the other loads. After that, the update is applied
+#: to all groups at once and blocks all requests.
 PATIENCE = 60.0
 
 
@@ -40,12 +41,12 @@ PATIENCE = 60.0
 class Publication:
     #: name of the version's folder
     name: str
-    #: the version, as answers name it: the number of the folder, or else its name
+    #: the version that responses report: the number in the folder's name, or else the whole name
     version: str
 
 
 def read_marker(text: str) -> Publication | None:
-    """What the marker names; None if it names nothing yet. Raises ValueError."""
+    """Parse the marker. Returns None if it is still empty. Raises ValueError."""
     name = text.strip().rpartition("/")[2]
     if not text.strip():
         return None
@@ -56,7 +57,7 @@ def read_marker(text: str) -> Publication | None:
 
 
 class PublishedWeights:
-    """Runs as long as the server serves (`main.serve`)."""
+    """Polls ``folder`` for as long as the server runs, and loads new versions through ``admin``."""
 
     def __init__(self, folder: str, admin: WeightsAdmin) -> None:
         self._folder = Path(folder)
@@ -75,7 +76,7 @@ class PublishedWeights:
             await asyncio.wait([self._task])
 
     def status(self) -> dict[str, Any]:
-        """The part ``published`` of /kevlar/status."""
+        """The ``published`` section of /kevlar/status."""
         version = None if self._taken is None else self._taken.version
         return {"folder": str(self._folder), "weight_version": version, "error": self._error}
 
@@ -83,7 +84,7 @@ class PublishedWeights:
         while True:
             try:
                 seconds = LOOK if await self._look() else RETRY
-            except Exception as error:  # whatever it is, later versions may be right
+            except Exception as error:  # after any error, a later version may still load
                 self._note(str(getattr(error, "detail", error)) or type(error).__name__)
                 seconds = LOOK
             await asyncio.sleep(seconds)
@@ -95,7 +96,7 @@ class PublishedWeights:
 
     async def _look(self) -> bool:
         """Load the newest version if the groups do not have it. Returns False if it could not be loaded."""
-        found = await asyncio.to_thread(self._newest)  # a network disk may take its time
+        found = await asyncio.to_thread(self._newest)  # a network file system may be slow
         if found is None or found[0] == self._taken:
             self._note(None)
             return True
@@ -130,7 +131,7 @@ class PublishedWeights:
         return publication, str(path)
 
     def _is_alone(self) -> bool:
-        """Whether no second group serves, nor will soon."""
+        """Whether no second group serves, and none is expected soon."""
         if self._admin.count_groups() == 1:
             return True
         if self._admin.count_up_to_date() > 1:

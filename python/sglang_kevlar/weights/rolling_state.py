@@ -1,7 +1,7 @@
-"""A weight update that goes from group to group, as each frontend sees it.
+"""The state of a rolling weight update, as each frontend sees it.
 
-`weights.rolling_update` carries it out. With several frontends the first one does that, and the others follow
-(`shared_port.follower`).
+`weights.rolling_update` runs the update. With several frontends it runs in the first one, and the others follow
+(`streams.shared_port.follower`).
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ ROLLING = "a weight update goes from group to group; see `weights` in /kevlar/st
 
 
 class RollingState(Rollout):
-    """What requests notice of an update. Call its methods on the event loop's thread only."""
+    """How a rolling update affects requests. Call its methods on the event loop's thread only."""
 
     def __init__(self, failover: SglangFailover, name_weights: Callable[[], None]) -> None:
-        """``name_weights`` is called when requests begin with other weights."""
+        """``name_weights`` is called when new requests switch to different weights."""
         self._failover = failover
         self._connected = failover.groups
         self._requests = failover.dispatcher
@@ -37,24 +37,24 @@ class RollingState(Rollout):
         self.under_way = False
         #: name of the weights that the last update replaces
         self.old = CHANGING
-        #: the operator's names of the old and the new weights, by our names
+        #: the weight versions of the old and the new weights, by internal name
         self._versions: dict[WeightsName, str] = {}
 
     def version_of(self, weights: WeightsName) -> str | None:
-        """The operator's name of these weights, or None when no update is under way."""
+        """The weight version of these weights, or None when no update is in progress."""
         return self._versions.get(weights) if self.under_way else None
 
     def refuse_if_under_way(self) -> None:
-        """Raise HTTPException 409 while an update is under way."""
+        """Raise HTTPException 409 while a rolling update is in progress."""
         if self.under_way:
             raise HTTPException(409, ROLLING)
 
     def status(self) -> dict[str, Any] | None:
-        """The part ``weights`` of /kevlar/status, or None if this frontend has made no update."""
+        """The ``weights`` section of /kevlar/status, or None if this frontend has run no update."""
         return None
 
     def progress(self) -> Progress | None:
-        """What the other frontends have to know of an update that this one carries out."""
+        """What the sibling frontends must know about an update that this frontend runs."""
         return None
 
     def _fit(self) -> list[Channel]:
@@ -62,13 +62,13 @@ class RollingState(Rollout):
         return [c for c in self._connected.channels.values() if c.lifecycle.is_up_to_date]
 
     def _old_requests_here(self) -> int:
-        """How many requests with the old weights are under way. Calls that may still submit more of them count, too."""
+        """Count the in-flight requests on the old weights, and the calls that may still submit such requests."""
         requests = [request for request in self._requests.in_flight.values() if request.entry.weights == self.old]
         calls = {c for c in self._requests.calls if c.weights == self.old and not (c.refused or c.answered)}
         return len(requests) + len(calls - {request.call for request in requests})
 
     def _begin_with(self, weights: WeightsName, other: WeightsName | None) -> None:
-        """Let requests begin with these weights. ``other``: those with which earlier ones may go on."""
+        """Start new requests on ``weights``. Earlier requests may continue on the weights ``other``."""
         journal = self._requests.journal
         journal.weights, journal.other_weights = weights, other
         self._requests.begin_with(weights)

@@ -1,8 +1,7 @@
-"""Loads other weights from disk into one group after the other, while the rest serve (POST /kevlar/weights).
+"""Rolling weight update: loads new weights from disk into one group at a time while the others serve.
 
-`weights.rolling_plan` decides which step comes next, and this module carries it out. For a while, groups with the old
-weights and groups with the new ones serve side by side. Each request is answered with one set of weights from beginning
-to end.
+`weights.rolling_plan` decides the next step, and this module executes it (POST /kevlar/weights). During the update,
+groups with the old and the new weights serve side by side. Each response is generated with a single set of weights.
 """
 
 from __future__ import annotations
@@ -43,18 +42,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: seconds between two looks at the requests that a group still runs
+#: how often to check which requests a group still runs
 POLL = 0.05
-#: seconds that a group has to end requests after they were refused
+#: how long a group may take to abort the requests that were refused
 REFUSED = 30.0
 
 
 class WeightSiblings(Siblings, Protocol):
-    """What changes of the weights need of the other frontends of this launch."""
+    """What weight updates need from the sibling frontends of this launch."""
 
     @property
     def changing(self) -> bool:
-        """Whether a change of all groups' weights is under way."""
+        """Whether an update of all groups' weights is in progress."""
 
     async def change(self, name: str, request: Any, do: Callable[[], Awaitable[Any]]) -> Any:
         """Run the tokenizer manager's method ``name``, which is ``do`` in this process, in the first frontend."""
@@ -63,15 +62,15 @@ class WeightSiblings(Siblings, Protocol):
         """Call a method in all other frontends."""
 
     async def have_all_catch_up(self) -> InUse:
-        """Let the other frontends take over all changes. Returns what they still need of the old weights."""
+        """Make the sibling frontends apply all updates. Returns their remaining use of the old weights."""
 
 
 class _UpdateError(Exception):
-    """The update has failed and has to be taken back. No group serves the new weights."""
+    """The update has failed and must be rolled back. No group serves the new weights."""
 
 
 class RollingWeights(RollingState):
-    """Carries out at most one update at a time. Call its methods on the event loop's thread only."""
+    """Runs at most one rolling update at a time. Call its methods on the event loop's thread only."""
 
     def __init__(
         self,
@@ -83,9 +82,10 @@ class RollingWeights(RollingState):
         name_weights: Callable[[], None],
         others: WeightSiblings | None = None,
     ) -> None:
-        """``timeout`` is how many seconds to wait for a group. ``others``: the other frontends of this launch."""
+        """``control`` sends the update to a group, and ``changes`` records it. ``timeout``: seconds to wait for a
+        group. ``name_weights``: see `RollingState`. ``others``: the sibling frontends of this launch."""
         super().__init__(failover, name_weights)
-        #: the update that is under way, or else the last one
+        #: the update in progress, or else the last one
         self._course: RollingUpdate | None = None
         self._request: Any = None
         self._control = control
@@ -93,7 +93,7 @@ class RollingWeights(RollingState):
         self._changes = changes
         self._timeout = timeout
         self._others = others
-        #: what the other frontends need, by their last answers
+        #: the sibling frontends' use of the old weights, as last reported
         self._elsewhere = InUse()
         self._grace = WEIGHTS_GRACE_S
         self._began = self._ended = 0.0
@@ -101,20 +101,19 @@ class RollingWeights(RollingState):
         #: how many groups were lost while they loaded the new weights
         self._lost = 0
         self._failure: str | None = None
-        #: the operator's names of the last weights
+        #: the most recently used weight versions
         self._used: deque[str] = deque(maxlen=100)
 
     def starts_with_old(self) -> bool:
-        """Whether a group that starts now is to get the old weights."""
+        """Whether a group that starts now should get the old weights."""
         assert self._course is not None
         return self._course.starts_with(self._serving(), self._old_requests()) == self._course.old
 
     def start(self, request: UpdateWeightFromDiskReqInput, version: str, grace: float) -> None:
-        """Begin an update, and return at once. `status` then says how the update goes.
+        """Start an update and return immediately. `status` reports its progress.
 
-        ``version`` is the operator's name of the current weights, and ``grace`` is how many seconds running requests
-        have to end with them. Raises HTTPException 400 if the update is not possible, and 409 if it is not possible
-        now.
+        ``version`` is the current weight version, and ``grace`` is how many seconds running requests have to finish on
+        it. Raises HTTPException 400 if the update is invalid, and 409 if it conflicts with the current state.
         """
         self.refuse_if_under_way()
         channels = [self._connected.channels[group] for group in self._serving()]
@@ -131,7 +130,7 @@ class RollingWeights(RollingState):
             )
         self._used.append(version)
         if not request.weight_version:
-            # Otherwise the new weights would go by the name of the old ones, in the status and in all answers.
+            # Otherwise the status and all responses would report the old version for the new weights.
             request.weight_version = version_of(request.model_path, self._used)
         self._used.append(request.weight_version)
         self._control.check(request, channels)
@@ -165,7 +164,7 @@ class RollingWeights(RollingState):
             "seconds": round((time.monotonic() if self.under_way else self._ended) - self._began, 3),
         }
 
-    # ---- the course ----------------------------------------------------------------------------------------------
+    # ---- the update ----------------------------------------------------------------------------------------------
 
     async def _run(self, course: RollingUpdate) -> None:
         try:
@@ -212,7 +211,7 @@ class RollingWeights(RollingState):
                 await asyncio.sleep(POLL)
 
     def _proven(self, course: RollingUpdate) -> bool:
-        """Whether a group has loaded the new weights. It may be one that started during the update."""
+        """Whether any group has loaded the new weights, including a group that started during the update."""
         course.proven |= course.new in self._serving().values()
         return course.proven
 
@@ -226,7 +225,7 @@ class RollingWeights(RollingState):
         return self._old_requests_here() + self._elsewhere.old_requests
 
     async def _keep_in_step(self) -> None:
-        """Tell the other frontends how far the update is, and learn which requests they have."""
+        """Report the progress to the sibling frontends, and collect their use of the old weights."""
         if self._others is not None:
             self._elsewhere = await self._others.have_all_catch_up()
 
@@ -252,12 +251,12 @@ class RollingWeights(RollingState):
     # ---- a group -------------------------------------------------------------------------------------------------
 
     async def _take(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
-        """Empty a group and give it the new weights. Returns whether it took them.
+        """Drain a group and load the new weights into it. Returns whether the group now has them.
 
-        It does not if it is lost meanwhile, or if it turns out to be the only one left with the old weights.
+        The group is not updated if it is lost meanwhile, or turns out to be the only one left with the old weights.
         """
         self._doing = f"worker group {channel.group}: its requests end" + ("" if last else " or move")
-        # The last group with the old weights goes on taking requests that need them, such as the rest of a batch.
+        # The last group with the old weights keeps accepting requests that need them, such as the rest of a batch.
         channel.lifecycle.taken = not last
         self._failover.route()
         if not await self._emptied(course, channel, last):
@@ -273,7 +272,7 @@ class RollingWeights(RollingState):
         reason = await self._control.take_new_weights(channel)
         if channel.lifecycle.is_over:
             self._lost += 1
-            # One loss may be chance. At the second, the new weights are to blame.
+            # One lost group may be a coincidence. A second one is blamed on the new weights.
             if self._lost > 1 and not self._proven(course):
                 raise _UpdateError(f"{self._lost} worker groups were lost while they loaded them")
             return False
@@ -281,7 +280,7 @@ class RollingWeights(RollingState):
         if reason is None:
             pass
         elif self._proven(course) or spoiled(reason) or NO_ANSWER in reason:
-            # The group starts again, and then gets the weights like any new group.
+            # The group restarts, and then gets the weights like any new group.
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
         if reason is not None and not course.proven:
             self._connected.set_weights([channel], course.old)
@@ -297,7 +296,7 @@ class RollingWeights(RollingState):
         member = channel.group, channel.epoch
         deadline = time.monotonic() + self._grace
         await self._keep_in_step()
-        await self._failover.drainer.move_away(channel.group)  # whatever the grace is
+        await self._failover.drainer.move_away(channel.group)  # regardless of the grace period
         while True:
             await self._keep_in_step()
             if channel.lifecycle.is_over:
@@ -317,10 +316,10 @@ class RollingWeights(RollingState):
                 await self.refuse_old(None if last else member)
             await asyncio.sleep(POLL)
 
-    # ---- requests that cannot end on their weights ---------------------------------------------------------------
+    # ---- requests that cannot finish on their weights ------------------------------------------------------------
 
     async def _refuse_all(self) -> None:
-        """Refuse all requests with the old weights, also those that still come, such as the rest of a batch."""
+        """Refuse all requests on the old weights, including those yet to be submitted, such as the rest of a batch."""
         until = time.monotonic() + REFUSED
         while self._old_requests() and time.monotonic() < until:
             await self.refuse_old(None)

@@ -1,4 +1,4 @@
-"""The frontend's part in changes at run time: weight updates, LoRA adapters, pauses and released memory."""
+"""The frontend's plugin for runtime updates: weights, LoRA adapters, pauses and released memory."""
 
 from __future__ import annotations
 

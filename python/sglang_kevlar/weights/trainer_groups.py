@@ -1,6 +1,7 @@
-"""Process groups of trainers in which processes of their own stand for the ranks (`weights.trainer_members`).
+"""Trainers' process groups that stand-in processes join on behalf of the ranks (`weights.trainer_members`).
 
-So a trainer's process group outlives every rank, and this frontend: the next one finds them by their socket.
+Such a process group survives the crash of any rank, and of this frontend: the next frontend finds the stand-ins by
+their socket.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, forget, kill_recorded, record, spawn
 from sglang_kevlar.weights.trainer_protocol import Broadcast, JoinTrainer, Outcome
 
-#: seconds that the processes have to answer, in addition to the time that they wait for the trainer
+#: how long the stand-ins may take to reply, in addition to the time that they wait for the trainer
 GRACE = 10.0
-#: Most process groups at the same time. A trainer has one for each of its pipeline stages, and each takes a process
-#: with torch.
+#: Limit on concurrent process groups. A trainer has one for each pipeline stage, and each costs a process that imports
+#: torch.
 MOST = 64
 
 
@@ -30,16 +31,17 @@ class ProcessGroups:
         """``timeout``: how many seconds to wait for the trainer."""
         self._paths = paths
         self._timeout = timeout
-        #: Those that this process has started. They end with their trainer, and stay here until somebody says so.
+        #: The stand-ins that this process has started, by process group. They exit with their trainer, but stay listed
+        #: until `leave`.
         self._children: dict[str, Child] = {}
 
     def has(self, name: str) -> bool:
         return name in self._children or os.path.exists(self._paths.trainer_members(name))
 
     async def join(self, request: Any, count: int, devices: list[int]) -> str | None:
-        """Take ``count`` places in a trainer's process group, on these GPUs if there are any.
+        """Join a trainer's process group as ``count`` ranks, on the GPUs ``devices`` if any are given.
 
-        Returns None, or why that was not possible.
+        Returns None, or why joining failed.
         """
         await self.leave(request.group_name)
         for name, child in [*self._children.items()]:
@@ -59,7 +61,7 @@ class ProcessGroups:
             timeout=self._timeout,
         )
         child, reason = await asyncio.to_thread(self._start, order)
-        if reason is not None and self._children.get(order.name) is child:  # else the trainer has begun anew
+        if reason is not None and self._children.get(order.name) is child:  # else the trainer has restarted
             await self.leave(order.name)
         return reason
 
@@ -95,9 +97,9 @@ class ProcessGroups:
 
     @contextlib.asynccontextmanager
     async def received(self, request: Any) -> AsyncIterator[str | None]:
-        """Within this, ranks can read what the trainer broadcasts for ``request``. Gives why it did not come, or None.
+        """Inside this context, ranks can read the trainer's broadcast for ``request``. Yields None, or why it failed.
 
-        It does nothing for a process group whose members are the ranks themselves.
+        Does nothing for a process group whose members are the ranks themselves.
         """
         if not self.has(request.group_name):
             yield None

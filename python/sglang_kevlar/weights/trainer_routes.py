@@ -1,4 +1,4 @@
-"""POST /kevlar/weights, and the endpoints that trainers' own builds of SGLang have and the released one lacks."""
+"""POST /kevlar/weights, and the endpoints that trainers' forks of SGLang have and the official release lacks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Pull(BaseModel):
 
 
 def install(app: FastAPI, admin: WeightsAdmin, for_trainers: bool = True) -> None:
-    """``for_trainers``: false in a router, whose workers have these routes or not."""
+    """``for_trainers``: False in a router, where it is up to the workers to have the trainers' routes."""
 
     async def weights(request: Request) -> Response:
         try:
@@ -54,9 +54,9 @@ def install(app: FastAPI, admin: WeightsAdmin, for_trainers: bool = True) -> Non
 
 
 def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
-    """Read the body of POST /kevlar/weights. Raises HTTPException.
+    """Parse the body of POST /kevlar/weights. Raises HTTPException.
 
-    Returns the update, and how many seconds running requests have to end with the old weights.
+    Returns the update, and how many seconds running requests have to finish on the old weights.
     """
     try:
         fields = json.loads(body)

@@ -1,7 +1,7 @@
-"""Lets calls run beside each other, and changes of the weights alone.
+"""A reader-writer lock: inference calls run concurrently, and a weight update runs alone.
 
-Upstream's lock waits until the client has read the end of an answer. One client that reads nothing more, and keeps its
-connection, would hold up an update for ever, and all new requests behind it.
+SGLang's lock is held until the client has read the end of a response. A client that stops reading but keeps its
+connection open would block an update forever, and all new requests behind it.
 """
 
 from __future__ import annotations
@@ -12,22 +12,23 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from sglang_kevlar.core.in_flight import Call, InFlight
 
-#: seconds between two looks whether calls still run
+#: how often an update checks whether calls are still running
 LOOK = 0.02
 
 
 class UpdateLock:
-    """Takes the place of upstream's `RWLock`."""
+    """Replaces SGLang's `RWLock`."""
 
     def __init__(
         self, call: Callable[[], Call | None], in_flight: Mapping[str, InFlight], weights_are_lost: Callable[[], bool]
     ) -> None:
-        """``call`` returns the one that begins. ``weights_are_lost``: then all calls wait for an update."""
+        """``call`` returns the call that is acquiring the lock. While ``weights_are_lost`` returns True, all calls are
+        waiting for an update, so none blocks it."""
         self._call = call
         self._in_flight = in_flight
         self._weights_are_lost = weights_are_lost
         self._calls: set[Call | None] = set()
-        #: how many updates wait or are under way; new calls wait for them
+        #: how many updates are waiting or in progress; new calls wait for them
         self._updates = 0
         self._update = asyncio.Lock()
         self._updated = asyncio.Event()

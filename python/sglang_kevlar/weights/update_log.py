@@ -1,11 +1,12 @@
-"""Remembers the weights and adapters that were changed at run time, so that a group that starts again gets them, too.
+"""The log of runtime updates (weights, adapters, settings), so that a restarted group gets them too.
 
-A new group starts with the weights of the command line. Before it serves, `weights.control_replay` sends it the
-changes that this module remembers. That works for weights from disk, adapters, the weight version's name, settings of
-``/set_internal_state``, a pause, and memory that was released.
-Other updates are received by the running processes only (from tensors, a distributed group or IPC). After such an
-update, a new group copies the weights from a group that has them (`weights.peer_copy`). Until one has, the new
-group does not serve, and /kevlar/status says why. So groups never serve different weights unnoticed.
+A new group starts with the weights named on the command line. Before it serves, `weights.control_replay` replays this
+log to it. That covers weights from disk, adapters, the weight version, settings of ``/set_internal_state``, a pause,
+and released memory.
+
+Updates from tensors, a distributed group or IPC reach only the running processes and cannot be replayed. After such an
+update, a new group copies the weights from a peer (`weights.peer_copy`). Until the copy succeeds, the new group does
+not serve, and /kevlar/status says why. So groups never serve different weights unnoticed.
 """
 
 from __future__ import annotations
@@ -48,32 +49,32 @@ from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
 logger = logging.getLogger(__name__)
 
-#: How many changes can be taken back at most. That is enough, because fewer are ever under way at once.
+#: How many updates can be rolled back at most. Fewer than this are ever in progress at once.
 _RECENT = 64
 
 
-#: Most tokens of all corpora that are remembered. A group that starts takes them in before it serves.
+#: Limit on the total tokens of the recorded corpora. A starting group loads them before it serves.
 MOST_TOKENS = 1 << 20
 
 
 class AddedCorpora:
-    """The texts for NGRAM's drafts that were added at run time, by the id of the corpus.
+    """The corpora for NGRAM speculative decoding that were added at run time, by corpus id.
 
-    Without them, a group gives the same answers, and only takes longer. So no failure here keeps it out of service.
+    A group without them gives the same responses, only more slowly. So no failure here keeps a group out of service.
     """
 
     def __init__(self, file: str | None) -> None:
         """``file``: as for `UpdateLog`."""
         self._file = file
         self._corpora: dict[str, AddExternalCorpusReqInput] = {}
-        #: the request that was recorded last, and the one that had its id before
+        #: the last recorded request, and the corpus that had its id before
         self._last: tuple[Any, AddExternalCorpusReqInput | None] = (None, None)
         if file is not None:
             with contextlib.suppress(FileNotFoundError), open(file, "rb") as saved:
                 self._corpora = pickle.load(saved)
 
     def record(self, request: Any) -> None:
-        """Remember a request that is being sent to the groups, perhaps not for the first time."""
+        """Record a request that is being sent to the groups, possibly not for the first time."""
         if isinstance(request, RemoveExternalCorpusReqInput):
             self._put(request.corpus_id, None)
         elif isinstance(request, AddExternalCorpusReqInput) and request is not self._last[0]:
@@ -88,12 +89,12 @@ class AddedCorpora:
             self._put(name, request if fits else None)
 
     def retract(self, request: Any) -> None:
-        """To be called when no group has followed ``request``."""
+        """Roll back ``request``, because no group has applied it."""
         if isinstance(request, AddExternalCorpusReqInput) and request is self._last[0]:
             self._put(request.corpus_id or "", self._last[1])
 
     def next_one(self, given: Collection[Any]) -> AddExternalCorpusReqInput | None:
-        """A request that a group lacks which was ``given`` these."""
+        """The next corpus for a group that has received those in ``given``, or None if it has all."""
         return next((one for one in self._corpora.values() if all(one is not other for other in given)), None)
 
     def _put(self, name: str, corpus: AddExternalCorpusReqInput | None) -> None:
@@ -114,12 +115,12 @@ def _tokens(corpus: AddExternalCorpusReqInput) -> int:
     return sum(map(len, corpus.token_chunks or ()))
 
 
-#: the id of a `BeginWeightUpdateReqInput` that the frontend sends for a trainer which neither begins nor ends an update
+#: the rid of a `BeginWeightUpdateReqInput` that the frontend sends on behalf of a trainer that does not send one
 FOR_TRAINER = "for the trainer"
 
 
 class OpenUpdateLost:
-    """Recorded when no group is left that has an open update (`begin_weight_update`): its changes are taken back."""
+    """Recorded when the last group with an open update (`begin_weight_update`) is lost. Rolls that update back."""
 
 
 def changes_weights(request: Any) -> bool:
@@ -128,24 +129,24 @@ def changes_weights(request: Any) -> bool:
 
 @dataclass(frozen=True)
 class _Changes:
-    """All changes up to one moment."""
+    """The combined effect of all updates up to one moment."""
 
     weights: UpdateWeightFromDiskReqInput | None = None
-    #: whether this host had their files when they were loaded
+    #: whether the weight files existed on this host when they were loaded
     had_files: bool = False
     version: UpdateWeightVersionReqInput | None = None
     adapters: dict[str, tuple[Any, ...]] = field(default_factory=dict)
-    #: names all settings that were changed
+    #: contains every setting that was changed
     settings: SetInternalStateReq | None = None
     pause: PauseGenerationReqInput | None = None
-    #: names all memory that is released now
+    #: contains the tags of all memory that is currently released
     released: ReleaseMemoryOccupationReqInput | None = None
     content: WeightsName = AT_START
-    #: why the weights cannot be sent to a new group, or None if they can
+    #: why the weights cannot be replayed to a new group, or None if they can
     not_replayable: str | None = None
-    #: the changes before the update that is open (`begin_weight_update`), or None if there is none
+    #: the state before the open update (`begin_weight_update`), or None if no update is open
     before: _Changes | None = None
-    #: whether a frontend has to end this update
+    #: whether a frontend has begun the open update on behalf of a trainer, and so must end it
     for_trainer: bool = False
 
 
@@ -159,44 +160,41 @@ def _without_files(now: _Changes) -> _Changes:
 
 
 class UpdateLog:
-    """The changes since the start.
-
-    It keeps only those that still matter: one for the weights, and those of adapters.
-    """
+    """The updates since the launch, compacted to those that still matter, such as the last weights."""
 
     def __init__(self, start_adapters: frozenset[str], file: str | None = None) -> None:
         """``start_adapters`` are the names from --lora-paths, which every new group has.
 
-        ``file`` is where the changes are written for the next frontend, if this one dies. It is a pickle in the private
-        run directory. Without a file, the changes are forgotten when this process ends.
+        ``file`` persists the log for the next frontend, in case this one crashes. It is a pickle in the private run
+        directory. Without a file, the log is lost when this process exits.
         """
         self.corpora = AddedCorpora(None if file is None else f"{file}.corpora")
         self._start_adapters = start_adapters
         self._file = file
         self._changes = _Changes()
-        #: The groups that this frontend is connected to. Their lives know which have all changes.
+        #: The groups that this frontend is connected to. Each lifecycle records whether its group has all updates.
         self.channels: Mapping[int, Channel] = {}
-        #: the same of the other groups, as the file says it: each with the epoch that has all changes
+        #: for the other groups, as read from the file: the epoch of each group that has all updates
         self._had: dict[int, int] = {}
-        #: Names of groups that may have taken new weights just when the frontend died.
+        #: names of the groups that may have been loading new weights when a frontend crashed
         self._doubtful: set[str] = set()
-        #: `_changes` is what `_settled` becomes by the requests in `_recent`. Each of those has the name of the weights
-        #: that it leads to. So a recent request can be taken back.
+        #: `_changes` equals `_settled` with the requests in `_recent` applied, so a recent request can be rolled back.
+        #: Each request is stored with the name of the weights that result from it.
         self._settled = self._changes
         self._recent: deque[tuple[Any, WeightsName]] = deque()
-        #: the file that was read last
+        #: inode and modification time of the file when it was last read
         self._read: tuple[int, int] | None = None
-        #: whether an earlier frontend, or another one, has left changes
+        #: whether a previous or sibling frontend has left a log
         self.inherited = self.read_again()
-        #: the changes before an update that goes from group to group; None while there is no such update
+        #: the state before the current rolling update; None outside a rolling update
         self._old: _Changes | None = None
-        #: whether such an update is under way and no group has taken it yet
+        #: whether a rolling update is in progress that no group has applied yet
         self._unproven = False
 
     def read_again(self) -> bool:
-        """Take over what was written into the file since it was read. Returns whether there is a file.
+        """Reload the file if it has changed since the last read. Returns whether the file exists.
 
-        Of several frontends only the first one writes it, and the others read it.
+        With several frontends, the first one writes the file and the others read it.
         """
         if self._file is None:
             return False
@@ -213,27 +211,26 @@ class UpdateLog:
 
     @property
     def are_none(self) -> bool:
-        """Whether groups are as the command line says."""
+        """Whether the groups are still as the command line configured them."""
         return self._changes.content == AT_START and not self.replay()
 
     @property
     def not_replayable(self) -> str | None:
-        """Why the weights cannot be sent to a new group, which must copy them from another group then. None if they can
-        be sent."""
+        """Why the weights cannot be replayed, so that a new group must copy them from a peer. None if they can."""
         return self._changes.not_replayable
 
     def is_change(self, request: Any) -> bool:
-        """Whether ``request`` makes the groups that follow it differ from those that do not."""
+        """Whether ``request`` makes the groups that apply it differ from those that do not."""
         return self._after(self._changes, request, CHANGING) is not self._changes
 
     def has_all(self, group: int, epoch: int) -> bool:
-        """Whether this epoch of a group had all changes when the file was read."""
+        """Whether this epoch of a group had all updates when the file was read."""
         return self._had.get(group) == epoch
 
     def save_groups(self) -> None:
-        """To be called when other groups than before have all changes.
+        """Persist which groups have all updates. Call this whenever that set changes.
 
-        Only the next frontend needs to know that, so this one goes on if it cannot be saved.
+        Only the next frontend needs the information, so a write error is only logged.
         """
         try:
             self._save()
@@ -254,9 +251,10 @@ class UpdateLog:
         write_atomically(self._file, pickle.dumps((changes, having, self._doubtful)))
 
     def record(self, request: Any) -> None:
-        """Remember a request that is being sent to the groups. It is ignored if it changes nothing, or is known.
+        """Record a request that is being sent to the groups, unless it changes nothing or is already recorded.
 
-        Raises HTTPException 507 when the disk is full, but not for a pause. No group may get the request then.
+        Raises HTTPException 507 when the disk is full, except for a pause or its end. The request must then not be sent
+        to any group.
         """
         if self.is_recent(request):
             return
@@ -270,12 +268,12 @@ class UpdateLog:
             self._settled = self._after(self._settled, *self._recent.popleft())
         self._changes = changes
         if self._old is None:
-            self._had = {}  # none of these groups gets it now
+            self._had = {}  # groups that are not connected miss this update
         try:
             self._save()
         except OSError as error:
             if isinstance(request, PauseGenerationReqInput | ContinueGenerationReqInput):
-                # A trainer does so at each step. Without this, requests would wait for ever.
+                # Trainers pause at every step. Refusing the call would leave requests waiting forever.
                 logger.error("the next frontend will not know whether generation is paused: %s", error)
                 return
             self._changes, self._settled, self._recent, self._had = before
@@ -283,35 +281,36 @@ class UpdateLog:
             raise HTTPException(507, why) from error
 
     def is_recent(self, request: Any) -> bool:
-        """Whether ``request`` is a change that can still be taken back."""
+        """Whether ``request`` is an update that can still be rolled back."""
         return any(request is recorded for recorded, _ in self._recent)
 
     def settle(self, under_way: Collection[Any]) -> None:
-        """Let go of requests that cannot fail any more, because they may hold all weights of a model.
+        """Drop the requests that can no longer fail, because one of them may hold all weights of a model.
 
-        ``under_way`` are those that groups have not answered yet.
+        ``under_way``: the requests that still await replies from groups.
         """
         while self._recent and all(self._recent[0][0] is not request for request in under_way):
             self._settled = self._after(self._settled, *self._recent.popleft())
 
     def look_for_files(self) -> None:
-        """To be called before a group that starts is given the weights. Trainers delete what they had published.
+        """Check that the weight files still exist, before a starting group gets them. Trainers delete old checkpoints.
 
-        The group then copies the weights from another one, as after an update that came from no disk.
+        If the files are gone, the group copies the weights from a peer, as after any update that cannot be replayed.
         """
         weights = self._changes.weights
         if weights is None or self._old is not None or self.is_recent(weights):
             return
         if self._changes.not_replayable is None and self._changes.had_files and not os.path.exists(weights.model_path):
-            # Later changes may still be taken back, such as a pause.
+            # Later updates, such as a pause, may still be rolled back.
             self._changes, self._settled = (_without_files(changes) for changes in (self._changes, self._settled))
             self.save_groups()
 
     def begin_rolling(self, request: UpdateWeightFromDiskReqInput) -> None:
-        """Begin an update that goes from group to group. No other change may come until `end_rolling`.
+        """Begin a rolling update. No other update may be recorded until `end_rolling`.
 
-        If this frontend dies before a group has taken the update, the next frontend does not know of it. If it dies
-        later, the next frontend gives the new weights to all groups: it has no requests that began with the old ones.
+        If this frontend crashes before any group has applied the update, the next frontend does not know about it. If
+        it crashes later, the next frontend gives the new weights to all groups, since it has no requests on the old
+        ones.
         """
         assert self._old is None
         self._old, self._unproven = self._changes, True
@@ -322,18 +321,18 @@ class UpdateLog:
             raise
 
     def sent_to(self, name: str) -> None:
-        """To be called when an update that goes from group to group is sent to the group of this name.
+        """Record that the rolling update is being sent to the group ``name``.
 
-        If the frontend dies now, nobody knows which weights this group has.
+        If the frontend crashes now, the weights of that group are unknown.
         """
         if self._unproven:
             self._doubtful.add(name)
             self._save()
 
     def is_doubtful(self, name: str) -> bool:
-        """Whether an earlier frontend died while this group was loading weights, so that its weights are not known.
+        """Whether a previous frontend crashed while this group was loading weights, so that its weights are unknown.
 
-        The group is forgotten by this call, because the caller restarts it.
+        This call clears the mark, because the caller restarts the group.
         """
         if self._unproven or name not in self._doubtful:
             return False
@@ -342,7 +341,7 @@ class UpdateLog:
         return True
 
     def proven(self) -> None:
-        """To be called when the first group has taken an update that goes from group to group."""
+        """Record that the first group has applied the rolling update."""
         if self._unproven:
             self._unproven = False
             self._had = {}
@@ -357,7 +356,7 @@ class UpdateLog:
         self.save_groups()
 
     def retract(self, request: Any) -> None:
-        """Forget ``request``, because no group did what it asked for. Other changes stay, also later ones."""
+        """Roll back ``request``, because no group has applied it. Other updates stay, including later ones."""
         kept = deque(change for change in self._recent if change[0] is not request)
         if len(kept) == len(self._recent):
             return
@@ -368,14 +367,14 @@ class UpdateLog:
         self.save_groups()
 
     def _after(self, now: _Changes, request: Any, content: WeightsName) -> _Changes:
-        """The changes after ``request``. This is the object ``now`` itself if the request changes nothing."""
+        """The state after ``request``. Returns the object ``now`` itself if the request changes nothing."""
         if isinstance(request, UpdateWeightFromDiskReqInput):
             version = now.version if request.weight_version is None else None
             loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
             loaded = replace(loaded, had_files=os.path.exists(request.model_path))
             if now.before is None:
                 return loaded
-            # An update is open. A group that starts has to wait for its end all the same.
+            # An update is open, so a starting group must still wait for its end.
             return replace(loaded, not_replayable=now.not_replayable, before=loaded)
         if isinstance(request, OpenUpdateLost):
             if (before := now.before) is None:
@@ -391,7 +390,7 @@ class UpdateLog:
             version = now.version
             named = messages_api.weight_version(request)
             if named is None and version is None and now.weights is not None:
-                named = now.weights.weight_version  # kept by its own request, because `weights` is not sent any more
+                named = now.weights.weight_version  # replayed separately, because `weights` no longer is
             if named is not None:
                 version = UpdateWeightVersionReqInput(new_version=named)
             before = None if isinstance(request, EndWeightUpdateReqInput) else now.before
@@ -442,7 +441,7 @@ class UpdateLog:
 
     @property
     def weight_version(self) -> str | None:
-        """The operator's name for the weights, or None if it was never changed."""
+        """The weight version, or None if it was never changed."""
         version, weights = self._changes.version, self._changes.weights
         return version.new_version if version is not None else weights and weights.weight_version
 
@@ -457,12 +456,12 @@ class UpdateLog:
 
     @property
     def trainer_ends_update(self) -> bool:
-        """Whether the update that is open was begun by a trainer, which also ends it."""
+        """Whether the open update was begun by a trainer, which will also end it."""
         return self.update_open and not self._changes.for_trainer
 
     @property
     def released(self) -> frozenset[str]:
-        """The kinds of memory that are released."""
+        """The tags of the memory that is released."""
         return frozenset(() if self._changes.released is None else self._changes.released.tags)
 
     @property
@@ -473,8 +472,8 @@ class UpdateLog:
     def replay(self, old: bool = False) -> list[Any]:
         """The requests that bring a new group up to date, in order.
 
-        They do not contain the weights when `not_replayable` is set: then the group must copy those first. With
-        ``old``, they lead to the state before the update that goes from group to group now.
+        They omit the weights when `not_replayable` is set: the group must copy those from a peer first. With ``old``,
+        they lead to the state before the current rolling update.
         """
         assert not old or self._old is not None
         now = self._old if old and self._old is not None else self._changes

@@ -1,10 +1,10 @@
-"""Gives each worker group its part of an update of the weights: places in the trainer's process group, or tensors.
+"""Splits a weight update among the worker groups: ranks in the trainer's process group, or tensors.
 
-In upstream, the rank ``tp_rank`` of an engine gets the place ``rank_offset + tp_rank``. With several worker groups,
-each needs an offset of its own, so that their places follow each other. If one group were missing in a collective
-operation, all others would hang until the deadline.
+In SGLang, an engine's ``tp_rank`` joins the process group as rank ``rank_offset + tp_rank``. With several worker
+groups, each needs its own offset, so that their ranks are consecutive. If one group missed a collective operation, all
+others would hang until the timeout.
 
-A trainer on the same GPUs sends a handle for each rank, which only that one may open.
+A colocated trainer sends one IPC handle for each rank, which only that rank may open.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ GroupEpoch = tuple[int, int]
 
 
 class UpdateGroups:
-    """Remembers which worker groups are in which process group."""
+    """Tracks which worker groups are in which process group."""
 
     def __init__(self, tp_size: int, pp_size: int, ids: Callable[[], list[int]]) -> None:
-        """``ids``: of all groups, also of those that are lost."""
+        """``tp_size``, ``pp_size``: of each group. ``ids`` returns the ids of all groups, including lost ones."""
         self._tp_size = tp_size
         self._tensor_readers = frontend_api.tensor_readers(tp_size, pp_size)
         self._ids = ids
@@ -56,15 +56,16 @@ class UpdateGroups:
         return dict.fromkeys(serving, request)
 
     def forget(self, name: str) -> None:
-        """Other processes than the ranks are in this process group now."""
+        """Drop a process group, because stand-in processes (`weights.trainer_groups`) now join it for the ranks."""
         self._members.pop(name, None)
 
     def needed(self, request: InitWeightsUpdateGroupReqInput) -> int:
-        """How many worker groups the trainer waits for. It may have other servers, too, whose ranks come later."""
+        """How many worker groups the trainer waits for. The trainer may also have other servers, with higher ranks."""
         return min(len(self._ids()), (request.world_size - request.rank_offset) // self._tp_size)
 
     def _tensors(self, request: Any, serving: Collection[GroupEpoch]) -> dict[GroupEpoch, Any]:
-        """``request`` has a part for each rank of one group, which all groups get, or for each rank of all groups."""
+        """``request`` has one entry for each rank of one group, which all groups get, or for each rank of all groups.
+        """
         parts, ids, size = request.serialized_named_tensors, self._ids(), self._tensor_readers
         if len(parts) == size or len(ids) == 1:
             return dict.fromkeys(serving, request)

@@ -1,4 +1,4 @@
-"""Gives a request only answers of the versions of the weights that it names (`weights.policy_versions`)."""
+"""Serves a request only with the weight versions that it asks for (`weights.policy_versions`)."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionCons
 
 logger = logging.getLogger(__name__)
 
-#: the field of a request's body
+#: the field of the request body that holds the constraint
 FIELD = "weight_version"
-#: seconds after which a refused client may ask again
+#: the Retry-After value for a refused client
 RETRY_AFTER = 1
-#: seconds between two looks whether a client that waits has left
+#: how often to check whether a waiting client has disconnected
 _LOOK = 1.0
 
 
 class VersionChangedError(InvalidRequestError):
-    """Tokens of an answer are of a version that its request does not want."""
+    """A response contains tokens of a weight version that its request excludes."""
 
 
 class PolicyVersions:
     def __init__(self, first: str, file: str, writes: bool, most_waiting: int) -> None:
-        """``first``: the version at the start. ``file``: keeps their order for the next frontend, if this one
-        ``writes`` it. ``most_waiting``: how many requests may wait for a version."""
+        """``first``: the initial version. ``file``: persists the order of the versions for the next frontend, if this
+        frontend ``writes`` it. ``most_waiting``: how many requests may wait for a version."""
         self._versions = PublishedVersions([first])
         self._file = file
         self._writes = writes
@@ -56,7 +56,7 @@ class PolicyVersions:
                     logger.error("the next frontend will not know in which order versions came: %s", error)
 
     async def admit(self, request: fastapi.Request | None) -> VersionConstraint | None:
-        """Wait until the request may begin, if it wishes for a version. Raises InvalidRequestError when it may not."""
+        """Wait until the request's version constraint, if any, is met. Raises InvalidRequestError if it is not."""
         # Starlette keeps a JSON body's bytes here. SGLang drops the parsed body, so it may have to be parsed again.
         if request is None or FIELD.encode() not in getattr(request, "_body", b""):
             return None
@@ -89,15 +89,14 @@ class PolicyVersions:
             self._waiting -= 1
 
     def check(self, wish: VersionConstraint, output: Any, request: fastapi.Request) -> None:
-        """Raise VersionChangedError if a token is of another version. Note in the answer which its first and last are
-        of.
+        """Raise VersionChangedError if a token violates the constraint. Add the first and last version to the response.
 
-        The weights may have changed after the request was let in, if generation was paused meanwhile.
+        The weights may have changed after the request was admitted, if generation was paused meanwhile.
         """
         for answer in output if isinstance(output, list) else [output]:
             meta_info = answer["meta_info"]
             if not meta_info.get("completion_tokens"):
-                continue  # aborted before the first one
+                continue  # aborted before the first token
             spans = meta_info.get("weight_versions") or [{"version": meta_info[FIELD]}]
             for span in spans:
                 if not self._versions.grants(wish, span["version"]):

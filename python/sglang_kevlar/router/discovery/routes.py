@@ -1,4 +1,4 @@
-"""``/workers``: plain servers come and go while the router runs, by the calls that sglang-router takes."""
+"""``/workers``: adds and removes external workers while the router runs, with sglang-router's API."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.router.discovery.registry import WorkerRegistry
 
 PATH = "/workers"
-#: what a caller may say that a server is; the server says it itself
+#: The accepted values of ``worker_type``. The value is only validated: each worker reports its own type.
 _KINDS = ("regular", "prefill", "decode")
 
 
@@ -32,13 +32,13 @@ class _RefusedError(Exception):
 
 
 def install(app: FastAPI, servers: WorkerRegistry) -> None:
-    """Add the routes. Whoever may call them names servers, to which the requests of all clients go."""
+    """Add the routes. They are admin routes, because a caller can register a worker that gets all clients' requests."""
     from sglang_kevlar.upstream.adapter import http_api
 
     async def answer(request: Request) -> JSONResponse:
         try:
             if request.method != "GET" and "origin" in request.headers:
-                # Upstream lets pages of all sites call this server, and no page needs this.
+                # SGLang's CORS policy lets any web page call this server, and no page needs to change workers.
                 raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "pages in a browser name no servers")
             if request.method == "POST":
                 return _accepted(_added(servers, _named(servers, request, await request.body())), "addition")
@@ -57,7 +57,7 @@ def install(app: FastAPI, servers: WorkerRegistry) -> None:
 
 
 def id_of(url: str) -> str:
-    """Every router gives a server the same id, and keeps it when it starts again."""
+    """A worker's id, which is the same on every router and across restarts."""
     return str(uuid.uuid5(uuid.NAMESPACE_URL, url))
 
 
@@ -67,7 +67,7 @@ def _described(servers: WorkerRegistry, server: ExternalWorker) -> dict[str, Any
         "id": id_of(server.url),
         "url": server.url,
         "model_id": servers.model,
-        "priority": 50,  # this and the next are what sglang-router says of a server of which nobody said them
+        "priority": 50,  # sglang-router's default, as is the cost
         "cost": 1.0,
         "worker_type": server.half or "regular",
         "is_healthy": lifecycle.is_ready and not lifecycle.is_emptied,

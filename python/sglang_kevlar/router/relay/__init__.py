@@ -1,5 +1,6 @@
-"""Requests that go to a plain SGLang server as they are, because the frontend cannot read them, or has no such route.
+"""Relay mode: forwards a request unchanged to an external worker if the frontend cannot parse it or lacks its route.
 
-`ways` decides which these are, by what `side` knows of the servers. `middleware` acts on it, and `relay` sends them.
-The frontend cannot resume such a response in another server, because it does not understand what the client has of it.
+`route_table` decides which requests are relayed, from what `compatibility` knows about the workers. `middleware`
+applies the decision, `targets` chooses the worker, and `proxy` forwards the request. The frontend cannot resume a
+relayed response on another worker, because it does not parse what the client has received.
 """

@@ -1,4 +1,4 @@
-"""Keeps track of which requests the frontend parses as its external workers do, while these come and go."""
+"""Tracks which requests the frontend parses exactly as its external workers do, as workers join and leave."""
 
 from __future__ import annotations
 
@@ -37,10 +37,11 @@ class _Worker(msgspec.Struct, frozen=True):
 
 
 class WorkerCompatibility:
-    """What the rest of the frontend has to do with requests that pass through."""
+    """The interface between relay mode and the rest of the frontend."""
 
     def __init__(self, ways: RouteTable, relay: Relay, used_settings: Mapping[str, Any]) -> None:
-        """``used_settings``: those that the frontend has taken from its first worker."""
+        """``route_table`` is updated with the results of the comparisons. ``used_settings``: the settings that the
+        frontend has adopted from its first worker."""
         self._ways = ways
         self._at_start = ways.unread
         self.relay = relay
@@ -51,11 +52,11 @@ class WorkerCompatibility:
         self._mismatch = ""
         #: the application, once it can tokenize
         self._app: Any = None
-        #: of the workers' model; None if the frontend cannot read the model
+        #: of the workers' model; None if the frontend cannot load the model's files
         self.vocab_size: int | None = None
         #: for every response that the frontend writes itself
         self.response_headers: list[tuple[bytes, bytes]] = []
-        #: applies new settings to the frontend (`reload.reload_settings`); None if the frontend cannot read the model
+        #: applies new settings to the frontend (`reload.reload_settings`); None if it cannot load the model's files
         self.reload: Callable[[Mapping[str, Any]], Awaitable[None]] | None = None
         self._reloading: asyncio.Task[None] | None = None
         #: whether a worker has joined since the last reload began, so that a failed reload is not repeated at once
@@ -63,11 +64,12 @@ class WorkerCompatibility:
 
     @property
     def unread(self) -> Unparsed:
-        """What the frontend cannot read."""
+        """The request types that the frontend cannot parse."""
         return self._ways.unread
 
     async def compare(self, app: Any) -> None:
-        """Let pass through what the frontend reads in another way than the servers. To be called before it serves."""
+        """Find the request types that the frontend parses differently from the workers, and relay them. Call before
+        serving."""
         for server in self.relay.servers.all:
             if await self.compare_with(app, server.server.named):
                 break
@@ -93,7 +95,7 @@ class WorkerCompatibility:
         self._workers[server.url] = _Worker(server, info, outdated, mismatch)
 
     def follow_workers(self) -> None:
-        """To be called when a worker has begun or ceased to serve."""
+        """Call this when a worker has started or stopped serving."""
         serving = (each.url for each in self.relay.servers.all if each.server.lifecycle.is_ready)
         if not (workers := [self._workers[url] for url in serving if url in self._workers]):
             return
@@ -146,7 +148,7 @@ class WorkerCompatibility:
         return self._reloading is None and known is not None and not self._reasons(known.outdated)
 
     async def compare_with(self, app: Any, server: WorkerAddress) -> bool:
-        """The same for one server. Returns whether it has answered."""
+        """Like `compare`, for one worker. Returns whether the worker has responded."""
         try:
             unread, newer = await tokenizer_probe.with_server(self._at_start, app, server)
         except OSError as error:
@@ -155,7 +157,7 @@ class WorkerCompatibility:
         for what, why in self._reasons(unread).items():
             if why not in self._reasons(self._ways.unread).values():
                 logger.error("Requests are read in another way at %s (%s): %s.", server.url, what, why)
-        if self._ways.only_routes:  # otherwise groups of this launch read them as this frontend does
+        if self._ways.only_routes:  # otherwise this launch's own groups parse them as this frontend does
             self._ways.unread, self._ways.new_fields = unread, newer
         return True
 
@@ -164,7 +166,7 @@ class WorkerCompatibility:
         return {what: why for what, why in msgspec.structs.asdict(unread).items() if why}
 
     def status(self) -> dict[str, Any]:
-        """Which requests plain servers answer alone, and how many these were."""
+        """Which request types are relayed without failover, and how many requests have been."""
         because = self._reasons(self._ways.unread)
         if self._ways.new_fields:
             newer = sorted(frozenset().union(*self._ways.new_fields.values()))

@@ -1,4 +1,4 @@
-"""Refuses or repairs requests that pass through and are known to crash a worker's scheduler.
+"""Refuses or repairs relayed requests that are known to crash a worker's scheduler.
 
 `server.message_validation` and `server.request_validation` do that for requests that the frontend parses. Here only the
 JSON is known, so only values that are wrong for every model are refused.

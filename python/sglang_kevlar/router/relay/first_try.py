@@ -26,7 +26,7 @@ class FirstTry:
         self._outcome = RequestOutcome()
         self._pieces: list[bytes] = []
         self._has_read_all = False
-        #: the messages of a refusal, which the client has not got; empty after any other response
+        #: the held-back messages of a refusal; empty after any other response
         self.refusal: list[Message] = []
 
     async def run(self, app: ASGIApp, scope: Scope) -> None:
@@ -54,7 +54,7 @@ class FirstTry:
 
     async def _send_or_hold(self, message: Message) -> None:
         outcome = self._outcome
-        # A failure is a refusal of ours, as of a request that would crash a worker.
+        # ``outcome.failure`` marks Kevlar's own refusals, such as that of a request that would crash a worker.
         is_final = outcome.submitted or outcome.first_token or outcome.is_unsafe or outcome.failure is not None
         if message["type"] == "http.response.start":
             message = {**message, "headers": [*message.get("headers", ()), *self._headers]}

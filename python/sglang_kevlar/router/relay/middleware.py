@@ -1,4 +1,4 @@
-"""The middleware that lets plain servers answer what the frontend cannot."""
+"""The middleware that relays to external workers the requests that the frontend cannot serve itself."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class PassThrough:
         self._relay = relay
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or scope["method"] == "OPTIONS":  # which browsers ask before a request
+        if scope["type"] != "http" or scope["method"] == "OPTIONS":  # a browser's CORS preflight
             await self.app(scope, receive, send)
             return
         routing_key.set(next((value.decode("latin-1") for name, value in scope["headers"] if name == _KEY), None))
@@ -79,7 +79,7 @@ class PassThrough:
     async def _as_its_worker(
         self, scope: Scope, path: str, endpoint: Endpoint | None, body: bytes, receive: Receive, send: Send
     ) -> None:
-        """Choose the worker first, because workers differ. The frontend answers if that worker has its settings."""
+        """Choose the worker first, because workers differ. The frontend parses the request if their settings match."""
         workers = self._relay.servers.in_order(routing_key.get())
         if workers and self._side.has_same_settings(workers[0]):
             chosen_group.set(workers[0].server.id)
@@ -88,7 +88,7 @@ class PassThrough:
             await self._to_one(_with_endpoint(scope, endpoint), path, body, receive, send, "settings", workers)
 
     async def _here(self, scope: Scope, path: str, endpoint: Endpoint | None, receive: Receive, send: Send) -> None:
-        """Let the frontend answer. What its SGLang refuses, a server decides."""
+        """Serve the request in the frontend. If the frontend's SGLang refuses it, a worker decides."""
         is_resumable = any(name == b"idempotency-key" for name, _ in scope["headers"])
         if not self._ways.asks_worker_after_refusal(path) or is_resumable:
             await self.app(scope, receive, send)
@@ -130,7 +130,7 @@ class PassThrough:
         return json.dumps(request).encode() if crash_guards.repair(request) else body
 
     def _loads(self) -> JSONResponse:
-        """As sglang-router answers."""
+        """The response to /get_loads, in sglang-router's format."""
         servers = self._relay.servers.all
         return JSONResponse({"workers": [{"worker": server.url, "load": server.load} for server in servers]})
 
@@ -140,7 +140,7 @@ class PassThrough:
         await refusal(scope, Failure(400, text, "invalid"))(scope, receive, send)
 
     async def _abort(self, scope: Scope, body: bytes, receive: Receive, send: Send, endpoint: Endpoint) -> None:
-        """End requests of ours, and none that the servers have of other routers."""
+        """Abort this router's requests, but none that other routers have sent to the same workers."""
         everything = not _named(body)
         relayed = any(server.running for server in self._relay.servers.all)
         if self._ways.concerns_frontend(endpoint) and (everything or not relayed):
@@ -167,7 +167,7 @@ def _with_endpoint(scope: Scope, endpoint: Endpoint | None) -> Scope:
 
 
 def _with_errors_in_openai_form(send: Send) -> Send:
-    """Gives a server's refusal the form that the frontend's own have."""
+    """Rewrite a worker's refusal into the format of the frontend's own errors."""
     held: list[Message] = []
 
     async def send_or_hold(message: Message) -> None:
@@ -183,7 +183,7 @@ def _with_errors_in_openai_form(send: Send) -> Send:
 
 
 def _named(body: bytes) -> bool:
-    """Whether this order to abort names a request. Upstream's servers take an empty name for all."""
+    """Whether this abort call names a request. SGLang treats an empty rid as all requests."""
     try:
         order = json.loads(body)
     except ValueError:
@@ -200,11 +200,11 @@ def install(
     choose: Callable[[str | None], int | None] = lambda key: None,
     pairs: PdPairs | None = None,
 ) -> WorkerCompatibility:
-    """Add the middleware to upstream's application, when that has all its routes.
+    """Add the middleware to SGLang's application, after all routes have been added.
 
     ``known``, ``load``, ``choose``, ``pairs``: see `RelayTargets`.
 
-    It goes inside upstream's key check, and around all that reads or changes answers.
+    The middleware goes inside SGLang's API key check, and outside everything that reads or changes responses.
     """
     kevlar = plan.kevlar
     deaths = min(kevlar.poison_deaths, kevlar.max_redirects + 1)

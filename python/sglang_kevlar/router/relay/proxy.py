@@ -1,6 +1,7 @@
-"""Passes requests on to plain servers, and their answers back, byte for byte.
+"""Relays requests to external workers, and their responses back, byte for byte.
 
-The client gets nothing before the first piece of an answer. If its server dies until then, another one answers.
+The client receives nothing before the first chunk of the response body. If the worker crashes before that chunk, the
+request is retried on another worker.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedRespo
 from sglang_kevlar.server.routing_hints import routing_key
 from sglang_kevlar.streams.peers.forward import until_left
 
-#: the header of an answer that would not have gone on elsewhere; its value says why
+#: the header that marks a response without failover; its value is the reason
 UNPROTECTED = b"x-kevlar-unprotected"
-#: seconds between two looks for a server when none can be reached
+#: how often to retry while no worker is reachable
 RETRY = 0.5
-#: seconds that each server has for what all of them are asked
+#: each worker's timeout for a request that is broadcast to all
 ALL_TIMEOUT = 30.0
 _ERROR_EVENT = b'data: {"error"'
 
@@ -41,9 +42,9 @@ class Relay:
     def __init__(
         self, servers: RelayTargets, hold_timeout: float, hold_queue: int, deaths: int, metrics: NoMetrics
     ) -> None:
-        """``hold_timeout``, ``hold_queue``: for how many seconds, and how many, requests wait while no server lives.
+        """``hold_timeout``, ``hold_queue``: how many seconds, and how many requests, may wait while no worker is up.
 
-        ``deaths``: after so many servers that died under it, a request is not tried again.
+        ``max_crashes``: a request is not retried after this many workers have crashed while serving it.
         """
         self.servers = servers
         self.under_way = RelayedResponses()
@@ -51,7 +52,7 @@ class Relay:
         self._hold_queue = hold_queue
         self._deaths = deaths
         self._metrics = metrics
-        #: how many requests passed through unprotected, by reason
+        #: how many requests were relayed without failover, by reason
         self.passed: Counter[Unprotected] = Counter()
         self._waiting = 0
 
@@ -64,9 +65,10 @@ class Relay:
         why: Unprotected | None,
         chosen: Sequence[RelayTarget] = (),
     ) -> None:
-        """Let one server answer. ``why``: the answer is unprotected. None: it only describes the server.
+        """Relay a request to one worker.
 
-        ``chosen``: the result of `RelayTargets.in_order`, if the caller has asked already.
+        ``why``: the reason why the response has no failover; None for a request that only asks about the worker.
+        ``chosen``: the result of `RelayTargets.in_order`, if the caller already has it.
         """
         if why is not None and why != "refused":
             self._count(why)
@@ -98,7 +100,7 @@ class Relay:
                 except ConnectionLostError as died:
                     deaths += 1
                     if deaths >= self._deaths or (why == "route" and scope["method"] not in ("GET", "HEAD")):
-                        # Nobody knows what an unknown request does, so it is not sent twice.
+                        # An unknown route may not be idempotent, so its request is not sent twice.
                         text = f"{deaths} server(s) died or broke the connection under this request: {died}"
                         return await answer.fail(Failure(502, text, "poison"))
             if loop.time() >= until or self._waiting >= self._hold_queue:
@@ -118,9 +120,10 @@ class Relay:
         why: Unprotected | None,
         passed_over: Collection[int],
     ) -> None:
-        """Pass on what this server answers. Raises NotReachedError, Died; the client has got nothing then.
+        """Relay this worker's response.
 
-        ``passed_over``: statuses after which the next server is asked.
+        Raises NotReachedError or ConnectionLostError only while the client has received nothing. ``retry_statuses``:
+        the statuses after which the next worker is tried.
         """
         try:
             async with (
@@ -135,7 +138,7 @@ class Relay:
                 piece = await response.content.readany()
                 headers = list(headers_of(response, server.url))
                 if why == "refused" and (response.status >= 400 or piece.startswith(_ERROR_EVENT)):
-                    why = None  # the server refuses it too
+                    why = None  # the worker refuses it too
                 elif why == "refused":
                     self._count(why)
                 if why is not None:
@@ -148,7 +151,7 @@ class Relay:
             problem = str(error) or "it is silent"
             if answer.start is None:
                 raise ConnectionLostError(problem) from error
-            # No client may take that for the end.
+            # The client must not mistake a truncated response for a complete one.
             text = "the answer is cut off, because it was passed through unprotected and its server is lost"
             text += f" ({server.url}: {problem})"
             await answer.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER))
@@ -156,7 +159,7 @@ class Relay:
             await answer.send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def to_all(self, scope: Scope, body: bytes) -> Mapping[str, str]:
-        """Send a request to every server. Returns what went wrong, by URL."""
+        """Broadcast a request to all workers. Returns the errors, by URL."""
 
         async def ask(server: RelayTarget) -> str:
             try:
@@ -178,7 +181,7 @@ class Relay:
 
 
 def _ask_next_after(scope: Scope, why: Unprotected | None) -> Collection[int]:
-    """The statuses with which one server refuses what another one may serve."""
+    """The statuses with which one worker refuses a request that another worker may serve."""
     if "/v1/responses" in scope["path"]:
-        return 404, 503  # only one server has a stored response
+        return 404, 503  # only one worker has a stored response
     return () if why == "route" else (503,)  # its queue is full

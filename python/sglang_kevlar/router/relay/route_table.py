@@ -1,4 +1,4 @@
-"""Decides which requests a frontend answers itself, and which go to plain servers as they are."""
+"""Decides which requests the frontend serves itself, and which it relays to external workers."""
 
 from __future__ import annotations
 
@@ -17,42 +17,42 @@ from sglang_kevlar.observability.metrics import Unprotected
 from sglang_kevlar.router.external.server_info import Fields
 from sglang_kevlar.upstream.adapter import http_api
 
-#: Upstream's endpoints are known by the names of their functions, because settings can change the paths.
+#: SGLang's endpoints are identified by their function names, because settings can change the paths.
 _CHAT = """
     openai_v1_chat_completions v1_responses_request anthropic_v1_messages anthropic_v1_count_tokens ollama_chat
     v1_decisions_request systemone_decisions openai_v1_tokenize
-""".split()  # noqa: SIM905 - a list of that would be longer
+""".split()  # noqa: SIM905 - a list literal would be longer
 _CHAT_ENDPOINTS = (*_CHAT, http_api.SAGEMAKER_ENDPOINT)
-#: These say something of the servers. None of them would say of a frontend what its users want to know.
+#: Endpoints that describe a worker. The frontend's own response would not be what their users want to know.
 _OF_SERVERS = """
     server_info get_server_info model_info get_model_info available_models retrieve_model ollama_tags ollama_show
     get_loads
 """.split()  # noqa: SIM905
 _PROBES = ("health_generate",)
-#: what each server has to do for itself
+#: endpoints that every worker must execute
 _AT_ALL = ("flush_cache", "abort_request")
-#: Of the operator's endpoints these concern the frontend.
+#: the admin endpoints that apply to the frontend itself
 _OF_FRONTEND = ("configure_logging", "freeze_gc_async", "set_trace_level")
-#: Admin routes of later SGLang releases. They pause a server or change its weights.
+#: Admin routes of later SGLang releases. They pause a worker or change its weights.
 _OF_ONE_SERVER = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
-#: The frontend knows these fields, but cannot send them to a server in a request of its own.
+#: The frontend knows these fields, but cannot include them in the requests that it builds for a worker.
 _NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
 _OURS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
 
 
 class Handling(Enum):
     HERE = auto()
-    #: as it is, to one server
+    #: relayed unchanged to one worker
     ONE = auto()
-    #: to every server
+    #: broadcast to all workers
     ALL = auto()
-    #: It would change one server and not the others.
+    #: The request would change one worker and not the others.
     REFUSED = auto()
 
 
 class RouteDecision(msgspec.Struct, frozen=True):
     way: Handling
-    #: None: it needs no protection
+    #: why the request has no failover; None if it needs none
     unprotected: Unprotected | None = None
 
 
@@ -60,7 +60,7 @@ HERE = RouteDecision(Handling.HERE)
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    #: the function
+    #: the endpoint's handler
     function: Any
     level: AuthLevel
 
@@ -73,12 +73,13 @@ class RouteTable:
     def __init__(
         self, routes: Sequence[BaseRoute], unread: Unparsed, only_routes: bool, has_own_limits: bool = False
     ) -> None:
-        """``routes``: of the frontend's application. ``only_routes``: there are no worker groups but plain servers."""
+        """``routes``: of the frontend's application. ``unread``: the request types that the frontend cannot parse.
+        ``only_routes``: all worker groups are external workers."""
         self._routes = routes
         self.unread = unread
-        #: the requests that the frontend parses with other settings than some server does
+        #: the request types that the frontend parses with different settings than some worker
         self.outdated = Unparsed()
-        #: what only the servers know, by path
+        #: the request fields that only the workers know, by path
         self.new_fields: Fields = {}
         self.only_routes = only_routes
         #: whether the frontend's refusals are final, because they may come from the operator's limits
@@ -86,7 +87,7 @@ class RouteTable:
         self._found: dict[tuple[str, str], Endpoint] = {}
 
     def endpoint(self, scope: Scope) -> Endpoint | None:
-        """What would answer the request here; None if nothing would."""
+        """The frontend's endpoint for this request, or None if there is none."""
         asked = (scope["method"], scope["path"])
         if (known := self._found.get(asked)) is not None:
             return known
@@ -95,15 +96,15 @@ class RouteTable:
             if match is Match.FULL:
                 function = child.get("endpoint")
                 found = Endpoint(function, http_api.auth_level(route))
-                if getattr(route, "path", None) == scope["path"]:  # there are as many of these as routes
+                if getattr(route, "path", None) == scope["path"]:  # bounds the cache by the number of routes
                     self._found[asked] = found
                 return found
-        # Starlette redirects to the path without a slash at its end.
+        # Starlette redirects to the path without the trailing slash.
         bare = scope["path"].rstrip("/")
         return self.endpoint({**scope, "path": bare}) if bare not in ("", scope["path"]) else None
 
     def of(self, endpoint: Endpoint | None, path: str) -> RouteDecision:
-        """What becomes of a request, as far as its body does not matter."""
+        """How a request is handled, judging by its route alone."""
         if path.startswith(_OURS):
             return HERE
         if path.startswith(_OF_ONE_SERVER):
@@ -126,17 +127,17 @@ class RouteTable:
         return HERE
 
     def asks_worker_after_refusal(self, path: str) -> bool:
-        """Whether a server gets a request that the frontend's own SGLang refuses."""
+        """Whether a request that the frontend's own SGLang refuses is relayed to a worker."""
         return self.only_routes and not path.startswith(_OURS)
 
     def concerns_frontend(self, endpoint: Endpoint | None) -> bool:
-        """Whether the frontend has to do it, too, when all servers have."""
+        """Whether the frontend must execute a broadcast request too, after all workers have."""
         if endpoint is not None and endpoint.name == "abort_request":
             return not self.unread.all
         return not self.only_routes
 
     def telling_fields(self, endpoint: Endpoint | None, path: str) -> Mapping[str, Unprotected]:
-        """The fields of a request's body that the frontend cannot read, see `unread_field`."""
+        """The body fields that the frontend cannot parse, each with its reason. See `relay_reason`."""
         if endpoint is None:
             return {}
         telling: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
@@ -148,13 +149,13 @@ class RouteTable:
 
 
 def unread_field(body: bytes, telling: Mapping[str, Unprotected]) -> Unprotected | None:
-    """Why the frontend cannot read this body; None if it can."""
+    """Why the frontend cannot parse this body; None if it can."""
     if not any(f'"{field}"'.encode() in body for field in telling):
         return None
     try:
         request = json.loads(body)
     except ValueError:
-        return None  # our own endpoint says what is wrong with it
+        return None  # the frontend's endpoint reports the invalid JSON
     if not isinstance(request, dict):
         return None
     used = {field for field in telling if request.get(field) not in (None, [])}

@@ -1,4 +1,4 @@
-"""Which plain server gets a request that passes through, and how it is asked."""
+"""Chooses the external worker for a relayed request, and sends the request to it."""
 
 from __future__ import annotations
 
@@ -28,32 +28,32 @@ from sglang_kevlar.router.external.pd_pairs import (
 from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.streams.peers.forward import path_of
 
-#: seconds between two looks for servers that are lost
+#: how often to check for lost workers
 LOOK = 0.5
-#: Our own HTTP server writes these into each answer, or says itself whose pages may read it (--cors-allowed-origins).
+#: Headers that the frontend's HTTP server writes itself, including those for CORS (--cors-allowed-origins).
 _OF_SERVER = frozenset(
     b"connection keep-alive transfer-encoding trailer date server access-control-allow-origin "
     b"access-control-allow-credentials access-control-expose-headers".split()
 )
-#: what the HTTP client would add where a client of ours sent none
+#: headers that aiohttp would add if the client sent none
 _NOT_ADDED = ("Accept", "Accept-Encoding", "User-Agent", "Content-Type")
 
 
 class NotReachedError(Exception):
-    """The server took no connection, so it has not seen the request."""
+    """The worker accepted no connection, so it has not seen the request."""
 
 
 class ConnectionLostError(Exception):
-    """The connection to the server broke off. It may have begun with the request."""
+    """The connection to the worker broke. The worker may have started the request."""
 
 
 class RelayTarget:
     def __init__(self, server: ExternalWorker, load: Callable[[int], int]) -> None:
-        """``load``: how many requests a group has."""
+        """``load`` returns how many journaled requests a group has."""
         self.server = server
         self.url = server.url
         self._load = load
-        #: requests that passed through and have not ended
+        #: relayed requests in flight
         self.running = 0
 
     @property
@@ -62,7 +62,7 @@ class RelayTarget:
 
     @property
     def order(self) -> tuple[bool, int]:
-        """The lowest is the first choice."""
+        """The sort key: the lowest value is the first choice."""
         lifecycle = self.server.lifecycle
         serves = lifecycle.is_ready and not lifecycle.is_emptied and not lifecycle.suspicions
         return not serves, self.load
@@ -80,8 +80,8 @@ class RelayTargets:
         choose: Callable[[str | None], int | None] = lambda key: None,
         pairs: PdPairs | None = None,
     ) -> None:
-        """``known``: the servers that there are now. ``load``: see `RelayTarget`. ``choose``: by a routing key, see
-        `RequestRouter.for_unread`. ``pairs``: where prompts are computed for servers that do not do that."""
+        """``known``: the current workers. ``load``: see `RelayTarget`. ``choose`` picks a worker for a routing key, see
+        `RequestRouter.for_unread`. ``pairs`` runs the prefill for decode workers (PD disaggregation)."""
         self._known = known
         self._load = load
         self._choose = choose
@@ -89,7 +89,7 @@ class RelayTargets:
         self._targets: dict[ExternalWorker, RelayTarget] = {}
         self._session: aiohttp.ClientSession | None = None
         self._turn = 0
-        #: the limits of what is under way, each with the life of the server that it needs
+        #: the timeout of each request in flight, with the lifecycle of its worker
         self._under_way: dict[asyncio.Timeout, GroupLifecycle] = {}
         self._watching: asyncio.Task[None] | None = None
 
@@ -102,16 +102,16 @@ class RelayTargets:
         return [*self._targets.values()]
 
     def running(self, server: ExternalWorker) -> int:
-        """How many requests passed through to this server and have not ended."""
+        """How many relayed requests are in flight on this worker."""
         target = self._targets.get(server)
         return 0 if target is None else target.running
 
     def in_order(self, key: str | None = None) -> list[RelayTarget]:
-        """The chosen one first. Then those that probably live, and of these the one with the fewest requests.
+        """The candidates: first the worker that ``key`` selects, then the healthy ones, least loaded first.
 
-        Those where nobody listens are left out. All requests that wait would try to connect again and again, and one
-        of these connections could keep the port from its server (`runtime.processes.port_probe`). Those that were lost
-        are left out until they serve again.
+        Workers that do not listen are left out. All waiting requests would keep trying to connect, and one of these
+        connections could occupy the port that the worker needs (`runtime.processes.port_probe`). Lost workers are left
+        out until they serve again.
         """
         chosen = self._choose(key)
         self._turn += 1
@@ -121,7 +121,7 @@ class RelayTargets:
 
     @asynccontextmanager
     async def while_living(self, server: RelayTarget) -> AsyncIterator[None]:
-        """Raises TimeoutError when the server is known to be lost: one that hangs does not close its connections."""
+        """Raises TimeoutError once the worker is known to be lost, because a hung worker keeps its connections open."""
         server.running += 1
         try:
             async with asyncio.timeout(None) as limit:
@@ -147,9 +147,10 @@ class RelayTargets:
     async def paired(
         self, server: RelayTarget, scope: Scope, body: bytes, waits: Callable[[], bool]
     ) -> AsyncIterator[bytes]:
-        """What this server is to be asked. If it computes no prompts, another one does meanwhile.
+        """Yield the body to send to this worker. For a decode worker, a prefill worker runs the prompt meanwhile.
 
-        ``waits``: whether nothing of the answer has come. Raises NotReachedError, Died, Refused.
+        ``waits`` returns whether the response has yet to begin. Raises NotReachedError, ConnectionLostError or
+        RefusedError.
         """
         request = parsed(body) if server.server.half and scope["method"] == "POST" else None
         if not isinstance(request, dict) or self._pairs is None:
@@ -170,9 +171,9 @@ class RelayTargets:
             raise RefusedError(error.status, str(error)) from error
 
     async def ask(self, server: RelayTarget, scope: Scope, body: bytes) -> aiohttp.ClientResponse:
-        """Send the client's request to this server. Raises NotReachedError, Died."""
+        """Send the client's request to this worker. Raises NotReachedError or ConnectionLostError."""
         path = path_of(scope)
-        if not path.startswith("/"):  # or a part of it could be read as another host
+        if not path.startswith("/"):  # else its beginning could be parsed as part of the host
             path = f"/{path}"
         query = scope.get("query_string", b"").decode("latin-1")
         target = URL(f"{server.url}{path}{'?' if query else ''}{query}", encoded=True)
@@ -197,7 +198,8 @@ class RelayTargets:
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
             timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
-            # A connection that is used again may be closed by the server just then, which would look like its death.
+            # No keep-alive: the worker may close an idle connection just as it is reused, which would look like a
+            # crash.
             connector = aiohttp.TCPConnector(limit=0, force_close=True, ssl=tls.context())
             self._session = aiohttp.ClientSession(
                 timeout=timeout, connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
@@ -218,7 +220,7 @@ def _wants_several(request: Mapping[str, Any]) -> bool:
 
 
 def headers_of(response: aiohttp.ClientResponse, url: str) -> Iterable[tuple[bytes, bytes]]:
-    """What the client gets of the headers of the server at ``url``. A redirect to that server leads to the router."""
+    """The headers of the worker at ``url`` that the client gets. Redirects to that worker point to the router."""
     for name, value in response.raw_headers:
         name = name.lower()
         if name == b"location":

@@ -1,7 +1,7 @@
-"""Compares how the frontend and a plain server read requests.
+"""Checks that the frontend and an external worker tokenize requests identically.
 
-Both have a tokenizer and a chat template, perhaps from different places and in different versions. If they came to
-other tokens, the frontend would send other prompts than the server would make, and nobody would notice.
+Each has a tokenizer and a chat template, possibly from different sources and in different versions. If their tokens
+differed, the frontend would silently send other prompts than the worker would build.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from sglang_kevlar.router.external.server_info import Fields, fields_of
 from sglang_kevlar.router.external.table import WorkerAddress
 
 PATH = "/v1/tokenize"
-#: seconds for all questions to a server
+#: total timeout for all probes of one worker
 PATIENCE = 10.0
 TEXT = {"prompt": "Zoë's 12345 tokens:\n\tdef f(x): return x**2  # 你好 🙂"}
 CHAT = {"messages": [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hello, how are you?"}]}
 
-#: returns the tokens for the body of a request to `PATH`, or None if there is no answer
+#: returns the tokens for the body of a request to `PATH`, or None if the request fails
 Tokenize = Callable[[Mapping[str, Any]], Awaitable[Sequence[int] | None]]
 
 
 async def compare(unread: Unparsed, ours: Tokenize, theirs: Tokenize) -> Unparsed:
-    """``unread``, with what turned out to be read in another way."""
+    """``unread``, plus the request types that turn out to be tokenized differently."""
 
     async def differs(body: Mapping[str, Any]) -> bool:
         expected = await theirs(body)
@@ -53,7 +53,7 @@ async def compare(unread: Unparsed, ours: Tokenize, theirs: Tokenize) -> Unparse
 
 
 def of_application(app: Any) -> Tokenize:
-    """What upstream's endpoint in this process answers."""
+    """Tokenize with SGLang's endpoint in this process."""
     from sglang.srt.entrypoints.openai.protocol import TokenizeRequest, TokenizeResponse
 
     async def tokenize(body: Mapping[str, Any]) -> Sequence[int] | None:
@@ -68,19 +68,22 @@ def of_application(app: Any) -> Tokenize:
 
 def _fields_here(app: Any) -> Fields:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # upstream's application has several endpoints with one name
+        warnings.simplefilter("ignore")  # SGLang's application has several endpoints with one name
         return fields_of(app.openapi())
 
 
 def only_theirs(ours: Fields, theirs: Fields) -> Fields:
-    """What they know of the endpoints that both have."""
+    """The fields that only the worker knows, for the endpoints that both have."""
     new = {path: theirs.get(path, frozenset()) - fields for path, fields in ours.items()}
     return {path: fields for path, fields in new.items() if fields}
 
 
 async def with_server(unread: Unparsed, app: Any, server: WorkerAddress) -> tuple[Unparsed, Fields]:
-    """Compare upstream's application in this process with the ``server``. Returns what it cannot read, and the
-    fields that only the server knows. Raises OSError if the server does not answer."""
+    """Compare SGLang's application in this process with the worker ``server``.
+
+    Returns the request types that the application cannot parse, and the fields that only the worker knows. Raises
+    OSError if the worker does not respond.
+    """
 
     async def theirs(body: Mapping[str, Any]) -> Sequence[int] | None:
         status, answer = await http.ask(PATH, body=body)

@@ -1,4 +1,4 @@
-"""The worker groups of this host, for a frontend or a gateway: watched, and reached through sockets and files."""
+"""Monitors the worker groups of this host for a frontend or a gateway, and connects to them by sockets and files."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ class LocalGroups(GroupMonitor):
         self._host = plan.kevlar.host_label or ""
 
         self._context_of_groups: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        #: Of epochs that wait for the end of the present ones, by group. So they are connected when they go on.
+        #: The sockets of each group's warm standby. They are bound early, so that the standby is connected at
+        #: promotion.
         self._ahead: dict[int, EpochSockets] = {}
 
     def _watch(self, report: GroupReportMessage) -> frozenset[str]:
         ahead = self._ahead.get(report.group)
         if report.next_number not in (None, None if ahead is None else ahead.epoch):
             self._drop_ahead(report.group)
-            with contextlib.suppress(zmq.ZMQError):  # there is no room for more files now; `open` will say so
+            with contextlib.suppress(zmq.ZMQError):  # out of file descriptors; `open` will report it
                 self._ahead[report.group] = self._bind(report.group, report.next_number)
         return super()._watch(report)
 
