@@ -11,7 +11,7 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.cluster.protocol import Identity, StateMessage
 from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
 from sglang_kevlar.cluster.sessions.link import Joined
-from sglang_kevlar.cluster.source import RETRY, GroupSessions, listener_of
+from sglang_kevlar.cluster.source import RECONNECT_DELAY_S, GroupSessions, listener_of
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.core.group_messages import WEIGHTS_AT
 from sglang_kevlar.core.group_source import Channel, GroupSource
@@ -85,7 +85,7 @@ class _FirstRemoteGroup:
         return self._init_info
 
     def close(self) -> None:
-        self._listener.close("the frontend is about to serve", RETRY)
+        self._listener.close("the frontend is about to serve", RECONNECT_DELAY_S)
 
     def _on_session(self, event: SessionEvent) -> None:
         if isinstance(event, Joined):

@@ -36,17 +36,17 @@ from sglang_kevlar.kv.replication.status import summary
 logger = logging.getLogger(__name__)
 
 #: how often to remove the groups that have been missing for too long
-FORGET_INTERVAL = 10.0
+FORGET_INTERVAL_S = 10.0
 #: When this frontend shuts down, it tells its groups to reconnect after this delay, to its replacement.
-RETRY = 0.5
-PIECE = 4 << 20
+RECONNECT_DELAY_S = 0.5
+CHUNK_BYTES = 4 << 20
 #: A chunk is sent only while fewer bytes than this are in flight. They take 1.3 seconds on a link of 100 Mbit/s.
-ON_THE_WAY = 16 << 20
+MAX_IN_FLIGHT_BYTES = 16 << 20
 #: how often to check whether the bytes in flight have arrived
-POLL = 0.02
+POLL_INTERVAL_S = 0.02
 
 
-class InPieces:
+class ChunkedSender:
     """Sends payloads to one group in call order. Large payloads are split into chunks, with flow control.
 
     The features of one image exceed the maximum frame size. And a heartbeat that is queued behind a second's worth of
@@ -66,23 +66,25 @@ class InPieces:
         size = len(payload)
         if size > MAX_WHOLE_BYTES:
             raise ValueError(f"{size} bytes cannot be sent to another host, at most {MAX_WHOLE_BYTES}")
-        if not self._waiting and size <= PIECE:
+        if not self._waiting and size <= CHUNK_BYTES:
             self._send(payload, False)
             return
         waited = bool(self._waiting)
-        self._waiting.extend((payload[at : at + PIECE], at + PIECE < size) for at in range(0, size, PIECE))
+        self._waiting.extend(
+            (payload[at : at + CHUNK_BYTES], at + CHUNK_BYTES < size) for at in range(0, size, CHUNK_BYTES)
+        )
         self._bytes += size
         if not waited:
-            self._go_on()
+            self._send_waiting()
 
-    def _go_on(self) -> None:
+    def _send_waiting(self) -> None:
         # If the group stops reading, the session's own buffer limit ends the session.
-        while self._waiting and (self._unread() < ON_THE_WAY or self._bytes > 2 * MAX_WHOLE_BYTES):
-            piece, more = self._waiting.popleft()
-            self._bytes -= len(piece)
-            self._send(piece, more)
+        while self._waiting and (self._unread() < MAX_IN_FLIGHT_BYTES or self._bytes > 2 * MAX_WHOLE_BYTES):
+            chunk, more = self._waiting.popleft()
+            self._bytes -= len(chunk)
+            self._send(chunk, more)
         if self._waiting:
-            asyncio.get_running_loop().call_later(POLL, self._go_on)
+            asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._send_waiting)
 
 
 def listener_of(
@@ -127,7 +129,7 @@ class GroupSessions(GroupSource):
         if self._timer is not None:
             self._timer.cancel()
         if self._listener is not None:
-            self._listener.close("the frontend ends", RETRY)
+            self._listener.close("the frontend ends", RECONNECT_DELAY_S)
             self._listener = None
 
     # ---- calls from the frontend ---------------------------------------------------------------------------------
@@ -135,12 +137,14 @@ class GroupSessions(GroupSource):
     def open(self, ready: GroupReady) -> SessionChannel:
         lifecycle, current = ready.lifecycle, ready.lifecycle.known
         assert isinstance(current, JoinedGroup) and current.session is not None and current.state is not None
-        session, theirs, listener = current.session, current.state.epoch, self.listener
-        in_pieces = InPieces(partial(listener.requests, session, theirs), partial(listener.unread, session))
+        session, remote_epoch, listener = current.session, current.state.epoch, self.listener
+        send_chunked = ChunkedSender(
+            partial(listener.requests, session, remote_epoch), partial(listener.unread, session)
+        )
 
         def send(payload: bytes) -> None:
             try:
-                in_pieces(payload)
+                send_chunked(payload)
             except ValueError as too_large:
                 raise CannotSendError(str(too_large)) from too_large
 
@@ -183,7 +187,7 @@ class GroupSessions(GroupSource):
         g = self.table.groups.get(group)
         if g is not None and g.session is not None:
             g.withheld = REMOVED
-            self.listener.end(g.session, "it leaves, and has no request of this frontend any more")
+            self.listener.end(g.session, "the group is leaving, and has no more requests from this frontend")
 
     def describe(self, group: JoinedGroup) -> dict[str, Any]:
         state = group.state if group.session is not None else None
@@ -243,19 +247,19 @@ class GroupSessions(GroupSource):
         try:
             message = wire.decode_output(event.payload)
         except wire.NotEncodableError as problem:
-            self.listener.end(event.session, f"an output that cannot be read: {problem}")
+            self.listener.end(event.session, f"an output cannot be decoded: {problem}")
             return
         if not channel.put(message):
             self.listener.end(event.session, "this frontend does not keep up with its outputs")
 
     @property
     def listener(self) -> Listener:
-        assert self._listener is not None, "sessions come from it"
+        assert self._listener is not None, "`start` has not been called"
         return self._listener
 
     def _forget_missing(self) -> None:
         self.table.forget_missing(time.monotonic())
-        self._timer = asyncio.get_running_loop().call_later(FORGET_INTERVAL, self._forget_missing)
+        self._timer = asyncio.get_running_loop().call_later(FORGET_INTERVAL_S, self._forget_missing)
 
 
 def _load(g: JoinedGroup, lifecycle: GroupLifecycle) -> LoadSnapshot | None:

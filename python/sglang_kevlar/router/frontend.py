@@ -40,13 +40,13 @@ def source_of(
 ) -> ExternalWorkers:
     """The workers that a previous frontend has saved in the run directory, or else those from the flags."""
     if os.path.exists(paths.servers):
-        named = read_json(paths.servers, list[WorkerAddress])
+        addresses = read_json(paths.servers, list[WorkerAddress])
     else:
-        named = addresses_from_flags(args, server_args.api_key)
-    servers = ExternalWorkers(args, args.worker_groups, named, on_event, model, client_request)
+        addresses = addresses_from_flags(args, server_args.api_key)
+    workers = ExternalWorkers(args, args.worker_groups, addresses, on_event, model, client_request)
     if not args.only_routes:
-        servers.own_model = {"model_path": server_args.model_path, "served_model_name": server_args.served_model_name}
-    return servers
+        workers.own_model = {"model_path": server_args.model_path, "served_model_name": server_args.served_model_name}
+    return workers
 
 
 def client_request_of(wire_rid: str, dispatcher: Dispatcher[SglangRequest], states: Mapping[str, Any]) -> ClientRequest:
@@ -61,7 +61,7 @@ def client_request_of(wire_rid: str, dispatcher: Dispatcher[SglangRequest], stat
 
 
 async def take_over(
-    failover: SglangFailover, side: WorkerCompatibility, app: Any, server: WorkerAddress, differs: str
+    failover: SglangFailover, compatibility: WorkerCompatibility, app: Any, server: WorkerAddress, differs: str
 ) -> None:
     """Handle a worker that joins after all others are gone.
 
@@ -69,15 +69,15 @@ async def take_over(
     has begun and cannot be resumed, or if the new worker would parse it differently.
     """
     groups = failover.groups
-    known = side.unread
-    await side.compare_with(app, server)
+    known = compatibility.unread
+    await compatibility.compare_with(app, server)
 
     def is_lost(entry: Entry) -> bool:
         channel = None if entry.attempt is None else groups.channels.get(entry.attempt.group)
         waits = channel is None or channel.lifecycle.is_over
-        return waits and (side.unread != known or bool(differs and entry.delivered))
+        return waits and (compatibility.unread != known or bool(differs and entry.delivered))
 
-    why = f"its servers are gone, and {server.url}, which took their place, cannot go on with it"
+    why = f"its workers are gone, and their replacement {server.url} cannot resume it"
     failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER)
     await failover.refuse_running(is_lost, failure)
 
@@ -107,9 +107,9 @@ class FrontendWorkerRegistry(WorkerRegistry):
         self._failover.route()
 
     def empty(self, server: ExternalWorker) -> None:
-        self._failover.spawn(self._empty(server))
+        self._failover.spawn(self._drain(server))
 
-    async def _empty(self, server: ExternalWorker) -> None:
+    async def _drain(self, server: ExternalWorker) -> None:
         """Drain a removed worker. Requests that cannot be migrated finish on it."""
         while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
             if not await self._failover.drainer.move_away(server.id) and not self._relayed.running(server):

@@ -41,7 +41,7 @@ class WeightsAdmin:
         version = self.manager.config_value("weight_version")
         self.policy_versions = PolicyVersions(version, paths.versions, paths.frontend == 0, args.hold_queue)
         #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
-        self.whole_updates = asyncio.Lock()
+        self.implicit_update_lock = asyncio.Lock()
         #: None if this is the only frontend of its launch
         self.others: WeightSiblings | None = None
         self.rolling: RollingState = self._rolling_weights()
@@ -106,27 +106,29 @@ class WeightsAdmin:
 
     async def load_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, Any]:
         """Load weights into all groups at once. The caller holds the update lock."""
-        answers = await self.control.update_weights_from_disk(obj)
-        success = all(answer.success for answer in answers)
+        replies = await self.control.update_weights_from_disk(obj)
+        success = all(reply.success for reply in replies)
         if success:
             self.manager._update_model_path_info(obj.model_path, obj.load_format)
-        if len(answers) == 1:
-            return success, answers[0].message, answers[0].num_paused_requests
+        if len(replies) == 1:
+            return success, replies[0].message, replies[0].num_paused_requests
         return (
             success,
-            " | ".join(answer.message for answer in answers),
-            [answer.num_paused_requests for answer in answers],
+            " | ".join(reply.message for reply in replies),
+            [reply.num_paused_requests for reply in replies],
         )
 
     async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
         """Start a rolling update from disk. Raises the errors of `RollingWeights.start`."""
         self.manager.auto_create_handle_loop()
         control_guards.refuse_writing(request)
-        assert isinstance(self.rolling, RollingWeights), "another frontend than the first one was asked"
+        assert isinstance(self.rolling, RollingWeights), "only the first frontend runs rolling updates"
         if self.others is not None and self.others.changing:
-            raise HTTPException(409, "another change of weights is under way")
+            raise HTTPException(409, "another weight update is in progress")
         if self.manager.is_pause:
-            raise HTTPException(409, "generation is paused: requests would not end")
+            raise HTTPException(
+                409, "generation is paused, so requests would not finish: call /continue_generation first"
+            )
         if request.load_format is None:
             request.load_format = self.manager.config_value("load_format")
         if (reason := await control_guards.why_not_loadable(request)) is not None:

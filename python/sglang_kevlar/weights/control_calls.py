@@ -22,7 +22,7 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
 from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
 from sglang_kevlar.weights.admin import WeightsAdmin
-from sglang_kevlar.weights.control_guards import WEIGHTS, leaves_some, refuse_writing, why_refused
+from sglang_kevlar.weights.control_guards import WEIGHTS, drop_applied_tags, refuse_writing, why_refused
 from sglang_kevlar.weights.pulled import newest
 from sglang_kevlar.weights.update_log import FOR_TRAINER
 
@@ -37,7 +37,7 @@ _OTHERS = (
     "unload_lora_adapter",
 )
 #: updates that SGLang accepts only between `begin_weight_update` and `end_weight_update`
-_BETWEEN = ("update_weights_from_distributed", "update_weights_from_tensor")
+_NEED_OPEN_UPDATE = ("update_weights_from_distributed", "update_weights_from_tensor")
 
 
 def install(manager: TokenizerManager, admin: WeightsAdmin) -> None:
@@ -46,7 +46,7 @@ def install(manager: TokenizerManager, admin: WeightsAdmin) -> None:
     manager.destroy_weights_update_group = functools.partial(_destroy_weights_update_group, admin)
     for name in (*_WHILE_ROLLING, *WEIGHTS, *_OTHERS):
         checked = _checked(admin, name, getattr(manager, name))
-        setattr(manager, name, _begun_and_ended(admin, checked) if name in _BETWEEN else checked)
+        setattr(manager, name, _with_begin_and_end(admin, checked) if name in _NEED_OPEN_UPDATE else checked)
     manager.update_weights_from_distributed = _received_first(admin, manager.update_weights_from_distributed)
     manager._update_weight_version_if_provided = admin.set_weight_version
     manager._wait_for_model_update_from_disk = admin.load_from_disk
@@ -68,7 +68,7 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
                     raise RefusedCallError(name, reason)
                 return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)
             memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
-            if isinstance(obj, memory) and not leaves_some(obj, admin.changes):
+            if isinstance(obj, memory) and not drop_applied_tags(obj, admin.changes):
                 return None
             if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and admin.changes.paused:
                 # A group that is paused in place finishes no request, and SGLang would wait for them forever.
@@ -80,29 +80,29 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
     return checked
 
 
-def _begun_and_ended(admin: WeightsAdmin, update: Any) -> Any:
+def _with_begin_and_end(admin: WeightsAdmin, update: Any) -> Any:
     """Wrap an update in begin and end calls if its trainer sends none, as those for older SGLang do (slime)."""
 
     @functools.wraps(update)
     async def whole(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
         if admin.changes.trainer_ends_update:
             return await update(obj, *args, **kwargs)
-        async with admin.whole_updates:
+        async with admin.implicit_update_lock:
             if not admin.changes.update_open:  # else a previous frontend began it and crashed
                 begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
-                done, reason = await _in_spite_of_a_loss(admin.manager.begin_weight_update, begin)
+                done, reason = await _retry_after_group_loss(admin.manager.begin_weight_update, begin)
                 if not done:
                     return False, reason
             try:
                 done, reason = await update(obj, *args, **kwargs)
             finally:
-                ended, why = await _in_spite_of_a_loss(admin.manager.end_weight_update, EndWeightUpdateReqInput())
+                ended, why = await _retry_after_group_loss(admin.manager.end_weight_update, EndWeightUpdateReqInput())
         return done and ended, reason if ended or not done else why
 
     return whole
 
 
-async def _in_spite_of_a_loss(call: Any, request: Any) -> tuple[bool, str]:
+async def _retry_after_group_loss(call: Any, request: Any) -> tuple[bool, str]:
     """Retry once: one lost group may be a coincidence, but a second one is blamed on the request."""
     try:
         return await call(request)
@@ -135,13 +135,13 @@ async def _destroy_weights_update_group(admin: WeightsAdmin, obj: Any, request: 
 
 
 def _received_first(admin: WeightsAdmin, update: Any) -> Any:
-    """Receive the broadcast first, even if the update then fails, because the trainer blocks until all members have it.
-    """
+    """Receive the broadcast first, even if the update then fails, because the trainer blocks until all members have
+    it."""
 
     async def receive_and_update(obj: Any, *args: Any, **kwargs: Any) -> tuple[bool, str]:
         async with admin.process_groups.received(obj) as reason:
             if reason is None and admin.process_groups.has(obj.group_name) and not admin.all_groups_are_local:
-                reason = "a worker group of another host has come since; the process group has to be made anew"
+                reason = "a remote worker group has joined since the process group was created; create it again"
             if reason is not None:
                 return False, f"Failed to receive weights: {reason}"
             return await update(obj, *args, **kwargs)

@@ -51,8 +51,8 @@ WEIGHTS = (
     "update_weights_from_tensor",
 )
 #: how long to wait for a trainer to listen at its rendezvous address
-TRAINER_TIMEOUT = 30.0
-_LOOK = 0.2
+TRAINER_TIMEOUT_S = 30.0
+_TRAINER_POLL_INTERVAL_S = 0.2
 #: flags for caches that key KV by tokens alone, and survive a flush
 _EXTERNAL_CACHES = ("enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker")
 
@@ -66,7 +66,7 @@ def refuse_writing(request: Any) -> None:
         raise HTTPException(
             400,
             f"{type(request).__name__.removesuffix('ReqInput')}: the weights are those of weight cache daemons "
-            "(--weight-cache-mode client), which all groups and what else is attached to them share; start the daemons "
+            "(--weight-cache-mode client), which are shared by all groups and other clients; start the daemons "
             "and the groups with other weights instead",
         )
     cache = next((flag for flag in _EXTERNAL_CACHES if getattr(get_memory(), flag)), None)
@@ -120,12 +120,12 @@ async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> 
     ``longest_step``: seconds after which a forward pass counts as hung.
     """
     if isinstance(request, BeginWeightUpdateReqInput) and changes.update_open:
-        return "a weight update is open already: end_weight_update comes first"
+        return "a weight update is open already: call end_weight_update first"
     inside = (EndWeightUpdateReqInput, UpdateWeightsFromDistributedReqInput, UpdateWeightsFromTensorReqInput)
     if isinstance(request, inside) and not changes.update_open:
-        return "no weight update is open: begin_weight_update comes first"
+        return "no weight update is open: call begin_weight_update first"
     if changes_weights(request) and GPU_MEMORY_TYPE_WEIGHTS in changes.released and saves_memory():
-        return "the memory of the weights is released: resume_memory_occupation comes first"
+        return "the memory of the weights is released: call resume_memory_occupation first"
     if isinstance(request, UpdateWeightFromDiskReqInput):
         return await why_not_loadable(request)
     if isinstance(request, SlowDownReqInput):
@@ -141,16 +141,16 @@ async def _why_no_trainer(host: str, port: int) -> str | None:
     """Why no trainer can be reached at this address. The ranks would block on it for minutes, and serve nothing."""
     if not 0 < port < 1 << 16:
         return f"master_port must be 1 to 65535, got {port}"
-    deadline = time.monotonic() + TRAINER_TIMEOUT
+    deadline = time.monotonic() + TRAINER_TIMEOUT_S
     while True:
         try:
-            async with asyncio.timeout(TRAINER_TIMEOUT):
-                await asyncio.to_thread(reach, host, port, TRAINER_TIMEOUT)
+            async with asyncio.timeout(TRAINER_TIMEOUT_S):
+                await asyncio.to_thread(reach, host, port, TRAINER_TIMEOUT_S)
             return None
         except (OSError, UnicodeError) as error:
             if time.monotonic() > deadline or not isinstance(error, ConnectionError | TimeoutError):
                 return f"no trainer listens at {host}:{port}: {error or type(error).__name__}"
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_TRAINER_POLL_INTERVAL_S)
 
 
 async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
@@ -161,7 +161,9 @@ async def why_not_loadable(request: UpdateWeightFromDiskReqInput) -> str | None:
     return await asyncio.to_thread(why_unreadable, request.model_path)
 
 
-def leaves_some(request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog) -> bool:
+def drop_applied_tags(
+    request: ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput, changes: UpdateLog
+) -> bool:
     """Remove the tags that are already released or resumed. Returns whether any tag is left.
 
     Trainers repeat these calls, and a scheduler crashes if it has to release or resume the same memory twice.
@@ -185,10 +187,10 @@ def saves_memory() -> bool:
 
 #: How long a group may take to drop requests that were aborted or migrated. A request stays in its group briefly after
 #: the client has received the last token or has disconnected.
-IDLE_TIMEOUT = 30.0
+IDLE_TIMEOUT_S = 30.0
 #: the same before a memory release, which does not block new requests
-PATIENCE = 1.0
-IDLE_LOOK = 0.02
+RELEASE_IDLE_TIMEOUT_S = 1.0
+IDLE_POLL_INTERVAL_S = 0.02
 
 
 def needs_idle_groups(request: Any) -> bool:
@@ -205,27 +207,27 @@ async def wait_until_idle(name: str, request: Any, failover: SglangFailover, cha
 
     ``flush`` is the `GroupCommunicator` for flushes.
     """
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + RELEASE_IDLE_TIMEOUT_S
     # New requests wait while generation is paused or weights change, but not for a release of memory.
-    alone = changes.paused or not isinstance(request, ReleaseMemoryOccupationReqInput)
-    while alone or not await _are_running(failover, deadline):
+    blocks_new_requests = changes.paused or not isinstance(request, ReleaseMemoryOccupationReqInput)
+    while blocks_new_requests or not await _still_running_at(failover, deadline):
         # While generation is paused, queued requests may stay. SGLang would wait for them if the flush had a timeout.
-        seconds = None if changes.paused else PATIENCE if not alone else IDLE_TIMEOUT
-        answers = await flush(FlushCacheReqInput(timeout_s=seconds))
-        if answers[0].success:
-            if alone or not _running(failover):
+        seconds = None if changes.paused else RELEASE_IDLE_TIMEOUT_S if not blocks_new_requests else IDLE_TIMEOUT_S
+        replies = await flush(FlushCacheReqInput(timeout_s=seconds))
+        if replies[0].success:
+            if blocks_new_requests or not _running(failover):
                 return
         elif changes.paused and time.monotonic() < deadline:
-            await asyncio.sleep(IDLE_LOOK)  # a KV transfer between groups may be in progress
+            await asyncio.sleep(IDLE_POLL_INTERVAL_S)  # a KV transfer between groups may be in progress
         else:
             break
     paused = ", paused in place: pause with mode retract or abort" if changes.paused else ""
     raise RefusedCallError(name, f"requests still run{paused}; nothing was changed")
 
 
-async def _are_running(failover: SglangFailover, deadline: float) -> bool:
+async def _still_running_at(failover: SglangFailover, deadline: float) -> bool:
     while _running(failover) and time.monotonic() < deadline:
-        await asyncio.sleep(IDLE_LOOK)
+        await asyncio.sleep(IDLE_POLL_INTERVAL_S)
     return _running(failover)
 
 

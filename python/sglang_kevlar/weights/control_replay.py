@@ -29,7 +29,7 @@ from sglang_kevlar.server.control_requests import NO_ANSWER, UNANSWERED, Control
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import GroupEpoch
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT, needs_idle_groups, wait_until_idle
+from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_groups, wait_until_idle
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.rolling_state import ROLLING
 from sglang_kevlar.weights.update_log import OpenUpdateLost, UpdateLog, changes_weights
@@ -86,12 +86,12 @@ class ReplayingControlRequests(ControlRequests):
         """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
         await super().ready(name, request)
         if isinstance(request, InitWeightsUpdateGroupReqInput):
-            await self._all_serve(name, self.update_groups.needed(request))
+            await self._wait_for_groups(name, self.update_groups.needed(request))
         if needs_idle_groups(request) and self._up_to_date():
             flush = self._communicators[FlushCacheReqOutput]
             await wait_until_idle(name, request, self._failover, self._changes, flush)
 
-    async def _all_serve(self, name: str, groups: int) -> None:
+    async def _wait_for_groups(self, name: str, groups: int) -> None:
         """Wait until ``groups`` groups serve. A trainer would wait forever for the ranks of a lost group."""
         deadline = asyncio.get_running_loop().time() + self.timeout
         while (serving := len(self._up_to_date())) < groups:
@@ -180,7 +180,7 @@ class ReplayingControlRequests(ControlRequests):
         if not self.weights_are_lost():
             return list(await self._communicators[UpdateWeightFromDiskReqOutput](request))
         if self._awaited is not None:
-            raise HTTPException(409, "update_weights_from_disk: another one waits for a worker group")
+            raise HTTPException(409, "update_weights_from_disk: another update is already waiting for a worker group")
         self.check(request, ())
         self._changes.record(request)
         self._serve_weights(())
@@ -189,7 +189,7 @@ class ReplayingControlRequests(ControlRequests):
             async with asyncio.timeout(self.timeout):
                 reason = await self._awaited[1]
         except TimeoutError:
-            reason = f"no worker group took it within {self.timeout:g} s"
+            reason = f"no worker group loaded the weights within {self.timeout:g} s"
         finally:
             self._awaited = None
         if reason is not None:
@@ -214,7 +214,7 @@ class ReplayingControlRequests(ControlRequests):
             return await self._bring_up_to_date(channel, [])
         # The epoch is a promoted warm standby, and reuses the weights that an update has left on the GPU.
         if found != self._changes.content or self.rolling is not None:
-            return "the weights that it goes on with are not the current ones"
+            return "the weights that its warm standby reuses are out of date"
         had = [change for change in self._changes.replay() if changes_weights(change)]
         if (version := self._changes.weight_version) is not None:
             reason = await self._replay(channel, UpdateWeightVersionReqInput(new_version=version))
@@ -255,15 +255,19 @@ class ReplayingControlRequests(ControlRequests):
                 applied = [change for change in applied if not changes_weights(change)]
                 continue
             if fetched not in (None, self._changes.content) and self._changes.weights is None:
-                return "the update whose weights it copied was taken back meanwhile"
+                return "the update whose weights it copied was rolled back meanwhile"
             wanted = self._changes.replay(old)
             if any(all(change is not other for other in wanted) for change in applied):
-                return "a change that it had received was taken back or replaced meanwhile"
+                return "an update that it had received was rolled back or replaced meanwhile"
             missing = [change for change in wanted if all(change is not other for other in applied)]
-            if not missing and not new and (corpus := self._changes.corpora.next_one(corpora)) is not None:
+            if not missing and not new and (corpus := self._changes.corpora.next_missing(corpora)) is not None:
                 corpora.append(corpus)
                 if (reason := await self._replay(channel, corpus)) is not None:
-                    logger.warning("worker group %d drafts without a corpus: %s", channel.group, reason)
+                    logger.warning(
+                        "worker group %d runs speculative decoding without one of the corpora: %s",
+                        channel.group,
+                        reason,
+                    )
                 continue
             if not missing:
                 channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
@@ -279,7 +283,7 @@ class ReplayingControlRequests(ControlRequests):
                     try:
                         self._changes.sent_to(channel.place.name)
                     except OSError as error:
-                        return f"that it gets other weights cannot be written down: {error}"
+                        return f"its weight update cannot be saved to the update log: {error}"
                 reason = await self._replay(channel, missing[0])
             if self._awaited is not None and self._awaited[0] is missing[0] and not self._awaited[1].done():
                 self._awaited[1].set_result(reason)
@@ -305,8 +309,8 @@ class ReplayingControlRequests(ControlRequests):
         SGLang flushes the cache after a weight update. A scheduler exits if that fails because requests are still
         running.
         """
-        reason = await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT))
-        return None if reason is None else f"its requests do not end: {reason}"
+        reason = await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT_S))
+        return None if reason is None else f"its requests do not finish: {reason}"
 
     async def _ask(self, channel: Channel, request: Any) -> str | None:
         """Send one request to a group that is not up to date. Returns None, or why the request failed.
@@ -340,7 +344,7 @@ class ReplayingControlRequests(ControlRequests):
         if not self._changes.is_change(request):
             return False
         for (group, epoch), why in failed.items():
-            self._end(group, epoch, f"{name} failed there: {why}")
+            self._restart(group, epoch, f"{name} failed there: {why}")
         return True
 
     def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
@@ -354,9 +358,9 @@ class ReplayingControlRequests(ControlRequests):
             self._retract(request, name)
         for (group, epoch), why in failed.items():
             if spoiled(why) or (is_change and why.startswith(NO_ANSWER)):
-                self._end(group, epoch, f"{name} failed there: {why}")
+                self._restart(group, epoch, f"{name} failed there: {why}")
 
-    def _end(self, group: int, epoch: int, why: str) -> None:
+    def _restart(self, group: int, epoch: int, why: str) -> None:
         """Restart a group, and keep every frontend from using it meanwhile."""
         self._worker_groups.kill(group, epoch, why)
         self._changes.save_groups()
@@ -371,7 +375,7 @@ class ReplayingControlRequests(ControlRequests):
             self._serve_weights(self._up_to_date().values())
         for (group, epoch), replayed in list(self._replayed.items()):
             if any(change is request for change in replayed):
-                self._end(group, epoch, f"{name} was replayed to it and then failed in the others")
+                self._restart(group, epoch, f"{name} was replayed to it and then failed in the others")
 
     def take_back(self, request: Any) -> None:
         """Roll back a failed rolling update. No up-to-date group may have its weights."""

@@ -29,9 +29,9 @@ from sglang_kevlar.weights.update_log import UpdateLog
 logger = logging.getLogger(__name__)
 
 #: delay before a retry, when the weights were being updated
-RETRY = 0.2
+RETRY_INTERVAL_S = 0.2
 #: how long a group may take to reply, in addition to the time for the transfer itself
-ANSWER_GRACE = 40.0
+REPLY_GRACE_S = 40.0
 
 
 class WeightTransfers:
@@ -53,19 +53,19 @@ class WeightTransfers:
         self._timeout = timeout
         self._metrics = metrics
         self._one_at_a_time = asyncio.Lock()
-        self._asked: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
+        self._pending: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
         """Handle a group's reply. Returns False if the reply does not belong to a transfer."""
         if not isinstance(reply, ServeWeightsReqOutput | FetchWeightsReqOutput):
             return False
-        ticket, future = self._asked.get(member, ("", None))
+        ticket, future = self._pending.get(member, ("", None))
         if future is not None and ticket == reply.ticket and not future.done():
             future.set_result(reply)
         return True
 
     def group_lost(self, member: GroupEpoch) -> None:
-        _, future = self._asked.get(member, ("", None))
+        _, future = self._pending.get(member, ("", None))
         if future is not None and not future.done():
             future.set_exception(ConnectionError("it was lost"))
 
@@ -88,7 +88,7 @@ class WeightTransfers:
                     break
                 if self._changing():
                     why = "the weights are being changed"
-                    await asyncio.sleep(RETRY)
+                    await asyncio.sleep(RETRY_INTERVAL_S)
                     continue
                 # `_transfer` sends its request before its first await, so any later update also reaches the donor
                 # later.
@@ -103,17 +103,17 @@ class WeightTransfers:
                 elif reason is None:
                     return content, None
                 else:
-                    if (said := f"worker group {donor.group}: {reason}") != why:
-                        logger.warning("%s did not get the weights of %s", channel.lifecycle, said)
-                    why = said
+                    if (message := f"worker group {donor.group}: {reason}") != why:
+                        logger.warning("%s did not get the weights of %s", channel.lifecycle, message)
+                    why = message
                     if busy:
-                        await asyncio.sleep(RETRY)
+                        await asyncio.sleep(RETRY_INTERVAL_S)
                     else:
                         failed.add((donor.group, donor.epoch))
             return "", f"{self._changes.not_replayable} ({why})"
 
     def _donor(self, channel: Channel, failed: set[GroupEpoch]) -> Channel | None:
-        fit = [
+        candidates = [
             other
             for other in self._groups.channels.values()
             if other.lifecycle.is_up_to_date and other.group != channel.group
@@ -121,7 +121,7 @@ class WeightTransfers:
         ]
         # Prefer a group on the same host, and a standby over a busy group.
         return min(
-            fit,
+            candidates,
             key=lambda o: (
                 bool(o.lifecycle.suspicions),
                 o.place.local != channel.place.local,
@@ -134,7 +134,7 @@ class WeightTransfers:
     async def _transfer(self, donor: Channel, channel: Channel, deadline: float) -> tuple[bool, str | None, int]:
         """Returns whether to retry the same donor, why the transfer failed (or None), and the bytes transferred."""
         ticket, began = uuid.uuid4().hex, time.monotonic()
-        logger.info("%s: copies the weights of worker group %d", channel.lifecycle, donor.group)
+        logger.info("%s: copying the weights of worker group %d", channel.lifecycle, donor.group)
         network = not (donor.place.local and channel.place.local)
         offer = await self._ask(donor, ServeWeightsReq(ticket=ticket, network=network), 0.0)
         if isinstance(offer, str) or not offer.success:
@@ -143,8 +143,8 @@ class WeightTransfers:
         done = await self._ask(channel, FetchWeightsReq(ticket=ticket, endpoints=offer.endpoints, timeout=left), left)
         if isinstance(done, str) or not done.success:
             return (False, done, 0) if isinstance(done, str) else (done.busy, done.message, 0)
-        came = f"{done.bytes / 1e6:.1f} MB in {time.monotonic() - began:.2f} s"
-        logger.info("%s: has the weights of worker group %d, %s", channel.lifecycle, donor.group, came)
+        summary = f"{done.bytes / 1e6:.1f} MB in {time.monotonic() - began:.2f} s"
+        logger.info("%s: has the weights of worker group %d, %s", channel.lifecycle, donor.group, summary)
         return False, None, done.bytes
 
     async def _ask(self, channel: Channel, request: Any, timeout: float) -> Any:
@@ -153,15 +153,15 @@ class WeightTransfers:
             return reason
         member = channel.group, channel.epoch
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._asked[member] = request.ticket, future
+        self._pending[member] = request.ticket, future
         try:
             if not self._groups.send(channel, request):
                 return f"worker group {channel.group} was lost"
-            async with asyncio.timeout(timeout + ANSWER_GRACE):
+            async with asyncio.timeout(timeout + REPLY_GRACE_S):
                 return await future
         except TimeoutError:
-            return f"worker group {channel.group} did not answer"
+            return f"worker group {channel.group} did not reply"
         except ConnectionError:
             return f"worker group {channel.group} was lost"
         finally:
-            del self._asked[member]
+            del self._pending[member]

@@ -26,15 +26,15 @@ logger = logging.getLogger(__name__)
 #: the file that publishes a version; its text may begin with the name of the trainer's run and a slash
 MARKER = "latest"
 #: the subfolders that may contain versions
-_PLACES = ("", "updates")
-_LONGEST_NAME = 255
+_SUBFOLDERS = ("", "updates")
+_MAX_NAME_LENGTH = 255
 #: how often to read the marker
-LOOK = 0.5
+POLL_INTERVAL_S = 0.5
 #: delay before retrying a version that failed to load
-RETRY = 10.0
+RETRY_INTERVAL_S = 10.0
 #: How long to wait for a second group, so that one can serve while the other loads. After that, the update is applied
 #: to all groups at once and blocks all requests.
-PATIENCE = 60.0
+SECOND_GROUP_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -50,8 +50,8 @@ def read_marker(text: str) -> Publication | None:
     name = text.strip().rpartition("/")[2]
     if not text.strip():
         return None
-    if name in ("", ".", "..") or len(name) > _LONGEST_NAME or not name.isprintable():
-        raise ValueError(f"{MARKER} must name a folder, and says {text[:64]!r}")
+    if name in ("", ".", "..") or len(name) > _MAX_NAME_LENGTH or not name.isprintable():
+        raise ValueError(f"{MARKER} must name a folder, got {text[:64]!r}")
     numbered = VERSION.fullmatch(name)
     return Publication(name, str(int(numbered[1])) if numbered else name)
 
@@ -63,7 +63,7 @@ class PublishedWeights:
         self._folder = Path(folder)
         self._admin = admin
         self._task: asyncio.Task[None] | None = None
-        self._taken: Publication | None = None
+        self._loaded: Publication | None = None
         self._error: str | None = None
         self._alone_since: float | None = None
 
@@ -77,28 +77,28 @@ class PublishedWeights:
 
     def status(self) -> dict[str, Any]:
         """The ``published`` section of /kevlar/status."""
-        version = None if self._taken is None else self._taken.version
+        version = None if self._loaded is None else self._loaded.version
         return {"folder": str(self._folder), "weight_version": version, "error": self._error}
 
     async def _run(self) -> None:
         while True:
             try:
-                seconds = LOOK if await self._look() else RETRY
+                seconds = POLL_INTERVAL_S if await self._poll() else RETRY_INTERVAL_S
             except Exception as error:  # after any error, a later version may still load
-                self._note(str(getattr(error, "detail", error)) or type(error).__name__)
-                seconds = LOOK
+                self._set_error(str(getattr(error, "detail", error)) or type(error).__name__)
+                seconds = POLL_INTERVAL_S
             await asyncio.sleep(seconds)
 
-    def _note(self, error: str | None) -> None:
+    def _set_error(self, error: str | None) -> None:
         if error is not None and error != self._error:
             logger.warning("weights published to %s: %s", self._folder, error)
         self._error = error
 
-    async def _look(self) -> bool:
+    async def _poll(self) -> bool:
         """Load the newest version if the groups do not have it. Returns False if it could not be loaded."""
         found = await asyncio.to_thread(self._newest)  # a network file system may be slow
-        if found is None or found[0] == self._taken:
-            self._note(None)
+        if found is None or found[0] == self._loaded:
+            self._set_error(None)
             return True
         publication, path = found
         changes = self._admin.changes
@@ -107,12 +107,12 @@ class PublishedWeights:
             publication.version,
         ):
             update = UpdateWeightFromDiskReqInput(model_path=path, weight_version=publication.version)
-            error = await (self._all_at_once(update) if self._is_alone() else self._one_by_one(update))
+            error = await (self._all_at_once(update) if self._is_alone() else self._rolling_update(update))
             if error is not None:
-                self._note(f"version {publication.version}: {error}")
+                self._set_error(f"version {publication.version}: {error}")
                 return False
-        self._taken = publication
-        self._note(None)
+        self._loaded = publication
+        self._set_error(None)
         return True
 
     def _newest(self) -> tuple[Publication, str] | None:
@@ -122,10 +122,10 @@ class PublishedWeights:
             return None
         if publication is None:
             return None
-        places = [self._folder / place / publication.name for place in _PLACES]
+        places = [self._folder / place / publication.name for place in _SUBFOLDERS]
         path = next((place for place in places if place.is_dir()), None)
         if path is None:
-            raise ValueError(f"{MARKER} names {publication.name}, which is not there")
+            raise ValueError(f"{MARKER} names {publication.name}, which does not exist")
         if is_delta(path):
             raise ValueError(f"{publication.name} is a delta; only whole checkpoints can be loaded")
         return publication, str(path)
@@ -138,15 +138,15 @@ class PublishedWeights:
             self._alone_since = None
             return False
         self._alone_since = self._alone_since or time.monotonic()
-        return time.monotonic() - self._alone_since > PATIENCE
+        return time.monotonic() - self._alone_since > SECOND_GROUP_TIMEOUT_S
 
     async def _all_at_once(self, update: UpdateWeightFromDiskReqInput) -> str | None:
         done, reason, _ = await self._admin.manager.update_weights_from_disk(update, None)
         return None if done else reason
 
-    async def _one_by_one(self, update: UpdateWeightFromDiskReqInput) -> str | None:
+    async def _rolling_update(self, update: UpdateWeightFromDiskReqInput) -> str | None:
         await self._admin.roll_weights(update, WEIGHTS_GRACE_S)
         while self._admin.rolling.under_way:
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(POLL_INTERVAL_S)
         status = self._admin.rolling.status()
         return None if status is None else status["error"]

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.weights.rolling_plan import Progress
 
-ROLLING = "a weight update goes from group to group; see `weights` in /kevlar/status"
+ROLLING = "a rolling weight update is in progress; see `weights` in /kevlar/status"
 
 
 class RollingState(Rollout):
@@ -84,5 +84,5 @@ class RollingState(Rollout):
             here = None if entry.attempt is None else (entry.attempt.group, entry.attempt.epoch)
             return entry.weights == self.old and member in (None, here)
 
-        why = NOT_SERVED if member is None else "it cannot be moved, and its worker group gets other weights"
+        why = NOT_SERVED if member is None else "it cannot be migrated, and its worker group is loading new weights"
         await self._failover.refuse_running(cannot_end, Failure(500, why, "weights"))

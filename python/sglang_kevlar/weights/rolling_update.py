@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 #: how often to check which requests a group still runs
-POLL = 0.05
+POLL_INTERVAL_S = 0.05
 #: how long a group may take to abort the requests that were refused
-REFUSED = 30.0
+ABORT_TIMEOUT_S = 30.0
 
 
 class WeightSiblings(Siblings, Protocol):
@@ -86,7 +86,7 @@ class RollingWeights(RollingState):
         group. ``name_weights``: see `RollingState`. ``others``: the sibling frontends of this launch."""
         super().__init__(failover, name_weights)
         #: the update in progress, or else the last one
-        self._course: RollingUpdate | None = None
+        self._update: RollingUpdate | None = None
         self._request: Any = None
         self._control = control
         self._groups = groups
@@ -94,20 +94,20 @@ class RollingWeights(RollingState):
         self._timeout = timeout
         self._others = others
         #: the sibling frontends' use of the old weights, as last reported
-        self._elsewhere = InUse()
+        self._sibling_use = InUse()
         self._grace = WEIGHTS_GRACE_S
         self._began = self._ended = 0.0
-        self._doing = ""
+        self._activity = ""
         #: how many groups were lost while they loaded the new weights
-        self._lost = 0
+        self._lost_groups = 0
         self._failure: str | None = None
         #: the most recently used weight versions
-        self._used: deque[str] = deque(maxlen=100)
+        self._recent_versions: deque[str] = deque(maxlen=100)
 
     def starts_with_old(self) -> bool:
         """Whether a group that starts now should get the old weights."""
-        assert self._course is not None
-        return self._course.starts_with(self._serving(), self._old_requests()) == self._course.old
+        assert self._update is not None
+        return self._update.starts_with(self._serving(), self._old_requests()) == self._update.old
 
     def start(self, request: UpdateWeightFromDiskReqInput, version: str, grace: float) -> None:
         """Start an update and return immediately. `status` reports its progress.
@@ -118,9 +118,11 @@ class RollingWeights(RollingState):
         self.refuse_if_under_way()
         channels = [self._connected.channels[group] for group in self._serving()]
         if self._control.changes_under_way() or self._changes.update_open:
-            raise HTTPException(409, "another change of weights or adapters is under way")
+            raise HTTPException(409, "another update of weights or adapters is in progress")
         if self._changes.paused:
-            raise HTTPException(409, "generation is paused: requests would not end")
+            raise HTTPException(
+                409, "generation is paused, so requests would not finish: call /continue_generation first"
+            )
         if draining := [c.group for c in self._fit() if c.lifecycle.known.draining]:
             raise HTTPException(409, f"worker group {draining[0]} is drained: undrain it first")
         if len(channels) < 2:
@@ -128,26 +130,26 @@ class RollingWeights(RollingState):
             raise HTTPException(
                 409, f"{serve}, and one at a time has to be taken out of service: use /update_weights_from_disk"
             )
-        self._used.append(version)
+        self._recent_versions.append(version)
         if not request.weight_version:
             # Otherwise the status and all responses would report the old version for the new weights.
-            request.weight_version = version_of(request.model_path, self._used)
-        self._used.append(request.weight_version)
+            request.weight_version = version_of(request.model_path, self._recent_versions)
+        self._recent_versions.append(request.weight_version)
         self._control.check(request, channels)
         old, replayable = self._changes.content, self._changes.not_replayable is None
         self._changes.begin_rolling(request)
         new = self._changes.content
-        self._course, self.old = RollingUpdate(old, new, replayable), old
+        self._update, self.old = RollingUpdate(old, new, replayable), old
         self._request, self._grace, self._failure = request, grace, None
         self._versions = {old: version, new: request.weight_version}
-        self._began, self._doing, self._lost = time.monotonic(), "", 0
+        self._began, self._activity, self._lost_groups = time.monotonic(), "", 0
         self._control.rolling, self.under_way = self, True
-        logger.info("weights of %s, group by group: the update begins", request.model_path)
-        self._failover.spawn(self._run(self._course))
+        logger.info("rolling update to %s: started", request.model_path)
+        self._failover.spawn(self._run(self._update))
 
     def status(self) -> dict[str, Any] | None:
-        course = self._course
-        if course is None:
+        update = self._update
+        if update is None:
             return None
         serving = self._serving()
         state = "running" if self.under_way else "done" if self._failure is None else "failed"
@@ -155,65 +157,65 @@ class RollingWeights(RollingState):
             "state": state,
             "error": self._failure,
             "model_path": self._request.model_path,
-            "weight_version": self._versions[course.new],
-            "switched": course.switched,
-            "doing": self._doing,
-            "groups_done": sorted(group for group, weights in serving.items() if weights == course.new),
-            "groups_left": sorted(group for group, weights in serving.items() if weights == course.old),
+            "weight_version": self._versions[update.new],
+            "switched": update.switched,
+            "doing": self._activity,
+            "groups_done": sorted(group for group, weights in serving.items() if weights == update.new),
+            "groups_left": sorted(group for group, weights in serving.items() if weights == update.old),
             "requests_left": self._old_requests(),
             "seconds": round((time.monotonic() if self.under_way else self._ended) - self._began, 3),
         }
 
     # ---- the update ----------------------------------------------------------------------------------------------
 
-    async def _run(self, course: RollingUpdate) -> None:
+    async def _run(self, update: RollingUpdate) -> None:
         try:
-            await self._go_through(course)
+            await self._run_steps(update)
         except _UpdateError as failure:
             self._failure = str(failure)
-            logger.error("weights of %s, group by group: taken back: %s", self._request.model_path, failure)
+            logger.error("rolling update to %s: rolled back: %s", self._request.model_path, failure)
             self._control.take_back(self._request)
         finally:
             self._end()
-            await self._keep_in_step()
+            await self._sync_siblings()
         if self._failure is None:
-            logger.info("weights of %s, group by group: done after %.1f s", self._request.model_path, self._seconds())
+            logger.info("rolling update to %s: done after %.1f s", self._request.model_path, self._seconds())
 
-    async def _go_through(self, course: RollingUpdate) -> None:
+    async def _run_steps(self, update: RollingUpdate) -> None:
         progress = time.monotonic()
         while True:
-            await self._keep_in_step()
-            step = course.next(self._serving(), self._old_requests())
+            await self._sync_siblings()
+            step = update.next(self._serving(), self._old_requests())
             if isinstance(step, Done):
                 return
             if isinstance(step, Take):
-                if await self._take(course, self._connected.channels[step.group], step.last):
+                if await self._update_group(update, self._connected.channels[step.group], step.last):
                     progress = time.monotonic()
-                elif time.monotonic() - progress > self._timeout and not self._proven(course):
-                    raise _UpdateError(f"no worker group can be emptied for {self._timeout:g} s")
-                await asyncio.sleep(POLL)
+                elif time.monotonic() - progress > self._timeout and not self._proven(update):
+                    raise _UpdateError(f"no worker group could be drained within {self._timeout:g} s")
+                await asyncio.sleep(POLL_INTERVAL_S)
             elif isinstance(step, Switch):
-                course.switched = True
-                self._begin_with(course.new, course.old)
+                update.switched = True
+                self._begin_with(update.new, update.old)
                 self._failover.route()
-                logger.info("weights of %s, group by group: requests begin with them", self._request.model_path)
+                logger.info("rolling update to %s: new requests use the new weights", self._request.model_path)
                 progress = time.monotonic()
             elif isinstance(step, Refuse):
                 await self._refuse_all()
             elif isinstance(step, Wait):
-                self._doing = step.why
+                self._activity = step.why
                 waited = time.monotonic() - progress
-                if course.switched and waited > self._grace:
+                if update.switched and waited > self._grace:
                     await self._refuse_all()
-                elif not course.switched and waited > self._timeout:
+                elif not update.switched and waited > self._timeout:
                     # There must be no await before this: a group with the new weights could begin to serve.
                     raise _UpdateError(f"{step.why} for {self._timeout:g} s")
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _proven(self, course: RollingUpdate) -> bool:
+    def _proven(self, update: RollingUpdate) -> bool:
         """Whether any group has loaded the new weights, including a group that started during the update."""
-        course.proven |= course.new in self._serving().values()
-        return course.proven
+        update.proven |= update.new in self._serving().values()
+        return update.proven
 
     def _serving(self) -> dict[int, WeightsName]:
         """The weights of each group that could take requests, least busy groups first (for `RollingUpdate.next`)."""
@@ -222,22 +224,22 @@ class RollingWeights(RollingState):
         return {c.group: c.lifecycle.weights for c in fit}
 
     def _old_requests(self) -> int:
-        return self._old_requests_here() + self._elsewhere.old_requests
+        return self._old_requests_here() + self._sibling_use.old_requests
 
-    async def _keep_in_step(self) -> None:
+    async def _sync_siblings(self) -> None:
         """Report the progress to the sibling frontends, and collect their use of the old weights."""
         if self._others is not None:
-            self._elsewhere = await self._others.have_all_catch_up()
+            self._sibling_use = await self._others.have_all_catch_up()
 
     def progress(self) -> Progress | None:
-        course = self._course
-        if course is None or not self.under_way:
+        update = self._update
+        if update is None or not self.under_way:
             return None
         groups = {c.group: (c.epoch, c.lifecycle.weights, c.lifecycle.taken) for c in self._fit()}
-        return Progress(course.old, course.new, self._versions, course.switched, groups)
+        return Progress(update.old, update.new, self._versions, update.switched, groups)
 
     def _end(self) -> None:
-        self._ended, self._doing = time.monotonic(), ""
+        self._ended, self._activity = time.monotonic(), ""
         self._changes.end_rolling()
         for channel in self._connected.channels.values():
             channel.lifecycle.taken = False
@@ -250,81 +252,81 @@ class RollingWeights(RollingState):
 
     # ---- a group -------------------------------------------------------------------------------------------------
 
-    async def _take(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
+    async def _update_group(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
         """Drain a group and load the new weights into it. Returns whether the group now has them.
 
         The group is not updated if it is lost meanwhile, or turns out to be the only one left with the old weights.
         """
-        self._doing = f"worker group {channel.group}: its requests end" + ("" if last else " or move")
+        self._activity = f"worker group {channel.group}: its requests finish" + ("" if last else " or migrate")
         # The last group with the old weights keeps accepting requests that need them, such as the rest of a batch.
         channel.lifecycle.taken = not last
         self._failover.route()
-        if not await self._emptied(course, channel, last):
+        if not await self._drain(update, channel, last):
             channel.lifecycle.taken = False
             self._failover.route()
             return False
-        self._doing = f"worker group {channel.group}: loads the weights"
+        self._activity = f"worker group {channel.group}: loading the weights"
         channel.lifecycle.taken = False
         channel.lifecycle.leave()
         self._connected.set_weights([channel], CHANGING)
         self._failover.route()
-        await self._keep_in_step()
+        await self._sync_siblings()
         reason = await self._control.take_new_weights(channel)
         if channel.lifecycle.is_over:
-            self._lost += 1
+            self._lost_groups += 1
             # One lost group may be a coincidence. A second one is blamed on the new weights.
-            if self._lost > 1 and not self._proven(course):
-                raise _UpdateError(f"{self._lost} worker groups were lost while they loaded them")
+            if self._lost_groups > 1 and not self._proven(update):
+                raise _UpdateError(f"{self._lost_groups} worker groups were lost while loading the new weights")
             return False
-        course.proven |= reason is None
+        update.proven |= reason is None
         if reason is None:
             pass
-        elif self._proven(course) or spoiled(reason) or NO_ANSWER in reason:
+        elif self._proven(update) or spoiled(reason) or NO_ANSWER in reason:
             # The group restarts, and then gets the weights like any new group.
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
-        if reason is not None and not course.proven:
-            self._connected.set_weights([channel], course.old)
-        if not channel.lifecycle.is_over and (reason is None or not course.proven):
+        if reason is not None and not update.proven:
+            self._connected.set_weights([channel], update.old)
+        if not channel.lifecycle.is_over and (reason is None or not update.proven):
             channel.lifecycle.join()
         self._failover.route()
-        if reason is not None and not course.proven:
+        if reason is not None and not update.proven:
             raise _UpdateError(f"worker group {channel.group}: {reason}")
         return reason is None
 
-    async def _emptied(self, course: RollingUpdate, channel: Channel, last: bool) -> bool:
+    async def _drain(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
         """Wait until the group runs no requests. Returns False if it is lost, or is needed for the old weights."""
         member = channel.group, channel.epoch
         deadline = time.monotonic() + self._grace
-        await self._keep_in_step()
+        await self._sync_siblings()
         await self._failover.drainer.move_away(channel.group)  # regardless of the grace period
         while True:
-            await self._keep_in_step()
+            await self._sync_siblings()
             if channel.lifecycle.is_over:
                 return False
-            if not last and not self._connected.router.having(course.old):
+            if not last and not self._connected.router.having(update.old):
                 return False
-            left = self._requests.journal.running_on(*member) or self._elsewhere.runs_on(channel.group)
+            left = self._requests.journal.running_on(*member) or self._sibling_use.runs_on(channel.group)
             if not left and not (last and self._old_requests()) and not self._control.awaits(member):
                 return True
-            if time.monotonic() > deadline + REFUSED:
-                stuck = "it does not get empty for a weight update"
-                if not self._proven(course):
+            if time.monotonic() > deadline + ABORT_TIMEOUT_S:
+                stuck = "it could not be drained for a weight update"
+                if not self._proven(update):
                     raise _UpdateError(f"worker group {channel.group}: {stuck}")
                 self._groups.kill(*member, stuck)
                 return False
             if time.monotonic() > deadline:
                 await self.refuse_old(None if last else member)
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---- requests that cannot finish on their weights ------------------------------------------------------------
 
     async def _refuse_all(self) -> None:
         """Refuse all requests on the old weights, including those yet to be submitted, such as the rest of a batch."""
-        until = time.monotonic() + REFUSED
+        until = time.monotonic() + ABORT_TIMEOUT_S
         while self._old_requests() and time.monotonic() < until:
             await self.refuse_old(None)
-            await asyncio.sleep(POLL)
-            await self._keep_in_step()  # The other frontends may have refused theirs.
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._sync_siblings()  # The other frontends may have refused theirs.
 
     async def refuse_old(self, member: tuple[int, int] | None) -> None:
         await super().refuse_old(member)

@@ -78,7 +78,7 @@ class WeightsPlugin(ServerPlugin):
 
     async def restore(self) -> None:
         if self._changes.inherited:
-            logger.info("taking over the changes that an earlier frontend made at run time")
+            logger.info("restoring the runtime updates of the previous frontend")
             await self.admin.take_over_changes()
             self.admin.manager.is_pause = self._changes.paused
 

@@ -20,10 +20,10 @@ from sglang_kevlar.runtime.processes.process import Child, describe_exit, forget
 from sglang_kevlar.weights.trainer_protocol import Broadcast, JoinTrainer, Outcome
 
 #: how long the stand-ins may take to reply, in addition to the time that they wait for the trainer
-GRACE = 10.0
+REPLY_GRACE_S = 10.0
 #: Limit on concurrent process groups. A trainer has one for each pipeline stage, and each costs a process that imports
 #: torch.
-MOST = 64
+MAX_PROCESS_GROUPS = 64
 
 
 class ProcessGroups:
@@ -45,11 +45,11 @@ class ProcessGroups:
         """
         await self.leave(request.group_name)
         for name, child in [*self._children.items()]:
-            if child.reap() is not None and len(self._children) >= MOST:
+            if child.reap() is not None and len(self._children) >= MAX_PROCESS_GROUPS:
                 await self.leave(name)
-        if len(self._children) >= MOST:
-            return f"this server is in {MOST} others already: /destroy_weights_update_group ends one"
-        order = JoinTrainer(
+        if len(self._children) >= MAX_PROCESS_GROUPS:
+            return f"already in {MAX_PROCESS_GROUPS} process groups: leave one with /destroy_weights_update_group"
+        join = JoinTrainer(
             name=request.group_name,
             host=request.master_address,
             port=request.master_port,
@@ -60,30 +60,30 @@ class ProcessGroups:
             devices=devices,
             timeout=self._timeout,
         )
-        child, reason = await asyncio.to_thread(self._start, order)
-        if reason is not None and self._children.get(order.name) is child:  # else the trainer has restarted
-            await self.leave(order.name)
+        child, reason = await asyncio.to_thread(self._start, join)
+        if reason is not None and self._children.get(join.name) is child:  # else the trainer has restarted
+            await self.leave(join.name)
         return reason
 
-    def _start(self, order: JoinTrainer) -> tuple[Child, str | None]:
+    def _start(self, join: JoinTrainer) -> tuple[Child, str | None]:
         reader, writer = os.pipe()
         module = "sglang_kevlar.weights.trainer_members"
-        with open(reader, "rb") as said:
+        with open(reader, "rb") as output:
             try:
-                command = [sys.executable, "-m", module, self._paths.run_dir, msgspec.json.encode(order).decode()]
-                child = self._children[order.name] = spawn("trainer's members", command, stdout=writer)
+                command = [sys.executable, "-m", module, self._paths.run_dir, msgspec.json.encode(join).decode()]
+                child = self._children[join.name] = spawn("trainer's members", command, stdout=writer)
             finally:
                 os.close(writer)
-            record(self._paths.processes, self._record(order.name), child.identity)
-            answer = said.readline()
-        if answer:
-            return child, msgspec.json.decode(answer, type=Outcome).reason
+            record(self._paths.processes, self._record(join.name), child.identity)
+            reply = output.readline()
+        if reply:
+            return child, msgspec.json.decode(reply, type=Outcome).reason
         return child, f"the process that was to join it {describe_exit(child.early_status())}"
 
     async def leave(self, name: str) -> None:
-        await asyncio.to_thread(self._end, name, self._children.pop(name, None))
+        await asyncio.to_thread(self._kill, name, self._children.pop(name, None))
 
-    def _end(self, name: str, child: Child | None) -> None:
+    def _kill(self, name: str, child: Child | None) -> None:
         kill_recorded(self._paths.processes, self._record(name))
         forget(self._paths.processes, self._record(name))
         if child is not None:
@@ -108,14 +108,14 @@ class ProcessGroups:
         writer = None
         try:
             try:
-                async with asyncio.timeout(self._timeout + GRACE):
+                async with asyncio.timeout(self._timeout + REPLY_GRACE_S):
                     reader, writer = await asyncio.open_unix_connection(self._paths.trainer_members(request.group_name))
                     writer.write(msgspec.json.encode(broadcast) + b"\n")
-                    answer = await reader.readline()
-                reason = msgspec.json.decode(answer, type=Outcome).reason
+                    reply = await reader.readline()
+                reason = msgspec.json.decode(reply, type=Outcome).reason
             except (OSError, TimeoutError, msgspec.DecodeError) as error:
                 why = str(error) or type(error).__name__
-                reason = f"the members of its process group do not answer: {why}; it has to be made anew"
+                reason = f"the members of its process group do not reply: {why}; create the process group again"
             yield reason
         finally:
             if writer is not None:

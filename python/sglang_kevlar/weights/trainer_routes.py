@@ -69,7 +69,7 @@ def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
     if unknown := sorted(fields.keys() - {*known, "grace", "deadline"}):
         raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there are {', '.join(known)} and grace")
     if not fields.get("model_path"):
-        raise HTTPException(400, "model_path is missing: where the weights are")
+        raise HTTPException(400, "model_path is missing: give the path of the new weights")
     fields = {name: fields[name] for name in known if name in fields}
     for name, value in fields.items():
         if not isinstance(value, str) and (value is not None or name == "model_path"):
@@ -81,24 +81,24 @@ def _install_for_trainers(app: FastAPI, admin: WeightsAdmin) -> None:
     manager = admin.manager
     base = str(manager.server_args.model_path)
 
-    async def post_process_weights(order: PostProcess) -> Response:
+    async def post_process_weights(body: PostProcess) -> Response:
         """SGLang 0.5.23 does the same when an update begins, and when it ends."""
-        done, said = True, "Success"
-        if order.restore_weights_before_load:
-            done, said = await manager.begin_weight_update(BeginWeightUpdateReqInput())
-        if done and order.post_process_quantization:
-            done, said = await manager.end_weight_update(EndWeightUpdateReqInput())
-        return _answer(done, said)
+        done, message = True, "Success"
+        if body.restore_weights_before_load:
+            done, message = await manager.begin_weight_update(BeginWeightUpdateReqInput())
+        if done and body.post_process_quantization:
+            done, message = await manager.end_weight_update(EndWeightUpdateReqInput())
+        return _response(done, message)
 
-    async def pull_weights(order: Pull) -> Response:
+    async def pull_weights(body: Pull) -> Response:
         loaded = admin.changes.weights
-        source, local = Path(order.source_dir), Path(order.local_checkpoint_dir)
+        source, local = Path(body.source_dir), Path(body.local_checkpoint_dir)
         in_use = [] if loaded is None else [loaded.model_path]
         try:
-            await asyncio.to_thread(pull, source, local, Path(base), order.target_version, in_use)
+            await asyncio.to_thread(pull, source, local, Path(base), body.target_version, in_use)
         except (PullError, OSError, LookupError, ValueError) as error:
-            return _answer(False, f"pull_weights: {error}")
-        return _answer(True, "Success")
+            return _response(False, f"pull_weights: {error}")
+        return _response(True, "Success")
 
     async def get_weight_version() -> Response:
         return JSONResponse({"weight_version": manager.config_value("weight_version")})
@@ -108,5 +108,5 @@ def _install_for_trainers(app: FastAPI, admin: WeightsAdmin) -> None:
         http_api.add_admin_route(app, f"/{endpoint.__name__}", endpoint, changes_weights=True, methods=["POST"])
 
 
-def _answer(done: bool, said: str) -> Response:
-    return JSONResponse({"success": done, "message": said}, 200 if done else 400)
+def _response(done: bool, message: str) -> Response:
+    return JSONResponse({"success": done, "message": message}, 200 if done else 400)

@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from sglang_kevlar.core.in_flight import Call, InFlight
 
 #: how often an update checks whether calls are still running
-LOOK = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 class UpdateLock:
@@ -61,7 +61,7 @@ class UpdateLock:
         try:
             async with self._update:
                 while self._runs():
-                    await asyncio.sleep(LOOK)
+                    await asyncio.sleep(POLL_INTERVAL_S)
                 yield
         finally:
             self._updates -= 1

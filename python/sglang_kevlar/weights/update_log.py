@@ -50,11 +50,11 @@ from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 logger = logging.getLogger(__name__)
 
 #: How many updates can be rolled back at most. Fewer than this are ever in progress at once.
-_RECENT = 64
+_MAX_RECENT_UPDATES = 64
 
 
 #: Limit on the total tokens of the recorded corpora. A starting group loads them before it serves.
-MOST_TOKENS = 1 << 20
+MAX_CORPUS_TOKENS = 1 << 20
 
 
 class AddedCorpora:
@@ -81,10 +81,12 @@ class AddedCorpora:
             name = request.corpus_id or ""
             self._last = request, self._corpora.get(name)
             others = (_tokens(corpus) for known, corpus in self._corpora.items() if known != name)
-            fits = _tokens(request) + sum(others) <= MOST_TOKENS
+            fits = _tokens(request) + sum(others) <= MAX_CORPUS_TOKENS
             if not fits:
                 logger.warning(
-                    "groups that start will not have the corpus %s: only %d tokens are remembered", name, MOST_TOKENS
+                    "restarted groups will lack the corpus %s: the update log holds at most %d tokens",
+                    name,
+                    MAX_CORPUS_TOKENS,
                 )
             self._put(name, request if fits else None)
 
@@ -93,7 +95,7 @@ class AddedCorpora:
         if isinstance(request, AddExternalCorpusReqInput) and request is self._last[0]:
             self._put(request.corpus_id or "", self._last[1])
 
-    def next_one(self, given: Collection[Any]) -> AddExternalCorpusReqInput | None:
+    def next_missing(self, given: Collection[Any]) -> AddExternalCorpusReqInput | None:
         """The next corpus for a group that has received those in ``given``, or None if it has all."""
         return next((one for one in self._corpora.values() if all(one is not other for other in given)), None)
 
@@ -108,7 +110,7 @@ class AddedCorpora:
             try:
                 write_atomically(self._file, pickle.dumps(self._corpora))
             except OSError as error:
-                logger.error("the next frontend will not know which corpora there are: %s", error)
+                logger.error("cannot save the corpora for the next frontend: %s", error)
 
 
 def _tokens(corpus: AddExternalCorpusReqInput) -> int:
@@ -183,7 +185,7 @@ class UpdateLog:
         self._settled = self._changes
         self._recent: deque[tuple[Any, WeightsName]] = deque()
         #: inode and modification time of the file when it was last read
-        self._read: tuple[int, int] | None = None
+        self._file_stamp: tuple[int, int] | None = None
         #: whether a previous or sibling frontend has left a log
         self.inherited = self.read_again()
         #: the state before the current rolling update; None outside a rolling update
@@ -201,9 +203,9 @@ class UpdateLog:
         try:
             with open(self._file, "rb") as saved:
                 status = os.fstat(saved.fileno())
-                if (read := (status.st_ino, status.st_mtime_ns)) != self._read:
+                if (read := (status.st_ino, status.st_mtime_ns)) != self._file_stamp:
                     self._changes, self._had, self._doubtful = pickle.load(saved)
-                    self._settled, self._read = self._changes, read
+                    self._settled, self._file_stamp = self._changes, read
                     self._recent.clear()
         except FileNotFoundError:
             return False
@@ -235,7 +237,7 @@ class UpdateLog:
         try:
             self._save()
         except OSError as error:
-            logger.error("the next frontend will not know which changes groups have: %s", error)
+            logger.error("cannot save the groups' update state for the next frontend: %s", error)
 
     def _save(self) -> None:
         if self._file is None:
@@ -264,7 +266,7 @@ class UpdateLog:
             return
         before = self._changes, self._settled, self._recent.copy(), self._had
         self._recent.append((request, content))
-        if len(self._recent) > _RECENT:
+        if len(self._recent) > _MAX_RECENT_UPDATES:
             self._settled = self._after(self._settled, *self._recent.popleft())
         self._changes = changes
         if self._old is None:
@@ -274,10 +276,10 @@ class UpdateLog:
         except OSError as error:
             if isinstance(request, PauseGenerationReqInput | ContinueGenerationReqInput):
                 # Trainers pause at every step. Refusing the call would leave requests waiting forever.
-                logger.error("the next frontend will not know whether generation is paused: %s", error)
+                logger.error("cannot save the pause state for the next frontend: %s", error)
                 return
             self._changes, self._settled, self._recent, self._had = before
-            why = f"{type(request).__name__}: it cannot be written down for the next frontend: {error}"
+            why = f"{type(request).__name__}: cannot save the update for the next frontend: {error}"
             raise HTTPException(507, why) from error
 
     def is_recent(self, request: Any) -> bool:

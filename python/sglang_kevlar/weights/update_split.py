@@ -49,7 +49,7 @@ class UpdateGroups:
                 raise HTTPException(
                     400,
                     f"update_weights_from_distributed: {request.group_name!r} was made with the ranks of "
-                    f"{_names(members)}, and {_names(serving)} serve now; destroy it and make it anew",
+                    f"{_names(members)}, and {_names(serving)} serve now; destroy it and create it again",
                 )
         elif isinstance(request, UpdateWeightsFromTensorReqInput):
             return self._tensors(request, serving)
@@ -64,8 +64,8 @@ class UpdateGroups:
         return min(len(self._ids()), (request.world_size - request.rank_offset) // self._tp_size)
 
     def _tensors(self, request: Any, serving: Collection[GroupEpoch]) -> dict[GroupEpoch, Any]:
-        """``request`` has one entry for each rank of one group, which all groups get, or for each rank of all groups.
-        """
+        """``request`` has one entry for each rank of one group, which all groups get, or for each rank of all
+        groups."""
         parts, ids, size = request.serialized_named_tensors, self._ids(), self._tensor_readers
         if len(parts) == size or len(ids) == 1:
             return dict.fromkeys(serving, request)

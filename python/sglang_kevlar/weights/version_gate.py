@@ -23,9 +23,9 @@ logger = logging.getLogger(__name__)
 #: the field of the request body that holds the constraint
 FIELD = "weight_version"
 #: the Retry-After value for a refused client
-RETRY_AFTER = 1
+RETRY_AFTER_S = 1
 #: how often to check whether a waiting client has disconnected
-_LOOK = 1.0
+_DISCONNECT_POLL_INTERVAL_S = 1.0
 
 
 class VersionChangedError(InvalidRequestError):
@@ -33,13 +33,13 @@ class VersionChangedError(InvalidRequestError):
 
 
 class PolicyVersions:
-    def __init__(self, first: str, file: str, writes: bool, most_waiting: int) -> None:
+    def __init__(self, first: str, file: str, writes: bool, max_waiting: int) -> None:
         """``first``: the initial version. ``file``: persists the order of the versions for the next frontend, if this
-        frontend ``writes`` it. ``most_waiting``: how many requests may wait for a version."""
+        frontend ``writes`` it. ``max_waiting``: how many requests may wait for a version."""
         self._versions = PublishedVersions([first])
         self._file = file
         self._writes = writes
-        self._most_waiting = most_waiting
+        self._max_waiting = max_waiting
         self._waiting = 0
         self._changed = asyncio.Event()
         with contextlib.suppress(FileNotFoundError), open(file, encoding="utf-8") as saved:
@@ -53,7 +53,7 @@ class PolicyVersions:
                 try:
                     write_atomically(self._file, json.dumps(self._versions.order).encode())
                 except OSError as error:
-                    logger.error("the next frontend will not know in which order versions came: %s", error)
+                    logger.error("cannot save the order of weight versions for the next frontend: %s", error)
 
     async def admit(self, request: fastapi.Request | None) -> VersionConstraint | None:
         """Wait until the request's version constraint, if any, is met. Raises InvalidRequestError if it is not."""
@@ -64,52 +64,52 @@ class PolicyVersions:
         if not isinstance(body, dict) or body.get(FIELD) is None:
             return None
         try:
-            wish = parse_constraint(body[FIELD])
+            constraint = parse_constraint(body[FIELD])
         except ValueError as error:
             self._refuse(request, Failure(HTTPStatus.BAD_REQUEST, str(error), "invalid"))
-        if wish is not None and not self._versions.grants(wish):
-            await self._wait(wish, request)
-        return wish
+        if constraint is not None and not self._versions.grants(constraint):
+            await self._wait(constraint, request)
+        return constraint
 
-    async def _wait(self, wish: VersionConstraint, request: fastapi.Request) -> None:
-        if wish.wait and self._waiting >= self._most_waiting:
+    async def _wait(self, constraint: VersionConstraint, request: fastapi.Request) -> None:
+        if constraint.wait and self._waiting >= self._max_waiting:
             full = f"{self._waiting} requests wait for another version of the weights already (--hold-queue)"
-            self._refuse(request, Failure(HTTPStatus.SERVICE_UNAVAILABLE, full, "queue_full", RETRY_AFTER))
-        until = time.monotonic() + wish.wait
+            self._refuse(request, Failure(HTTPStatus.SERVICE_UNAVAILABLE, full, "queue_full", RETRY_AFTER_S))
+        until = time.monotonic() + constraint.wait
         self._waiting += 1
         try:
-            while not self._versions.grants(wish):
+            while not self._versions.grants(constraint):
                 left = until - time.monotonic()
                 if left <= 0 or await request.is_disconnected():
-                    self._refuse(request, self._not_ready(wish, self._versions.now))
+                    self._refuse(request, self._not_ready(constraint, self._versions.now))
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(left, _LOOK)):
+                    async with asyncio.timeout(min(left, _DISCONNECT_POLL_INTERVAL_S)):
                         await self._changed.wait()
         finally:
             self._waiting -= 1
 
-    def check(self, wish: VersionConstraint, output: Any, request: fastapi.Request) -> None:
+    def check(self, constraint: VersionConstraint, output: Any, request: fastapi.Request) -> None:
         """Raise VersionChangedError if a token violates the constraint. Add the first and last version to the response.
 
         The weights may have changed after the request was admitted, if generation was paused meanwhile.
         """
-        for answer in output if isinstance(output, list) else [output]:
-            meta_info = answer["meta_info"]
+        for response in output if isinstance(output, list) else [output]:
+            meta_info = response["meta_info"]
             if not meta_info.get("completion_tokens"):
                 continue  # aborted before the first token
             spans = meta_info.get("weight_versions") or [{"version": meta_info[FIELD]}]
             for span in spans:
-                if not self._versions.grants(wish, span["version"]):
-                    failure = self._not_ready(wish, span["version"])
+                if not self._versions.grants(constraint, span["version"]):
+                    failure = self._not_ready(constraint, span["version"])
                     if (outcome := outcome_of(request)) is not None:
                         outcome.fail(failure)
                     raise VersionChangedError(failure.message)
             meta_info.update(weight_version_start=spans[0]["version"], weight_version_end=spans[-1]["version"])
 
     @staticmethod
-    def _not_ready(wish: VersionConstraint, served: str) -> Failure:
-        said = f"weight_version: the request wants {wish}, and version {served} serves; ask again"
-        return Failure(HTTPStatus.CONFLICT, said, "weights", RETRY_AFTER)
+    def _not_ready(constraint: VersionConstraint, served: str) -> Failure:
+        message = f"weight_version: the request wants {constraint}, and version {served} serves; retry later"
+        return Failure(HTTPStatus.CONFLICT, message, "weights", RETRY_AFTER_S)
 
     @staticmethod
     def _refuse(request: fastapi.Request, failure: Failure) -> NoReturn:

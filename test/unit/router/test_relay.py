@@ -1,4 +1,4 @@
-"""Requests that a frontend cannot read go to a plain server, and its answer comes back as it is."""
+"""Requests that the frontend cannot parse are relayed to an external worker, and its response comes back unchanged."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def frontend(
         await side.close()
 
 
-def test_an_answer_comes_back_byte_for_byte():
+def test_response_is_relayed_byte_for_byte():
     async def main() -> None:
         async with plain_http(answer_json) as server, plain_http(stream) as streams:
             async with frontend(server.url) as ours:
@@ -108,18 +108,18 @@ def test_an_answer_comes_back_byte_for_byte():
                 answer = await ours.ask("/generate", {"text": "a", "stream": True})
                 assert answer.body == b"".join(EVENTS) and answer.headers["content-type"].startswith("text/event")
                 assert len(answer.sent) > 3, "the events came in one piece"
-                assert ours.relay.passed == {"files": 2 - 1}
+                assert ours.relay.relayed == {"files": 2 - 1}
 
     asyncio.run(main())
 
 
-def test_probes_ask_the_router_itself():
+def test_health_probes_are_served_by_the_router():
     """Also where it can read no requests."""
     for path in (FRONTEND_READY, "/ready"):
-        assert route_table.RouteTable([], ALL, only_routes=True).of(None, path).way is route_table.Handling.HERE
+        assert route_table.RouteTable([], ALL, only_routes=True).of(None, path).handling is route_table.Handling.HERE
 
 
-def test_only_what_cannot_be_read_passes_through():
+def test_only_unparsable_requests_are_relayed():
     """Text completions are protected beside a chat template that the frontend lacks."""
 
     async def main() -> None:
@@ -140,7 +140,7 @@ def test_only_what_cannot_be_read_passes_through():
     asyncio.run(main())
 
 
-def test_routes_that_upstream_has_not_yet_go_to_a_server():
+def test_unknown_routes_are_relayed():
     async def main() -> None:
         async with plain_http(answer_json) as server:
             async with frontend(server.url, unread=Unparsed()) as ours:
@@ -152,7 +152,7 @@ def test_routes_that_upstream_has_not_yet_go_to_a_server():
     asyncio.run(main())
 
 
-def test_who_dies_before_the_first_byte_costs_nobody_an_answer():
+def test_crash_before_the_first_byte_is_retried_on_another_worker():
     async def main() -> None:
         async def die_behind_headers(asked: Asked, write: Write) -> None:
             await write(CHUNKED)
@@ -167,12 +167,12 @@ def test_who_dies_before_the_first_byte_costs_nobody_an_answer():
     asyncio.run(main())
 
 
-def test_a_request_does_not_end_one_server_after_the_other():
+def test_poison_request_does_not_crash_every_worker():
     async def main() -> None:
         async with plain_http(die) as a, plain_http(die) as b, plain_http(die) as c:
             async with frontend(a.url, b.url, c.url, poison_deaths=2) as ours:
                 answer = await ours.ask("/generate", {"text": "a"})
-                assert answer.status == 502 and "2 server(s)" in answer.message
+                assert answer.status == 502 and "2 worker(s)" in answer.message
                 assert len(a.asked) + len(b.asked) + len(c.asked) == 2
                 answer = await ours.ask("/v2/orders", {"text": "a"})
                 assert answer.status == 502 and len(a.asked) + len(b.asked) + len(c.asked) == 3
@@ -183,7 +183,7 @@ def test_a_request_does_not_end_one_server_after_the_other():
     asyncio.run(main())
 
 
-def test_a_cut_answer_does_not_look_complete():
+def test_truncated_response_does_not_look_complete():
     async def main() -> None:
         async def cut(asked: Asked, write: Write) -> None:
             if b'"stream": true' not in asked.body:
@@ -198,14 +198,14 @@ def test_a_cut_answer_does_not_look_complete():
                 answer = await ours.ask("/generate", {"text": "a", "stream": True})
                 assert answer.body.startswith(b'data: {"a": 1}\n\ndata: {"b"\n\ndata: {"error"')
                 error = json.loads(answer.body.split(b"data: ")[-1])["error"]
-                assert "unprotected" in error["message"] and error["retryable"] and answer.complete
+                assert "without failover" in error["message"] and error["retryable"] and answer.complete
                 answer = await ours.ask("/generate", {"text": "a"})
                 assert answer.body == b'{"text": "a' and not answer.complete
 
     asyncio.run(main())
 
 
-def test_a_server_notices_that_its_client_has_left():
+def test_client_disconnect_reaches_the_worker():
     async def main() -> None:
         async def endless(asked: Asked, write: Write) -> None:
             await write(CHUNKED)
@@ -224,7 +224,7 @@ def test_a_server_notices_that_its_client_has_left():
     asyncio.run(main())
 
 
-def test_requests_wait_while_no_server_can_be_reached():
+def test_requests_wait_while_no_worker_is_reachable():
     async def main() -> None:
         async with frontend(dead_url(), hold_timeout=0.0) as ours:
             answer = await ours.ask("/generate", {"text": "a"})
@@ -241,7 +241,7 @@ def test_requests_wait_while_no_server_can_be_reached():
     asyncio.run(main())
 
 
-def test_waiting_requests_leave_a_server_alone_until_it_serves():
+def test_waiting_requests_do_not_connect_until_the_worker_serves():
     async def main() -> None:
         async with plain_http(answer_json) as server, frontend(server.url, hold_timeout=60.0) as ours:
             (target,) = ours.relay.servers.all
@@ -259,7 +259,7 @@ def test_waiting_requests_leave_a_server_alone_until_it_serves():
     asyncio.run(main())
 
 
-def test_a_server_that_hangs_is_given_up_when_the_frontend_knows():
+def test_request_on_a_hung_worker_ends_once_the_worker_is_declared_lost():
     async def main() -> None:
         async def hang(asked: Asked, write: Write) -> None:
             if b"stream" in asked.body:
@@ -281,7 +281,7 @@ def test_a_server_that_hangs_is_given_up_when_the_frontend_knows():
     asyncio.run(main())
 
 
-def test_servers_get_their_own_key_and_clients_do_not_choose_a_host():
+def test_workers_get_their_own_key_and_clients_cannot_choose_the_host():
     async def main() -> None:
         async with plain_http(answer_json) as server:
             async with frontend(server.url) as ours:
@@ -302,7 +302,7 @@ def test_servers_get_their_own_key_and_clients_do_not_choose_a_host():
     asyncio.run(main())
 
 
-def test_what_changes_one_server_is_refused_and_a_flush_reaches_all():
+def test_single_worker_update_is_refused_and_flush_is_broadcast():
     async def main() -> None:
         async with plain_http(answer_json) as one, plain_http(answer_json) as other:
             async with frontend(one.url, other.url, unread=Unparsed()) as ours:
@@ -320,7 +320,7 @@ def test_what_changes_one_server_is_refused_and_a_flush_reaches_all():
     asyncio.run(main())
 
 
-def test_an_abort_ends_no_requests_of_other_routers():
+def test_abort_spares_requests_of_other_routers():
     async def main() -> None:
         async def hang(asked: Asked, write: Write) -> None:
             if asked.path == "/generate":
@@ -345,7 +345,7 @@ def test_an_abort_ends_no_requests_of_other_routers():
     asyncio.run(main())
 
 
-def test_a_routing_key_leads_to_its_server():
+def test_routing_key_selects_its_worker():
     async def main() -> None:
         async with plain_http(answer_json) as one, plain_http(answer_json) as other:
             async with frontend(one.url, other.url, choose={"a": 0, "b": 1}.get) as ours:
@@ -361,7 +361,7 @@ def test_a_routing_key_leads_to_its_server():
     asyncio.run(main())
 
 
-def test_bodies_have_a_limit():
+def test_oversized_body_is_refused():
     async def main() -> None:
         async with plain_http(answer_json) as server:
             async with frontend(server.url, max_payload_size=1000) as ours:
@@ -371,7 +371,7 @@ def test_bodies_have_a_limit():
     asyncio.run(main())
 
 
-def test_upstream_has_the_endpoints_that_are_known_by_name():
+def test_sglang_has_every_endpoint_in_the_route_table():
     async def main() -> None:
         async with frontend("http://a:1") as ours:
             names = {getattr(route, "name", "") for route in ours.app.router.routes}
@@ -387,7 +387,7 @@ def test_upstream_has_the_endpoints_that_are_known_by_name():
     asyncio.run(main())
 
 
-def test_a_frontend_that_makes_other_tokens_lets_requests_pass():
+def test_tokenizer_mismatch_enables_relay_mode():
     """Which files a name leads to may depend on the host."""
 
     def tokenizer(text: list[int] | None, chat: list[int] | None) -> Any:
@@ -410,7 +410,7 @@ def test_a_frontend_that_makes_other_tokens_lets_requests_pass():
     asyncio.run(main())
 
 
-def test_a_server_is_asked_for_its_tokens():
+def test_tokenizer_probe_queries_the_worker():
     async def main() -> None:
         async def answer(asked: Asked, write: Write) -> None:
             body = json.dumps({"tokens": [1, 2, 3], "count": 3}).encode()
@@ -428,7 +428,7 @@ def test_a_server_is_asked_for_its_tokens():
             await ours.side.compare(ours.app)  # the stub says 1 and 2
             assert "--tokenizer-path" in ours.side.status()["because"]["all"]
             assert "dreams" in ours.side.status()["because"]["fields"]
-            ours.side._ways.unread = Unparsed()
+            ours.side._route_table.unread = Unparsed()
             usual = REQUESTS["/v1/completions"]
             for body, header in (
                 (usual, None),
@@ -455,18 +455,18 @@ def answer_with(status: int, body: bytes = b"{}", headers: bytes = b""):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_worker_gets_what_the_routers_sglang_refuses(stream):
+def test_request_refused_by_the_routers_sglang_is_relayed(stream):
     async def main() -> None:
         new_value = {"model": "m", "messages": [{"role": "narrator", "content": "a"}], "stream": stream}
         async with plain_http(answer_json) as accepts, frontend(accepts.url, unread=Unparsed()) as ours:
             answer = await ours.ask("/v1/chat/completions", new_value)
             assert (answer.status, answer.headers[HEADER]) == (200, "refused")
-            assert json.loads(accepts.asked[0].body) == new_value and ours.relay.passed == {"refused": 1}
+            assert json.loads(accepts.asked[0].body) == new_value and ours.relay.relayed == {"refused": 1}
         refusal = answer_with(400, b'{"object": "error", "message": "its own words", "code": 400}')
         async with plain_http(refusal) as refuses, frontend(refuses.url, unread=Unparsed()) as ours:
             answer = await ours.ask("/v1/chat/completions", new_value)
             assert answer.status == 400 and json.loads(answer.body)["error"]["message"] == "its own words"
-            assert HEADER not in answer.headers and not ours.relay.passed
+            assert HEADER not in answer.headers and not ours.relay.relayed
         async with frontend(unread=Unparsed()) as ours:
             assert (await ours.ask("/v1/chat/completions", new_value)).status == 400, "it does not wait for a worker"
         async with plain_http(answer_json) as lax, frontend(lax.url, unread=Unparsed(), has_own_limits=True) as ours:
@@ -487,7 +487,7 @@ def test_a_worker_gets_what_the_routers_sglang_refuses(stream):
         ("/v1/completions", {"prompt": "a", "min_tokens": 2, "stop_token_ids": [-5]}),
     ],
 )
-def test_a_request_that_would_crash_a_worker_does_not_pass_through(path, body):
+def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
     async def main() -> None:
         async with plain_http(answer_json) as server, frontend(server.url) as ours:
             assert (await ours.ask(path, body)).status == 400 and not server.asked
@@ -505,7 +505,7 @@ def test_a_request_that_would_crash_a_worker_does_not_pass_through(path, body):
         (404, "/v1/responses/r", "GET"),
     ],
 )
-def test_another_worker_is_asked_after_a_refusal_that_concerns_one(status, path, method):
+def test_worker_specific_refusal_is_retried_on_another_worker(status, path, method):
     """A proxy's worker has crashed, a queue is full, or another worker has the stored response."""
 
     async def main() -> None:
@@ -517,7 +517,7 @@ def test_another_worker_is_asked_after_a_refusal_that_concerns_one(status, path,
     asyncio.run(main())
 
 
-def test_no_redirect_leads_past_the_router():
+def test_redirects_point_to_the_router():
     async def main() -> None:
         async def redirect(asked: Asked, write: Write) -> None:
             await answer_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
@@ -539,7 +539,7 @@ def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
     asyncio.run(main())
 
 
-def test_chats_pass_through_to_workers_with_another_template():
+def test_chats_are_relayed_to_workers_with_another_template():
     async def main() -> None:
         async with plain_http(answer_json) as a, plain_http(answer_json) as b:
             async with frontend(a.url, b.url, unread=Unparsed()) as ours:
@@ -619,7 +619,7 @@ def test_no_worker_gets_a_minimum_length_beside_a_grammar(path, grammar, status)
     asyncio.run(main())
 
 
-def test_a_later_release_and_its_new_setting_are_named(caplog):
+def test_later_release_and_its_new_setting_are_reported(caplog):
     async def main() -> None:
         async with plain_http(answer_json) as server, frontend(server.url, unread=Unparsed()) as ours:
             await ours.side.joins(WorkerAddress(url=server.url), {"version": "9.0.0", "brand_new": "on", "unset": None})

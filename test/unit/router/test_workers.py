@@ -130,7 +130,7 @@ def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
             await world.until(client.ended.is_set)
         assert compared == [(other.url, 0)]
         assert begun.tokens == answer([1, 2], len(begun.tokens)) and len(new.tokens) == 5
-        assert "cannot go on with it: neither --model-path" in begun.reason["message"]
+        assert "cannot resume it: neither --model-path" in begun.reason["message"]
         await other.die()
 
     play(script, tmp_path, count=1)

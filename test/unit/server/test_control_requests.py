@@ -1,4 +1,4 @@
-"""Changes at run time: in all groups that serve, or in none; what is wrong is refused, and not repeated."""
+"""A runtime update reaches all serving groups or none. An invalid update is refused and never replayed."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def load(name: str = "a") -> Any:
     return LoadLoRAAdapterReqInput(lora_name=name, lora_path="/p")
 
 
-def test_what_ends_a_group_is_neither_sent_to_the_others_nor_replayed() -> None:
+def test_request_that_crashes_a_group_is_neither_forwarded_nor_replayed() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.lora(load()))
@@ -183,7 +183,7 @@ def test_what_ends_a_group_is_neither_sent_to_the_others_nor_replayed() -> None:
     play(script)
 
 
-def test_a_group_that_did_not_take_new_weights_starts_again_and_the_update_stands() -> None:
+def test_group_that_failed_an_update_restarts_and_the_update_stands() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         update = disk()
@@ -206,7 +206,7 @@ def test_a_group_that_did_not_take_new_weights_starts_again_and_the_update_stand
         ("x", False),
     ],
 )
-def test_what_all_failed_is_taken_back_and_half_changed_weights_are_not_served(said: str, spoiled: bool) -> None:
+def test_update_that_fails_everywhere_is_rolled_back_and_mixed_weights_never_serve(said: str, spoiled: bool) -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.control.update_weights_from_disk(disk()))
@@ -218,7 +218,7 @@ def test_what_all_failed_is_taken_back_and_half_changed_weights_are_not_served(s
     play(script)
 
 
-def test_a_group_that_started_with_a_change_that_then_failed_starts_again() -> None:
+def test_group_restarts_if_an_update_replayed_to_it_fails_elsewhere() -> None:
     async def script(w: World) -> None:
         w.channel(0)
         update = disk()
@@ -236,7 +236,7 @@ def test_a_group_that_started_with_a_change_that_then_failed_starts_again() -> N
     play(script)
 
 
-def test_weights_from_disk_bring_groups_back_that_could_not_be_brought_up_to_date() -> None:
+def test_update_from_disk_recovers_groups_that_could_not_catch_up() -> None:
     async def script(w: World) -> None:
         w.channel(0)
         call = await begin(w.live(live()))
@@ -258,7 +258,7 @@ def test_weights_from_disk_bring_groups_back_that_could_not_be_brought_up_to_dat
     play(script)
 
 
-def test_a_group_that_goes_on_with_the_current_weights_is_not_sent_them_again() -> None:
+def test_promoted_standby_with_current_weights_is_not_sent_them_again() -> None:
     async def script(w: World) -> None:
         w.channel(0)
         update = disk()
@@ -279,7 +279,7 @@ def test_a_group_that_goes_on_with_the_current_weights_is_not_sent_them_again() 
         assert [message.new_version for _, message in w.sent] == ["7"]
         old = w.changes.content
         w.changes.record(live())  # which nobody could send again
-        assert "not the current ones" in str(await (await next_epoch(3, old)))
+        assert "out of date" in str(await (await next_epoch(3, old)))
         preparing = await next_epoch(4, w.changes.content)
         for _ in range(2):
             w.answer(0, UpdateWeightVersionReqOutput())
@@ -289,7 +289,7 @@ def test_a_group_that_goes_on_with_the_current_weights_is_not_sent_them_again() 
     play(script)
 
 
-def test_also_one_that_was_just_taking_them_from_a_group_that_is_lost() -> None:
+def test_update_from_disk_recovers_a_group_whose_donor_was_lost() -> None:
     async def script(w: World) -> None:
         w.channel(0)
         w.changes.record(live())
@@ -309,7 +309,7 @@ def test_also_one_that_was_just_taking_them_from_a_group_that_is_lost() -> None:
     play(script)
 
 
-def test_and_when_they_cannot_be_loaded_all_is_as_before() -> None:
+def test_recovery_update_that_cannot_be_loaded_changes_nothing() -> None:
     async def script(w: World) -> None:
         w.changes.record(live())
         call = await begin(w.control.update_weights_from_disk(disk()))
@@ -322,7 +322,7 @@ def test_and_when_they_cannot_be_loaded_all_is_as_before() -> None:
     play(script)
 
 
-def test_and_when_no_group_starts_in_time_too() -> None:
+def test_recovery_update_that_times_out_changes_nothing() -> None:
     async def script(w: World) -> None:
         w.changes.record(live())
         (answer,) = await w.control.update_weights_from_disk(disk())
@@ -331,7 +331,7 @@ def test_and_when_no_group_starts_in_time_too() -> None:
     play(script, timeout=0.05)
 
 
-def test_a_group_that_starts_gets_corpora_and_serves_also_without() -> None:
+def test_starting_group_gets_corpora_but_serves_without_them() -> None:
     async def script(w: World) -> None:
         add = w.control.communicator("corpus", AddExternalCorpusReqOutput)
         good, bad, late = (AddExternalCorpusReqInput(corpus_id=name, token_chunks=[[1, 2]]) for name in "abc")
@@ -354,7 +354,7 @@ def test_a_group_that_starts_gets_corpora_and_serves_also_without() -> None:
     play(script)
 
 
-def test_a_group_that_starts_gets_the_settings_that_the_others_have_taken() -> None:
+def test_starting_group_gets_the_settings_that_the_others_applied() -> None:
     """With another threshold for drafts, it would give other answers."""
 
     async def script(w: World) -> None:
@@ -375,8 +375,8 @@ def test_a_group_that_starts_gets_the_settings_that_the_others_have_taken() -> N
     play(script)
 
 
-def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_guards, "PATIENCE", 0.05)
+def test_memory_is_not_released_while_requests_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control_guards, "RELEASE_IDLE_TIMEOUT_S", 0.05)
 
     async def script(w: World) -> None:
         release = w.control.communicator("release", ReleaseMemoryOccupationReqOutput)
@@ -397,7 +397,7 @@ def test_memory_is_not_released_beside_requests(monkeypatch: pytest.MonkeyPatch)
 
 def test_weights_are_not_updated_where_the_cache_cannot_be_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As while generation is paused in place. A group would end, or go on with KV of the old weights."""
-    monkeypatch.setattr(control_guards, "PATIENCE", 0)
+    monkeypatch.setattr(control_guards, "RELEASE_IDLE_TIMEOUT_S", 0)
 
     async def script(w: World) -> None:
         w.idle = False
@@ -420,7 +420,7 @@ def test_weights_are_not_updated_where_the_cache_cannot_be_flushed(monkeypatch: 
     play(script)
 
 
-def test_while_generation_is_paused_an_update_waits_for_kv_that_is_on_its_way() -> None:
+def test_update_during_a_pause_waits_for_kv_transfers() -> None:
     async def script(w: World) -> None:
         w.idle = False
         w.channel(0)
@@ -429,14 +429,14 @@ def test_while_generation_is_paused_an_update_waits_for_kv_that_is_on_its_way() 
         for flushed in (False, True):
             assert isinstance(w.sent[-1][1], FlushCacheReqInput)
             w.answer(0, FlushCacheReqOutput(success=flushed))
-            await asyncio.sleep(2 * control_guards.IDLE_LOOK)
+            await asyncio.sleep(2 * control_guards.IDLE_POLL_INTERVAL_S)
         assert w.sent[-1][1] is update
         call.cancel()
 
     play(script)
 
 
-def test_an_open_update_ends_with_the_last_group_that_has_it() -> None:
+def test_open_update_is_rolled_back_when_its_last_group_is_lost() -> None:
     """Groups then start with the weights of before, and not only after another update."""
 
     async def script(w: World) -> None:
@@ -458,7 +458,7 @@ def test_an_open_update_ends_with_the_last_group_that_has_it() -> None:
     play(script)
 
 
-def test_updates_take_no_memory_when_they_are_over() -> None:
+def test_finished_updates_hold_no_memory() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         for _ in range(5):
@@ -494,7 +494,7 @@ def test_a_flush_reaches_the_kv_of_groups_that_do_not_serve() -> None:
     play(script)
 
 
-def test_no_kv_is_copied_until_all_groups_have_followed_a_flush() -> None:
+def test_no_kv_is_replicated_until_all_groups_have_flushed() -> None:
     async def script(w: World) -> None:
         flush = w.flush
         w.idle = False
@@ -511,7 +511,7 @@ def test_no_kv_is_copied_until_all_groups_have_followed_a_flush() -> None:
     play(script)
 
 
-def test_a_group_gets_no_new_weights_while_that_cannot_be_written_down(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_gets_no_new_weights_while_the_log_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next frontend would not know which weights the group has."""
 
     def full(name: str) -> None:
@@ -541,7 +541,7 @@ def test_a_call_on_a_full_disk_fails_with_its_cause_and_changes_nothing(monkeypa
     play(script)
 
 
-def test_what_changes_no_answers_goes_to_the_groups_that_take_it() -> None:
+def test_request_that_changes_no_output_goes_to_the_groups_that_accept_it() -> None:
     async def script(w: World) -> None:
         w.channel(0).refusal = lambda request: "only from the first frontend"
         w.channel(1)
@@ -551,7 +551,7 @@ def test_what_changes_no_answers_goes_to_the_groups_that_take_it() -> None:
     play(script)
 
 
-def test_what_cannot_be_sent_changes_nothing() -> None:
+def test_unsendable_request_changes_nothing() -> None:
     async def script(w: World) -> None:
         w.channel(0)
         deep: Any = 1
@@ -577,7 +577,7 @@ def trainer_update() -> Any:
     return UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[], group_name="t")
 
 
-def test_a_world_without_room_for_all_groups_is_refused() -> None:
+def test_world_size_too_small_for_all_groups_is_refused() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         with pytest.raises(HTTPException, match="world_size must be at least 5, got 3") as refused:
@@ -594,7 +594,7 @@ def test_an_update_for_which_a_rank_is_missing_is_refused_and_not_left_to_hang()
         w.control.broadcast(trainer_update())
         w.lose(1)
         w.channel(1, 2)
-        with pytest.raises(HTTPException, match="make it anew") as refused:
+        with pytest.raises(HTTPException, match="create it again") as refused:
             w.control.broadcast(trainer_update())
         assert refused.value.status_code == 400
         w.control.broadcast(DestroyWeightsUpdateGroupReqInput(group_name="t"))
@@ -678,12 +678,12 @@ def test_a_group_is_idle_before_it_gets_other_weights() -> None:
 
         busy = await begin(w.control.take_new_weights(w.channel(1, up_to_date=False)))
         w.answer(1, FlushCacheReqOutput(success=False, message="Timed out"))
-        assert await busy == "its requests do not end: Timed out"
+        assert await busy == "its requests do not finish: Timed out"
 
     play(script)
 
 
-def test_a_group_that_starts_meanwhile_gets_the_weights_that_are_needed() -> None:
+def test_group_starting_during_a_rolling_update_gets_the_needed_weights() -> None:
     async def script(w: World) -> None:
         update = rolling(w, needed=True)
         old = w.channel(0, up_to_date=False)
@@ -698,12 +698,12 @@ def test_a_group_that_starts_meanwhile_gets_the_weights_that_are_needed() -> Non
     play(script)
 
 
-def test_what_changes_groups_is_refused_while_weights_go_around() -> None:
+def test_updates_are_refused_during_a_rolling_update() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         rolling(w)
         for call in (w.lora(load()), w.disk(disk("/other"))):
-            with pytest.raises(HTTPException, match="goes from group to group") as refused:
+            with pytest.raises(HTTPException, match="rolling weight update is in progress") as refused:
                 await call
             assert refused.value.status_code == 409
         assert not w.sent and w.control.weights_change()
@@ -711,7 +711,7 @@ def test_what_changes_groups_is_refused_while_weights_go_around() -> None:
     play(script)
 
 
-def test_an_update_that_is_taken_back_leaves_the_groups_as_they_were() -> None:
+def test_rolled_back_update_leaves_the_groups_unchanged() -> None:
     async def script(w: World) -> None:
         w.channel(0).lifecycle.weights = w.channel(1).lifecycle.weights = "0"
         update = rolling(w)
@@ -722,7 +722,7 @@ def test_an_update_that_is_taken_back_leaves_the_groups_as_they_were() -> None:
     play(script)
 
 
-def test_what_a_group_has_yet_to_answer_is_known() -> None:
+def test_pending_replies_of_a_group_are_tracked() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.lora(load()))
@@ -739,7 +739,7 @@ def test_what_a_group_has_yet_to_answer_is_known() -> None:
     play(script, timeout=0.2)
 
 
-def test_the_least_busy_group_is_asked_first_and_only_what_all_need_at_once_goes_to_all() -> None:
+def test_least_busy_group_goes_first_and_only_collective_requests_go_to_all_at_once() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1), w.channel(2)
         w.router.groups = {group: SimpleNamespace(requests=running) for group, running in ((0, 5), (1, 1), (2, 3))}
@@ -770,7 +770,7 @@ def test_a_request_that_raises_an_exception_in_a_scheduler_is_refused_by_its_cau
     play(script)
 
 
-def test_a_group_that_a_lost_frontend_was_changing_starts_anew() -> None:
+def test_group_that_a_crashed_frontend_was_updating_restarts() -> None:
     async def script(w: World) -> None:
         w.changes._doubtful.add("here")
         w.changes._had = {0: 1}
@@ -781,7 +781,7 @@ def test_a_group_that_a_lost_frontend_was_changing_starts_anew() -> None:
 
 
 @pytest.mark.parametrize("refuses", [False, True])
-def test_a_group_has_answered_when_all_of_its_parts_have(refuses: bool) -> None:
+def test_group_has_replied_once_all_its_dp_ranks_have(refuses: bool) -> None:
     """Of data-parallel attention. One part that failed is enough."""
     failed = LoRAUpdateOutput(success=False, error_message="no room")
     if refuses:

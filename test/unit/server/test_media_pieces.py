@@ -1,4 +1,4 @@
-"""Requests with images go to groups on other hosts in pieces, in order, and no faster than they arrive."""
+"""Requests with images are sent to remote groups in chunks, in order, and with flow control."""
 
 from __future__ import annotations
 
@@ -12,11 +12,17 @@ from cluster_world import dialling, eventually, listening, made_key
 from sglang_kevlar.cluster import source
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES, RequestsMessage
 from sglang_kevlar.cluster.sessions.link import Ended, Joined
-from sglang_kevlar.cluster.source import ON_THE_WAY, PIECE, InPieces
+from sglang_kevlar.cluster.source import CHUNK_BYTES, MAX_IN_FLIGHT_BYTES, ChunkedSender
 
 
 def test_large_requests_arrive_whole_and_in_order() -> None:
-    payloads = [b"before", os.urandom(MAX_FRAME_BYTES + PIECE // 2), b"between", os.urandom(2 * PIECE), b"after"]
+    payloads = [
+        b"before",
+        os.urandom(MAX_FRAME_BYTES + CHUNK_BYTES // 2),
+        b"between",
+        os.urandom(2 * CHUNK_BYTES),
+        b"after",
+    ]
     key = made_key()
 
     async def send() -> None:
@@ -32,18 +38,18 @@ def test_large_requests_arrive_whole_and_in_order() -> None:
                 most = max(most, listener.unread(session))
                 return listener.unread(session)
 
-            in_pieces = InPieces(partial(listener.requests, session, 1), unread)
+            in_pieces = ChunkedSender(partial(listener.requests, session, 1), unread)
             for payload in payloads:
                 in_pieces(payload)
             await eventually(lambda: len(there.of(RequestsMessage)) == len(payloads), 60)
             assert [event.payload for event in there.of(RequestsMessage)] == payloads
-            assert most <= ON_THE_WAY + PIECE
+            assert most <= MAX_IN_FLIGHT_BYTES + CHUNK_BYTES
             assert not here.of(Ended)
 
     asyncio.run(send())
 
 
-def test_what_no_group_could_take_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_payload_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 10)
     with pytest.raises(ValueError, match="11 bytes"):
-        InPieces(lambda *_: None, lambda: 0)(bytes(11))
+        ChunkedSender(lambda *_: None, lambda: 0)(bytes(11))

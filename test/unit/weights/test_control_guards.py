@@ -1,4 +1,4 @@
-"""Control calls in a wrong order or form are refused with the reason, before anything waits for them."""
+"""Control calls that are invalid or out of order are refused with a reason, before they block anything."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ def refusal(request: Any, *earlier: Any) -> str | None:
         (UpdateWeightFromDiskReqInput(model_path="org/model", load_format="nonsense"), [], "'nonsense' is not known"),
     ],
 )
-def test_a_call_that_no_group_can_follow_is_refused(request_: Any, earlier: list[Any], reason: str | None) -> None:
+def test_impossible_call_is_refused(request_: Any, earlier: list[Any], reason: str | None) -> None:
     said = refusal(request_, *earlier)
     assert said is None if reason is None else reason in str(said)
 
 
-def test_weights_that_are_not_complete_are_refused(models: Path, tmp_path: Path) -> None:
+def test_incomplete_weights_are_refused(models: Path, tmp_path: Path) -> None:
     shutil.copytree(models / "llama-f32", tmp_path / "m")
     update = UpdateWeightFromDiskReqInput(model_path=str(tmp_path / "m"))
     assert refusal(update) is None
@@ -95,8 +95,8 @@ def test_weights_that_are_not_complete_are_refused(models: Path, tmp_path: Path)
     assert refusal(update) is None, "upstream loads only what the index names"
 
 
-def test_ranks_do_not_wait_for_a_trainer_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_guards, "TRAINER_TIMEOUT", 0.3)
+def test_ranks_do_not_wait_for_an_absent_trainer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control_guards, "TRAINER_TIMEOUT_S", 0.3)
     with socket.socket() as trainer:
         trainer.bind(("127.0.0.1", 0))
         fields = {"master_address": "127.0.0.1", "master_port": trainer.getsockname()[1], "world_size": 2}
@@ -113,7 +113,7 @@ def test_ranks_do_not_wait_for_a_trainer_that_is_not_there(monkeypatch: pytest.M
     assert "port must be" in str(refusal(join))
 
 
-def test_without_memory_no_request_reaches_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_are_refused_while_memory_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
     changes = UpdateLog(frozenset())
     changes.record(release("weights", "kv_cache"))
     monkeypatch.setattr(control_guards, "saves_memory", lambda: False)
@@ -127,7 +127,7 @@ def test_without_memory_no_request_reaches_a_group(monkeypatch: pytest.MonkeyPat
     refuse_while_released(changes)
 
 
-def test_a_refused_call_holds_no_new_request_up(manager: Any) -> None:
+def test_refused_call_does_not_block_new_requests(manager: Any) -> None:
     """Upstream would wait until all requests have ended, with all new ones behind it."""
 
     async def test() -> None:
@@ -135,7 +135,7 @@ def test_a_refused_call_holds_no_new_request_up(manager: Any) -> None:
         running = Client(manager, text="a")
         await until(lambda: held)
         done, reason = await asyncio.wait_for(manager.end_weight_update(END), 5)
-        assert not done and "begin_weight_update comes first" in reason
+        assert not done and "call begin_weight_update first" in reason
         await manager.resume_memory_occupation(resume())  # there is none to resume
         update = UpdateWeightFromDiskReqInput(model_path="m", load_format="nonsense", abort_all_requests=True)
         assert not (await asyncio.wait_for(manager.update_weights_from_disk(update), 5))[0]
@@ -147,7 +147,7 @@ def test_a_refused_call_holds_no_new_request_up(manager: Any) -> None:
     run(manager, test)
 
 
-def test_an_update_waits_for_requests_and_not_for_clients_that_do_not_read(manager: Any) -> None:
+def test_update_waits_for_requests_but_not_for_stalled_clients(manager: Any) -> None:
     """All new requests wait behind it."""
 
     async def test() -> None:
@@ -180,7 +180,7 @@ def test_an_update_waits_for_requests_and_not_for_clients_that_do_not_read(manag
     run(manager, test)
 
 
-def test_requests_that_wait_for_an_update_do_not_hold_it_up(manager: Any) -> None:
+def test_requests_waiting_for_an_update_do_not_block_it(manager: Any) -> None:
     """As when all groups are lost that had weights from a trainer."""
 
     async def test() -> None:
@@ -195,7 +195,7 @@ def test_requests_that_wait_for_an_update_do_not_hold_it_up(manager: Any) -> Non
     run(manager, test)
 
 
-def test_a_pause_that_ends_requests_ends_those_that_are_paused_in_place(manager: Any) -> None:
+def test_pause_with_abort_also_aborts_requests_paused_in_place(manager: Any) -> None:
     """Their groups do nothing until they are told to retract them, and upstream would wait for ever."""
 
     async def test() -> None:
@@ -207,7 +207,7 @@ def test_a_pause_that_ends_requests_ends_those_that_are_paused_in_place(manager:
     run(manager, test)
 
 
-def test_mistakes_about_logs_and_profiles_are_the_client_s(manager: Any) -> None:
+def test_invalid_logging_and_profiling_calls_are_client_errors(manager: Any) -> None:
     async def test() -> None:
         async def fails(request: Any) -> list[Any]:
             return [ProfileReqOutput(success=False, message="it is not in progress")]
@@ -239,10 +239,10 @@ def test_memory_is_released_and_resumed_once(released: str, call: Any, left: lis
     if released:
         changes.record(release(*released.split()))
     call = type(call)(tags=call.tags)
-    assert control_guards.leaves_some(call, changes) is bool(left) and call.tags == left
+    assert control_guards.drop_applied_tags(call, changes) is bool(left) and call.tags == left
 
 
-def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:
+def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
     """Another one then does it. At the second death the call is to blame."""
     lives: dict[str, int] = {}
 
@@ -270,7 +270,7 @@ def test_a_group_may_die_when_an_update_is_begun_or_ended(manager: Any) -> None:
     run(manager, test)
 
 
-def test_an_update_that_nobody_began_is_begun_and_ended(manager: Any) -> None:
+def test_update_without_begin_call_is_begun_and_ended_implicitly(manager: Any) -> None:
     """As trainers send it that were made for an older SGLang, several at once."""
     sent: list[str] = []
     begun: list[Any] = []

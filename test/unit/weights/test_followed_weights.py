@@ -1,4 +1,4 @@
-"""Weights that go from group to group while several frontends serve, by the real drivers in virtual time."""
+"""Rolling weight updates with several frontends, using the real drivers in virtual time."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def weights_of(world: World, rid: str) -> tuple[str, str]:
     ].lifecycle.weights
 
 
-def test_requests_of_both_end_with_the_weights_that_they_began_with(run: Any) -> None:
+def test_requests_of_both_frontends_finish_on_their_initial_weights(run: Any) -> None:
     async def script(two: Two) -> None:
         calls = [Call() for _ in range(4)]
         for i, call in enumerate(calls):
@@ -102,7 +102,7 @@ def test_requests_of_both_end_with_the_weights_that_they_began_with(run: Any) ->
     run(script)
 
 
-def test_what_cannot_end_in_time_is_refused_at_both(run: Any) -> None:
+def test_requests_past_the_grace_period_are_refused_at_both_frontends(run: Any) -> None:
     async def script(two: Two) -> None:
         ask(two.first, "here")
         ask(two.second, "there")
@@ -114,7 +114,7 @@ def test_what_cannot_end_in_time_is_refused_at_both(run: Any) -> None:
     run(script)
 
 
-def test_an_update_ends_as_soon_as_both_have_refused_what_lost_its_group(run: Any) -> None:
+def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) -> None:
     async def script(two: Two) -> None:
         ask(two.first, "here")
         ask(two.second, "there")
@@ -131,7 +131,7 @@ def test_an_update_ends_as_soon_as_both_have_refused_what_lost_its_group(run: An
     run(script)
 
 
-def test_a_frontend_that_says_nothing_may_need_everything(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_frontend_is_assumed_to_need_the_old_weights(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(siblings, "PATIENCE", 0.1)
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
 

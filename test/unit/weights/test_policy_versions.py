@@ -78,8 +78,8 @@ def asking(**wish: Any) -> tuple[Any, RequestOutcome]:
     return request, outcome
 
 
-def versions_in(path: Path, most_waiting: int = 5) -> PolicyVersions:
-    return PolicyVersions("default", str(path / "versions.json"), True, most_waiting)
+def versions_in(path: Path, max_waiting: int = 5) -> PolicyVersions:
+    return PolicyVersions("default", str(path / "versions.json"), True, max_waiting)
 
 
 def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
         return outcome.failure.status, outcome.failure.retry_after
 
     async def test() -> None:
-        versions = versions_in(tmp_path, most_waiting=1)
+        versions = versions_in(tmp_path, max_waiting=1)
         assert await refusal(versions, min_version=1) == (409, 1)
         assert await refusal(versions, min_version=1, wait=0.05) == (409, 1)
         assert await refusal(versions, nonsense=1) == (400, None)
@@ -128,7 +128,7 @@ def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
 
 
 def test_disconnected_client_stops_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_gate, "_LOOK", 0.01)
+    monkeypatch.setattr(version_gate, "_DISCONNECT_POLL_INTERVAL_S", 0.01)
 
     async def test() -> None:
         request, _ = asking(min_version=1, wait=3000)

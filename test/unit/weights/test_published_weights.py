@@ -1,4 +1,4 @@
-"""Versions that a trainer publishes to a folder are loaded, once their marker is there and while others serve."""
+"""Versions that a trainer publishes to a folder are loaded once their marker exists, while other groups serve."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_marker_names_a_version(text: str, publication: Publication | None) 
 
 
 @pytest.mark.parametrize("text", ["..", "run/", "a\0b", "x" * 300])
-def test_a_marker_that_names_no_folder(text: str) -> None:
+def test_marker_without_a_folder_name_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must name a folder"):
         read_marker(text)
 
@@ -92,8 +92,8 @@ def play(manager: Manager, folder: Path, test: Callable[[PublishedWeights], Coro
 
 @pytest.fixture(autouse=True)
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(published_weights, "LOOK", 0.005)
-    monkeypatch.setattr(published_weights, "RETRY", 0.02)
+    monkeypatch.setattr(published_weights, "POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(published_weights, "RETRY_INTERVAL_S", 0.02)
 
 
 async def until(condition: Callable[[], Any]) -> None:
@@ -101,7 +101,7 @@ async def until(condition: Callable[[], Any]) -> None:
         await asyncio.sleep(0.002)
 
 
-def test_the_newest_version_is_loaded_when_its_marker_is_there(tmp_path: Path) -> None:
+def test_newest_version_is_loaded_once_its_marker_exists(tmp_path: Path) -> None:
     manager = Manager(2, serving=2)
 
     async def test(published: PublishedWeights) -> None:
@@ -120,14 +120,14 @@ def test_the_newest_version_is_loaded_when_its_marker_is_there(tmp_path: Path) -
     assert len(manager.loaded) == 2
 
 
-def test_a_lost_group_is_waited_for_but_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_a_lost_group_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manager = Manager(2, serving=1)
     publish(tmp_path, "weight_v000001")
 
     async def test(published: PublishedWeights) -> None:
         await until(lambda: published.status()["error"])
         assert "1 worker group serves" in published.status()["error"] and not manager.loaded
-        monkeypatch.setattr(published_weights, "PATIENCE", 0.0)
+        monkeypatch.setattr(published_weights, "SECOND_GROUP_TIMEOUT_S", 0.0)
         await until(lambda: manager.loaded)
         assert manager.loaded == [("1", "all at once")]
         await until(lambda: published.status()["error"] is None)
@@ -135,12 +135,12 @@ def test_a_lost_group_is_waited_for_but_not_for_ever(tmp_path: Path, monkeypatch
     play(manager, tmp_path, test)
 
 
-def test_what_cannot_be_loaded_is_named_and_tried_again(tmp_path: Path) -> None:
+def test_failed_version_is_reported_and_retried(tmp_path: Path) -> None:
     manager = Manager(1, serving=1)
 
     async def test(published: PublishedWeights) -> None:
         (tmp_path / "latest").write_text("weight_v000003")
-        await until(lambda: "not there" in str(published.status()["error"]))
+        await until(lambda: "does not exist" in str(published.status()["error"]))
         publish(tmp_path, "weight_v000003")
         index = tmp_path / "weight_v000003" / "model.safetensors.index.json"
         index.write_text("[]")

@@ -1,4 +1,4 @@
-"""Weights that go from group to group, by the real driver over groups in memory and in virtual time."""
+"""Rolling weight updates, using the real driver with in-memory groups in virtual time."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def ask(w: World, rid: str, prompt: int = 3, call: Call | None = None) -> None:
     w.actor.submit(tokenized(rid, [1] * prompt, max_new_tokens=100), None, call=call or Call())
 
 
-def test_what_is_held_for_one_set_of_weights_does_not_hold_up_the_other(roll: Any) -> None:
+def test_requests_held_for_one_version_do_not_block_the_other(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         for i in range(4):
             ask(w, f"r{i}", 300)
@@ -120,7 +120,7 @@ def test_what_is_held_for_one_set_of_weights_does_not_hold_up_the_other(roll: An
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_a_client_that_does_not_read_holds_nothing_up(roll: Any, answered: bool) -> None:
+def test_stalled_client_does_not_block_the_update(roll: Any, answered: bool) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         w.groups.kill = lambda *kill: pytest.fail(f"killed: {kill}")  # type: ignore[method-assign]
         stalled = Call(answered=answered)
@@ -144,7 +144,7 @@ def test_a_client_that_does_not_read_holds_nothing_up(roll: Any, answered: bool)
     roll(script)
 
 
-def test_weights_that_groups_die_of_are_taken_back(roll: Any) -> None:
+def test_weights_that_crash_groups_are_rolled_back(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
         await asyncio.sleep(60)
@@ -157,7 +157,7 @@ def test_weights_that_groups_die_of_are_taken_back(roll: Any) -> None:
     roll(script, groups=4, deadly=True)
 
 
-def test_a_group_that_is_lost_while_other_frontends_catch_up_gets_no_weights(roll: Any) -> None:
+def test_group_lost_while_siblings_catch_up_gets_no_weights(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         class Others:
             async def have_all_catch_up(self) -> InUse:
@@ -176,7 +176,7 @@ def test_a_group_that_is_lost_while_other_frontends_catch_up_gets_no_weights(rol
     roll(script)
 
 
-def test_without_a_deadline_what_can_move_moves(roll: Any) -> None:
+def test_requests_migrate_even_without_a_deadline(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         for i in range(4):
             ask(w, f"r{i}")
@@ -188,12 +188,12 @@ def test_without_a_deadline_what_can_move_moves(roll: Any) -> None:
     roll(script)
 
 
-def test_groups_that_cannot_be_emptied_do_not_stop_the_frontend(roll: Any) -> None:
+def test_undrainable_groups_do_not_block_the_frontend(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingWeights) -> None:
         w.actor.groups.router.having = lambda weights: {}  # type: ignore[method-assign]  # nobody can take requests over
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
         await asyncio.sleep(90)
         status = driver.status()
-        assert status is not None and status["state"] == "failed" and "can be emptied" in status["error"]
+        assert status is not None and status["state"] == "failed" and "could be drained" in status["error"]
 
     roll(script, patience=30.0)

@@ -1,4 +1,4 @@
-"""Processes that are members of a trainer's process group for the ranks."""
+"""Stand-in processes join a trainer's process group on behalf of the ranks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def update(tensors: list[torch.Tensor], load_format: str | None = None) -> Any:
     return SimpleNamespace(names=names, dtypes=dtypes, shapes=shapes, group_name=NAME, load_format=load_format)
 
 
-def test_what_a_trainer_broadcasts_is_there_for_ranks_until_they_have_it(tmp_path: Path, monkeypatch: Any) -> None:
+def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, monkeypatch: Any) -> None:
     paths = Paths(str(tmp_path))
 
     def received(request: Any) -> list[torch.Tensor]:
@@ -88,7 +88,7 @@ def test_what_a_trainer_broadcasts_is_there_for_ranks_until_they_have_it(tmp_pat
         assert not os.path.exists(paths.received(NAME))
         assert await send(update(TENSORS), TENSORS) is None
 
-        monkeypatch.setattr(trainer_groups, "MOST", 1)
+        monkeypatch.setattr(trainer_groups, "MAX_PROCESS_GROUPS", 1)
         assert "/destroy_weights_update_group" in str((await meet("another"))[0])
         (members,) = recorded(paths.processes)
         torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer dies

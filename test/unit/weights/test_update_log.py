@@ -1,4 +1,4 @@
-"""What a group that starts again is told of the changes it missed."""
+"""The update log replays to a restarted group the updates that it has missed."""
 
 from __future__ import annotations
 
@@ -69,16 +69,16 @@ def has_changes(changes: UpdateLog, channel: Any) -> None:
     changes.save_groups()
 
 
-def test_nothing_changed():
+def test_empty_log_replays_nothing():
     assert after().replay() == [] and after(FlushCacheReqInput()).replay() == []
 
 
-def test_weights_then_version_then_adapters_then_pause():
+def test_replay_order_is_weights_version_adapters_pause():
     pause, adapter, name, weights = PauseGenerationReqInput(mode="retract"), load("a"), version("v"), disk("/w")
     assert after(pause, adapter, name, weights).replay() == [weights, name, adapter, pause]
 
 
-def test_only_the_last_weights_and_version():
+def test_only_the_last_weights_and_version_are_replayed():
     last, name = disk("/2"), version("2")
     assert after(disk("/1"), version("1"), last, name).replay() == [last, name]
 
@@ -93,7 +93,7 @@ def test_live_updates_cannot_be_replayed_until_weights_come_from_disk():
     assert changes_weights(distributed()) and changes_weights(disk("/w")) and not changes_weights(load("a"))
 
 
-def test_adapters_in_the_order_of_their_loading_and_unloaded_ones_not():
+def test_adapters_are_replayed_in_load_order_unless_unloaded():
     a, b, c = load("a"), load("b"), load("c")
     assert after(a, b, unload("a"), c).replay() == [b, c]
     again = load("a", "/other")
@@ -101,7 +101,7 @@ def test_adapters_in_the_order_of_their_loading_and_unloaded_ones_not():
     assert after(unload("a")).replay() == []
 
 
-def test_adapters_of_the_start_are_unloaded_and_loaded_again():
+def test_initial_adapters_can_be_unloaded_and_reloaded():
     gone, back = unload("start"), load("start", "/new")
     assert after(gone).replay() == [gone]
     assert after(gone, back).replay() == [gone, back]
@@ -109,17 +109,17 @@ def test_adapters_of_the_start_are_unloaded_and_loaded_again():
     assert after(gone, back, gone_again).replay() == [gone_again]
 
 
-def test_a_pause_lasts_until_it_is_ended_and_an_abort_is_none():
+def test_pause_lasts_until_continued_and_abort_is_no_pause():
     assert after(PauseGenerationReqInput(mode="in_place"), ContinueGenerationReqInput()).replay() == []
     assert after(PauseGenerationReqInput(mode="abort")).replay() == []
 
 
-def test_it_stays_as_small_as_what_is_loaded():
+def test_log_does_not_grow_beyond_what_is_loaded():
     requests = [request for _ in range(50) for request in (load("a"), unload("a"), unload("start"), load("start"))]
     assert len(after(*requests).replay()) == 2
 
 
-def test_what_no_group_did_is_taken_back():
+def test_update_that_no_group_applied_is_rolled_back():
     good, bad, adapter = disk("/good"), disk("/bad"), load("a")
     changes = after(good, adapter, bad)
     changes.record(FlushCacheReqInput())
@@ -139,7 +139,7 @@ def test_what_no_group_did_is_taken_back():
     assert changes.replay() == [good, adapter]
 
 
-def test_what_is_taken_back_takes_nothing_else_with_it():
+def test_rollback_keeps_other_updates():
     """Changes of different kinds overlap: one may fail after the next was recorded."""
     good, bad, adapter, other = disk("/good"), disk("/bad"), load("a"), load("b")
     changes = after(good, adapter, bad, other)
@@ -157,7 +157,7 @@ def test_what_is_taken_back_takes_nothing_else_with_it():
     assert changes.not_replayable is None
 
 
-def test_old_changes_stay_although_they_can_no_longer_be_taken_back():
+def test_updates_beyond_the_rollback_window_are_kept():
     first = load("first")
     changes = after(first, *(load(f"a{i}") for i in range(100)))
     assert len(changes.replay()) == 101
@@ -179,7 +179,7 @@ def test_the_weight_version_is_the_last_one_named():
     assert weights is unnamed and told.new_version == "live"
 
 
-def test_while_an_update_goes_from_group_to_group_there_are_two_states(tmp_path: Path) -> None:
+def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
     changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     first, adapter, second = disk("/first"), load("a"), disk("/second")
     for request in (first, adapter):
@@ -213,7 +213,7 @@ def test_while_an_update_goes_from_group_to_group_there_are_two_states(tmp_path:
         changes.replay(old=True)
 
 
-def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_serves_even_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An error here would end the frontend, and with it all streams."""
     changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     changes.channels = groups = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group)) for group in (0, 1)}
@@ -245,7 +245,7 @@ def test_a_group_serves_also_when_the_disk_is_full(tmp_path: Path, monkeypatch: 
     assert changes.replay() == []
 
 
-def test_memory_that_is_released_is_released_in_a_new_group_too():
+def test_memory_release_is_replayed_to_a_new_group():
     def tags(*requests):
         return [change.tags for change in after(*requests).replay()]
 
@@ -256,7 +256,7 @@ def test_memory_that_is_released_is_released_in_a_new_group_too():
     assert tags(release(), resume()) == tags(resume()) == []
 
 
-def test_settings_are_kept_together():
+def test_settings_are_merged():
     def settings(*values):
         return [
             change.server_args for change in after(*(SetInternalStateReq(server_args=one) for one in values)).replay()
@@ -272,10 +272,8 @@ def test_memory_is_released_after_everything_else():
     assert not changes.is_change(ReleaseMemoryOccupationReqInput(tags=["weights"]))  # released already
 
 
-def test_corpora_are_remembered_by_the_next_frontend_and_not_without_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(update_log, "MOST_TOKENS", 10)
+def test_corpora_are_persisted_up_to_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(update_log, "MAX_CORPUS_TOKENS", 10)
     corpora = AddedCorpora(str(tmp_path / "corpora"))
 
     def add(name: str, tokens: int) -> Any:
@@ -285,7 +283,7 @@ def test_corpora_are_remembered_by_the_next_frontend_and_not_without_end(
 
     def known() -> list[str]:
         read, given = AddedCorpora(str(tmp_path / "corpora")), []
-        while (one := read.next_one(given)) is not None:
+        while (one := read.next_missing(given)) is not None:
             given.append(one)
         return [f"{one.corpus_id}{len(one.token_chunks[0])}" for one in given]
 

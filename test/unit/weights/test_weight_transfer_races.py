@@ -1,4 +1,4 @@
-"""What dies or changes while weights go from one group to another: what counts is right, and no wait has no end."""
+"""Crashes and updates during a weight transfer: an accepted copy is correct, and every wait is bounded."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.weights.peer_copy import ANSWER_GRACE, WeightTransfers
+from sglang_kevlar.weights.peer_copy import REPLY_GRACE_S, WeightTransfers
 from sglang_kevlar.weights.update_log import UpdateLog
 
 TIMEOUT = 60.0
@@ -140,14 +140,14 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World(loop)
         await script(world)
-        assert not world.transfers._asked
+        assert not world.transfers._pending
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "time", loop)
         run_virtual(loop, main())
 
 
-def test_from_the_next_one_when_the_donor_dies_in_the_middle() -> None:
+def test_next_donor_is_used_when_the_donor_crashes_mid_transfer() -> None:
     async def script(world: World) -> None:
         world.start(0, 2)
         world.start(1, serving=False)
@@ -159,7 +159,7 @@ def test_from_the_next_one_when_the_donor_dies_in_the_middle() -> None:
     play(script)
 
 
-def test_a_donor_that_dies_before_it_answers_is_not_waited_for() -> None:
+def test_donor_that_crashes_before_replying_is_not_waited_for() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
@@ -173,7 +173,7 @@ def test_a_donor_that_dies_before_it_answers_is_not_waited_for() -> None:
     play(script)
 
 
-def test_a_target_that_dies_leaves_the_way_to_the_next_one() -> None:
+def test_crashed_target_does_not_block_the_next_transfer() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, 2, serving=False)
@@ -194,7 +194,7 @@ def test_a_target_that_dies_leaves_the_way_to_the_next_one() -> None:
     play(script)
 
 
-def test_two_targets_one_after_the_other() -> None:
+def test_two_targets_are_served_sequentially() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, 2, serving=False)
@@ -206,7 +206,7 @@ def test_two_targets_one_after_the_other() -> None:
 
 
 @pytest.mark.parametrize("when", [ServeWeightsReq, FetchWeightsReq])
-def test_an_update_in_the_middle_begins_it_anew(when: type) -> None:
+def test_update_mid_transfer_restarts_the_transfer(when: type) -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
@@ -227,7 +227,7 @@ def test_an_update_in_the_middle_begins_it_anew(when: type) -> None:
     play(script)
 
 
-def test_weights_that_are_changed_all_the_time_are_given_up_in_time() -> None:
+def test_transfer_times_out_under_continuous_updates() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
@@ -242,20 +242,20 @@ def test_weights_that_are_changed_all_the_time_are_given_up_in_time() -> None:
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_who_does_not_answer_is_not_waited_for_longer_than_allowed(who: int) -> None:
+def test_wait_for_a_silent_group_is_bounded(who: int) -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
         world.silent.add(who)
         began = world.loop.time()
         content, reason = await world.bring(1)
-        assert content == "" and f"worker group {who} did not answer" in str(reason)
-        assert world.loop.time() - began <= TIMEOUT + ANSWER_GRACE + WORK
+        assert content == "" and f"worker group {who} did not reply" in str(reason)
+        assert world.loop.time() - began <= TIMEOUT + REPLY_GRACE_S + WORK
 
     play(script)
 
 
-def test_what_is_left_of_the_time_is_what_the_target_gets() -> None:
+def test_target_gets_the_remaining_timeout() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
@@ -281,7 +281,7 @@ def test_what_is_left_of_the_time_is_what_the_target_gets() -> None:
     play(script)
 
 
-def test_an_answer_of_another_transfer_is_none() -> None:
+def test_reply_of_another_transfer_is_ignored() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)
@@ -296,7 +296,7 @@ def test_an_answer_of_another_transfer_is_none() -> None:
     play(script)
 
 
-def test_weights_that_are_to_be_had_from_disk_by_now_are_not_waited_for() -> None:
+def test_transfer_stops_once_the_weights_are_on_disk() -> None:
     async def script(world: World) -> None:
         world.start(0)
         world.start(1, serving=False)

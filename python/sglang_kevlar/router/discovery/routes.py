@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 PATH = "/workers"
 #: The accepted values of ``worker_type``. The value is only validated: each worker reports its own type.
-_KINDS = ("regular", "prefill", "decode")
+_WORKER_TYPES = ("regular", "prefill", "decode")
 
 
 class _RefusedError(Exception):
@@ -27,33 +27,33 @@ class _RefusedError(Exception):
         super().__init__(message)
         self.status, self.code = status, code
 
-    def answer(self) -> JSONResponse:
+    def response(self) -> JSONResponse:
         return JSONResponse({"error": str(self), "code": self.code}, self.status)
 
 
-def install(app: FastAPI, servers: WorkerRegistry) -> None:
+def install(app: FastAPI, registry: WorkerRegistry) -> None:
     """Add the routes. They are admin routes, because a caller can register a worker that gets all clients' requests."""
     from sglang_kevlar.upstream.adapter import http_api
 
-    async def answer(request: Request) -> JSONResponse:
+    async def workers(request: Request) -> JSONResponse:
         try:
             if request.method != "GET" and "origin" in request.headers:
                 # SGLang's CORS policy lets any web page call this server, and no page needs to change workers.
-                raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "pages in a browser name no servers")
+                raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "workers cannot be changed from a web page")
             if request.method == "POST":
-                return _accepted(_added(servers, _named(servers, request, await request.body())), "addition")
+                return _accepted(_add(registry, _parse_address(registry, request, await request.body())), "addition")
             if "worker_id" not in request.path_params:
-                return JSONResponse(_listed([_described(servers, each) for each in servers.active_workers()]))
-            found = _found(servers, request.path_params["worker_id"])
+                return JSONResponse(_listed([_describe(registry, each) for each in registry.active_workers()]))
+            found = _find(registry, request.path_params["worker_id"])
             if request.method == "GET":
-                return JSONResponse(_described(servers, found))
-            servers.leave(found)
+                return JSONResponse(_describe(registry, found))
+            registry.leave(found)
             return _accepted(found.url, "removal")
         except _RefusedError as refused:
-            return refused.answer()
+            return refused.response()
 
     for path, methods in ((PATH, ["GET", "POST"]), (f"{PATH}/{{worker_id}}", ["GET", "DELETE"])):
-        http_api.add_admin_route(app, path, answer, methods=methods, include_in_schema=False)
+        http_api.add_admin_route(app, path, workers, methods=methods, include_in_schema=False)
 
 
 def id_of(url: str) -> str:
@@ -61,17 +61,17 @@ def id_of(url: str) -> str:
     return str(uuid.uuid5(uuid.NAMESPACE_URL, url))
 
 
-def _described(servers: WorkerRegistry, server: ExternalWorker) -> dict[str, Any]:
+def _describe(registry: WorkerRegistry, server: ExternalWorker) -> dict[str, Any]:
     lifecycle = server.lifecycle
     return {
         "id": id_of(server.url),
         "url": server.url,
-        "model_id": servers.model,
+        "model_id": registry.model,
         "priority": 50,  # sglang-router's default, as is the cost
         "cost": 1.0,
         "worker_type": server.half or "regular",
         "is_healthy": lifecycle.is_ready and not lifecycle.is_emptied,
-        "load": servers.load(server),
+        "load": registry.load(server),
         "connection_mode": "HTTP",
         "disable_health_check": False,
     }
@@ -79,22 +79,22 @@ def _described(servers: WorkerRegistry, server: ExternalWorker) -> dict[str, Any
 
 def _listed(workers: list[dict[str, Any]]) -> dict[str, Any]:
     counts = Counter(worker["worker_type"] for worker in workers)
-    stats = {f"{kind}_count": counts[kind] for kind in _KINDS}
+    stats = {f"{kind}_count": counts[kind] for kind in _WORKER_TYPES}
     return {"workers": workers, "total": len(workers), "stats": stats}
 
 
-def _found(servers: WorkerRegistry, asked: str) -> ExternalWorker:
+def _find(registry: WorkerRegistry, worker_id: str) -> ExternalWorker:
     try:
-        wanted = str(uuid.UUID(asked))
+        wanted = str(uuid.UUID(worker_id))
     except ValueError:
-        raise _RefusedError(HTTPStatus.BAD_REQUEST, "BAD_REQUEST", f"{asked[:64]!r} is no id of a worker") from None
-    found = next((each for each in servers.active_workers() if id_of(each.url) == wanted), None)
+        raise _RefusedError(HTTPStatus.BAD_REQUEST, "BAD_REQUEST", f"{worker_id[:64]!r} is not a worker id") from None
+    found = next((each for each in registry.active_workers() if id_of(each.url) == wanted), None)
     if found is None:
         raise _RefusedError(HTTPStatus.NOT_FOUND, "WORKER_NOT_FOUND", f"there is no worker {wanted}")
     return found
 
 
-def _named(servers: WorkerRegistry, request: Request, body: bytes) -> WorkerAddress:
+def _parse_address(registry: WorkerRegistry, request: Request, body: bytes) -> WorkerAddress:
     bad = HTTPStatus.BAD_REQUEST
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
         raise _RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BAD_REQUEST", "Content-Type must be application/json")
@@ -105,30 +105,31 @@ def _named(servers: WorkerRegistry, request: Request, body: bytes) -> WorkerAddr
     if not isinstance(fields, dict) or not isinstance(fields.get("url"), str):
         raise _RefusedError(HTTPStatus.UNPROCESSABLE_ENTITY, "BAD_REQUEST", "url is missing: http://HOST:PORT")
     kind, key = fields.get("worker_type") or "regular", fields.get("api_key") or None
-    if kind not in _KINDS:
-        raise _RefusedError(bad, "BAD_REQUEST", f"worker_type {str(kind)[:64]!r}: must be one of {', '.join(_KINDS)}")
+    if kind not in _WORKER_TYPES:
+        known = ", ".join(_WORKER_TYPES)
+        raise _RefusedError(bad, "BAD_REQUEST", f"worker_type {str(kind)[:64]!r}: must be one of {known}")
     if key is not None and not isinstance(key, str):
         raise _RefusedError(bad, "BAD_REQUEST", "api_key: must be a string")
     if problem := usable_key(key):
         raise _RefusedError(bad, "BAD_REQUEST", f"api_key: {problem}")
     try:
-        return WorkerAddress(worker_url(fields["url"]), key or servers.key)
+        return WorkerAddress(worker_url(fields["url"]), key or registry.key)
     except ValueError as error:
         raise _RefusedError(bad, "BAD_REQUEST", f"url: {error}") from None
 
 
-def _added(servers: WorkerRegistry, named: WorkerAddress) -> str:
+def _add(registry: WorkerRegistry, address: WorkerAddress) -> str:
     try:
-        servers.register(named)
+        registry.register(address)
     except TooManyWorkersError as error:
         raise _RefusedError(HTTPStatus.CONFLICT, "TOO_MANY", str(error)) from None
-    return named.url
+    return address.url
 
 
 def _accepted(url: str, what: str) -> JSONResponse:
-    said = {"status": "accepted", "worker_id": id_of(url)}
+    body = {"status": "accepted", "worker_id": id_of(url)}
     headers = {}
     if what == "addition":
-        headers["location"] = said["location"] = f"{PATH}/{id_of(url)}"
-        said["url"] = url
-    return JSONResponse({**said, "message": f"Worker {what} has begun"}, HTTPStatus.ACCEPTED, headers)
+        headers["location"] = body["location"] = f"{PATH}/{id_of(url)}"
+        body["url"] = url
+    return JSONResponse({**body, "message": f"Worker {what} has begun"}, HTTPStatus.ACCEPTED, headers)

@@ -39,11 +39,11 @@ class _Worker(msgspec.Struct, frozen=True):
 class WorkerCompatibility:
     """The interface between relay mode and the rest of the frontend."""
 
-    def __init__(self, ways: RouteTable, relay: Relay, used_settings: Mapping[str, Any]) -> None:
+    def __init__(self, route_table: RouteTable, relay: Relay, used_settings: Mapping[str, Any]) -> None:
         """``route_table`` is updated with the results of the comparisons. ``used_settings``: the settings that the
         frontend has adopted from its first worker."""
-        self._ways = ways
-        self._at_start = ways.unread
+        self._route_table = route_table
+        self._at_start = route_table.unread
         self.relay = relay
         self._used_settings = used_settings
         self._release = version("sglang")
@@ -65,7 +65,7 @@ class WorkerCompatibility:
     @property
     def unread(self) -> Unparsed:
         """The request types that the frontend cannot parse."""
-        return self._ways.unread
+        return self._route_table.unread
 
     async def compare(self, app: Any) -> None:
         """Find the request types that the frontend parses differently from the workers, and relay them. Call before
@@ -102,8 +102,8 @@ class WorkerCompatibility:
         if self._reloading is not None:
             return  # the affected requests stay relayed, whichever workers come and go
         outdated = settings.outdated_for_any([worker.outdated for worker in workers])
-        if outdated != self._ways.outdated:
-            self._ways.outdated = outdated
+        if outdated != self._route_table.outdated:
+            self._route_table.outdated = outdated
             for what, why in self._reasons(outdated).items():
                 logger.warning("Requests (%s) for workers with other settings have no failover: %s.", what, why)
         mismatch = next((worker.mismatch for worker in workers if worker.mismatch), "")
@@ -152,13 +152,13 @@ class WorkerCompatibility:
         try:
             unread, newer = await tokenizer_probe.with_server(self._at_start, app, server)
         except OSError as error:
-            logger.warning("%s did not say how it reads requests: %s", server.url, error or type(error).__name__)
+            logger.warning("The tokenizer probe of %s failed: %s", server.url, error or type(error).__name__)
             return False
         for what, why in self._reasons(unread).items():
-            if why not in self._reasons(self._ways.unread).values():
-                logger.error("Requests are read in another way at %s (%s): %s.", server.url, what, why)
-        if self._ways.only_routes:  # otherwise this launch's own groups parse them as this frontend does
-            self._ways.unread, self._ways.new_fields = unread, newer
+            if why not in self._reasons(self._route_table.unread).values():
+                logger.error("Worker %s parses requests differently (%s): %s.", server.url, what, why)
+        if self._route_table.only_routes:  # otherwise this launch's own groups parse them as this frontend does
+            self._route_table.unread, self._route_table.new_fields = unread, newer
         return True
 
     @staticmethod
@@ -167,14 +167,14 @@ class WorkerCompatibility:
 
     def status(self) -> dict[str, Any]:
         """Which request types are relayed without failover, and how many requests have been."""
-        because = self._reasons(self._ways.unread)
-        if self._ways.new_fields:
-            newer = sorted(frozenset().union(*self._ways.new_fields.values()))
-            because["fields"] = f"only the servers know {', '.join(newer)}"
-        for why in self._reasons(self._ways.outdated).values():
+        because = self._reasons(self._route_table.unread)
+        if self._route_table.new_fields:
+            newer = sorted(frozenset().union(*self._route_table.new_fields.values()))
+            because["fields"] = f"only the workers know {', '.join(newer)}"
+        for why in self._reasons(self._route_table.outdated).values():
             because["settings"] = why
         other_release = {"other_release": self._mismatch} if self._mismatch else {}
-        return {"because": because, "requests": self.relay.passed.total(), **other_release}
+        return {"because": because, "requests": self.relay.relayed.total(), **other_release}
 
     async def close(self) -> None:
         if self._reloading is not None:

@@ -18,13 +18,13 @@ _REFUSALS = (400, 404, 422)
 class FirstTry:
     """One request to the router's own endpoints."""
 
-    __slots__ = ("_has_read_all", "_headers", "_outcome", "_pieces", "_receive", "_send", "refusal")
+    __slots__ = ("_has_read_all", "_headers", "_outcome", "_chunks", "_receive", "_send", "refusal")
 
     def __init__(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
         """``headers`` are added to the response."""
         self._receive, self._send, self._headers = receive, send, headers
         self._outcome = RequestOutcome()
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._has_read_all = False
         #: the held-back messages of a refusal; empty after any other response
         self.refusal: list[Message] = []
@@ -37,7 +37,7 @@ class FirstTry:
     @property
     def body(self) -> bytes | None:
         """The request's body after a refusal; None if the endpoint has not read all of it."""
-        return b"".join(self._pieces) if self._has_read_all else None
+        return b"".join(self._chunks) if self._has_read_all else None
 
     async def release(self) -> None:
         """Send what was held back."""
@@ -48,7 +48,7 @@ class FirstTry:
     async def _receive_and_keep(self) -> Message:
         message = await self._receive()
         if message["type"] == "http.request":
-            self._pieces.append(message.get("body", b""))
+            self._chunks.append(message.get("body", b""))
             self._has_read_all = not message.get("more_body", False)
         return message
 
@@ -62,7 +62,7 @@ class FirstTry:
             if not is_final and (message["status"] in _REFUSALS or is_stream(message)):
                 self.refusal.append(message)
                 return
-            self._pieces.clear()
+            self._chunks.clear()
         elif self.refusal:
             self.refusal.append(message)
             if is_final:

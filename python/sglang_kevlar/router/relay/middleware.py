@@ -21,7 +21,7 @@ from sglang_kevlar.router.relay import crash_guards
 from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
 from sglang_kevlar.router.relay.first_try import FirstTry
 from sglang_kevlar.router.relay.proxy import Relay
-from sglang_kevlar.router.relay.route_table import Endpoint, Handling, RouteTable, unread_field
+from sglang_kevlar.router.relay.route_table import Endpoint, Handling, RouteTable, relay_reason
 from sglang_kevlar.router.relay.targets import RelayTarget, RelayTargets
 from sglang_kevlar.server.body_limit import BodyBudget, again
 from sglang_kevlar.server.error_formats import refusal
@@ -31,14 +31,19 @@ from sglang_kevlar.server.routing_hints import chosen_group, routing_key
 _KEY = b"x-smg-routing-key"
 
 
-class PassThrough:
+class RelayMiddleware:
     def __init__(
-        self, app: ASGIApp, ways: RouteTable, relay: Relay, bodies: BodyBudget, side: WorkerCompatibility
+        self,
+        app: ASGIApp,
+        route_table: RouteTable,
+        relay: Relay,
+        bodies: BodyBudget,
+        compatibility: WorkerCompatibility,
     ) -> None:
         self.app = app
-        self._side = side
+        self._compatibility = compatibility
         self._bodies = bodies
-        self._ways = ways
+        self._route_table = route_table
         self._relay = relay
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -47,58 +52,60 @@ class PassThrough:
             return
         routing_key.set(next((value.decode("latin-1") for name, value in scope["headers"] if name == _KEY), None))
         chosen_group.set(None)  # an earlier request on this connection may have left a value
-        endpoint = self._ways.endpoint(scope)
+        endpoint = self._route_table.endpoint(scope)
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path == "/get_loads":
             await self._loads()(scope, receive, send)
             return
-        decision = self._ways.of(endpoint, path)
-        telling = self._ways.telling_fields(endpoint, path) if decision.way is Handling.HERE else {}
+        decision = self._route_table.of(endpoint, path)
+        relay_fields = self._route_table.relay_fields(endpoint, path) if decision.handling is Handling.HERE else {}
         known = _with_endpoint(scope, endpoint)
         try:
-            if decision.way is Handling.HERE and not telling:
-                await self._here(scope, path, endpoint, receive, send)
+            if decision.handling is Handling.HERE and not relay_fields:
+                await self._serve_locally(scope, path, endpoint, receive, send)
                 return
-            if decision.way is Handling.REFUSED:
+            if decision.handling is Handling.REFUSED:
                 await self._refuse(known, receive, send)
                 return
             async with self._bodies.read(receive) as body:
-                if decision.way is Handling.ALL and endpoint is not None and endpoint.name == "abort_request":
+                if decision.handling is Handling.ALL and endpoint is not None and endpoint.name == "abort_request":
                     await self._abort(known, body, receive, send, endpoint)
-                elif decision.way is Handling.ALL:
-                    await self._at_all(scope, body, receive, send, endpoint)
-                elif (why := decision.unprotected or unread_field(body, telling)) == "settings":
-                    await self._as_its_worker(scope, path, endpoint, body, receive, send)
-                elif why is not None or decision.way is Handling.ONE:
+                elif decision.handling is Handling.ALL:
+                    await self._broadcast(scope, body, receive, send, endpoint)
+                elif (why := decision.unprotected or relay_reason(body, relay_fields)) == "settings":
+                    await self._serve_or_relay_by_worker(scope, path, endpoint, body, receive, send)
+                elif why is not None or decision.handling is Handling.ONE:
                     await self._to_one(known, path, body, receive, send, why)
                 else:
-                    await self._here(scope, path, endpoint, again(body, receive), send)
+                    await self._serve_locally(scope, path, endpoint, again(body, receive), send)
         except RefusedError as full:
             await refusal(known, full.failure)(known, receive, send)
 
-    async def _as_its_worker(
+    async def _serve_or_relay_by_worker(
         self, scope: Scope, path: str, endpoint: Endpoint | None, body: bytes, receive: Receive, send: Send
     ) -> None:
         """Choose the worker first, because workers differ. The frontend parses the request if their settings match."""
         workers = self._relay.servers.in_order(routing_key.get())
-        if workers and self._side.has_same_settings(workers[0]):
+        if workers and self._compatibility.has_same_settings(workers[0]):
             chosen_group.set(workers[0].server.id)
-            await self._here(scope, path, endpoint, again(body, receive), send)
+            await self._serve_locally(scope, path, endpoint, again(body, receive), send)
         else:
             await self._to_one(_with_endpoint(scope, endpoint), path, body, receive, send, "settings", workers)
 
-    async def _here(self, scope: Scope, path: str, endpoint: Endpoint | None, receive: Receive, send: Send) -> None:
+    async def _serve_locally(
+        self, scope: Scope, path: str, endpoint: Endpoint | None, receive: Receive, send: Send
+    ) -> None:
         """Serve the request in the frontend. If the frontend's SGLang refuses it, a worker decides."""
         is_resumable = any(name == b"idempotency-key" for name, _ in scope["headers"])
-        if not self._ways.asks_worker_after_refusal(path) or is_resumable:
+        if not self._route_table.asks_worker_after_refusal(path) or is_resumable:
             await self.app(scope, receive, send)
             return
-        first = FirstTry(receive, send, self._side.response_headers)
+        first = FirstTry(receive, send, self._compatibility.response_headers)
         await first.run(self.app, scope)
         if not first.refusal:
             return
         body = None
-        if first.body is not None and not self._ways.has_own_limits and self._relay.servers.in_order():
+        if first.body is not None and not self._route_table.has_own_limits and self._relay.servers.in_order():
             with suppress(RefusedError):
                 body = self._made_safe(path, first.body)
         if body is None:
@@ -125,7 +132,7 @@ class PassThrough:
         if path not in crash_guards.PATHS:
             return body
         request = parsed(body)
-        if (problem := crash_guards.problem(request, self._side.vocab_size)) is not None:
+        if (problem := crash_guards.problem(request, self._compatibility.vocab_size)) is not None:
             raise RefusedError(400, problem)
         return json.dumps(request).encode() if crash_guards.repair(request) else body
 
@@ -136,29 +143,31 @@ class PassThrough:
 
     async def _refuse(self, scope: Scope, receive: Receive, send: Send) -> None:
         urls = ", ".join(server.url for server in self._relay.servers.all)
-        text = f"{scope['path']} concerns one server: send it to each of {urls}"
+        text = f"{scope['path']} applies to a single worker: send it to each of {urls}"
         await refusal(scope, Failure(400, text, "invalid"))(scope, receive, send)
 
     async def _abort(self, scope: Scope, body: bytes, receive: Receive, send: Send, endpoint: Endpoint) -> None:
         """Abort this router's requests, but none that other routers have sent to the same workers."""
-        everything = not _named(body)
+        everything = not _names_request(body)
         relayed = any(server.running for server in self._relay.servers.all)
-        if self._ways.concerns_frontend(endpoint) and (everything or not relayed):
+        if self._route_table.concerns_frontend(endpoint) and (everything or not relayed):
             await self.app(scope, again(body, receive), send)
         elif everything:
             await self._refuse(scope, receive, send)
         else:
-            await self._at_all(scope, body, receive, send, endpoint)
+            await self._broadcast(scope, body, receive, send, endpoint)
 
-    async def _at_all(self, scope: Scope, body: bytes, receive: Receive, send: Send, endpoint: Endpoint | None) -> None:
+    async def _broadcast(
+        self, scope: Scope, body: bytes, receive: Receive, send: Send, endpoint: Endpoint | None
+    ) -> None:
         problems = await self._relay.to_all(scope, body)
         if problems:
             text = "".join(f"{url}: {problem}\n" for url, problem in problems.items())
-            await PlainTextResponse(f"Not done by all servers.\n{text}", 500)(scope, receive, send)
-        elif self._ways.concerns_frontend(endpoint):
+            await PlainTextResponse(f"Failed on some workers.\n{text}", 500)(scope, receive, send)
+        elif self._route_table.concerns_frontend(endpoint):
             await self.app(scope, again(body, receive), send)
         else:
-            await PlainTextResponse("Done by all servers.\n")(scope, receive, send)
+            await PlainTextResponse("Done by all workers.\n")(scope, receive, send)
 
 
 def _with_endpoint(scope: Scope, endpoint: Endpoint | None) -> Scope:
@@ -182,13 +191,13 @@ def _with_errors_in_openai_form(send: Send) -> Send:
     return send_or_hold
 
 
-def _named(body: bytes) -> bool:
+def _names_request(body: bytes) -> bool:
     """Whether this abort call names a request. SGLang treats an empty rid as all requests."""
     try:
-        order = json.loads(body)
+        fields = json.loads(body)
     except ValueError:
         return False
-    return isinstance(order, dict) and bool(order.get("rid")) and not order.get("abort_all")
+    return isinstance(fields, dict) and bool(fields.get("rid")) and not fields.get("abort_all")
 
 
 def install(
@@ -207,10 +216,14 @@ def install(
     The middleware goes inside SGLang's API key check, and outside everything that reads or changes responses.
     """
     kevlar = plan.kevlar
-    deaths = min(kevlar.poison_deaths, kevlar.max_redirects + 1)
-    relay = Relay(RelayTargets(known, load, choose, pairs), kevlar.hold_timeout, kevlar.hold_queue, deaths, metrics)
-    ways = RouteTable(app.router.routes, plan.unread, kevlar.only_routes, plan.has_own_limits)
+    max_crashes = min(kevlar.poison_deaths, kevlar.max_redirects + 1)
+    relay = Relay(
+        RelayTargets(known, load, choose, pairs), kevlar.hold_timeout, kevlar.hold_queue, max_crashes, metrics
+    )
+    route_table = RouteTable(app.router.routes, plan.unread, kevlar.only_routes, plan.has_own_limits)
     bodies = BodyBudget(kevlar.max_payload_size)
-    side = WorkerCompatibility(ways, relay, plan.worker_settings)
-    app.user_middleware.insert(0, Middleware(PassThrough, ways=ways, relay=relay, bodies=bodies, side=side))
-    return side
+    compatibility = WorkerCompatibility(route_table, relay, plan.worker_settings)
+    app.user_middleware.insert(
+        0, Middleware(RelayMiddleware, route_table=route_table, relay=relay, bodies=bodies, compatibility=compatibility)
+    )
+    return compatibility

@@ -32,15 +32,15 @@ from sglang_kevlar.streams.peers.forward import until_left
 #: the header that marks a response without failover; its value is the reason
 UNPROTECTED = b"x-kevlar-unprotected"
 #: how often to retry while no worker is reachable
-RETRY = 0.5
+RETRY_INTERVAL_S = 0.5
 #: each worker's timeout for a request that is broadcast to all
-ALL_TIMEOUT = 30.0
+BROADCAST_TIMEOUT_S = 30.0
 _ERROR_EVENT = b'data: {"error"'
 
 
 class Relay:
     def __init__(
-        self, servers: RelayTargets, hold_timeout: float, hold_queue: int, deaths: int, metrics: NoMetrics
+        self, servers: RelayTargets, hold_timeout: float, hold_queue: int, max_crashes: int, metrics: NoMetrics
     ) -> None:
         """``hold_timeout``, ``hold_queue``: how many seconds, and how many requests, may wait while no worker is up.
 
@@ -50,10 +50,10 @@ class Relay:
         self.under_way = RelayedResponses()
         self._hold_timeout = hold_timeout
         self._hold_queue = hold_queue
-        self._deaths = deaths
+        self._max_crashes = max_crashes
         self._metrics = metrics
         #: how many requests were relayed without failover, by reason
-        self.passed: Counter[Unprotected] = Counter()
+        self.relayed: Counter[Unprotected] = Counter()
         self._waiting = 0
 
     async def to_one(
@@ -73,52 +73,59 @@ class Relay:
         if why is not None and why != "refused":
             self._count(why)
 
-        def pass_on(answer: StartedResponse) -> Awaitable[None]:
-            return until_left(self._answer(scope, body, answer, why, chosen), receive)
+        def relay(downstream: StartedResponse) -> Awaitable[None]:
+            return until_left(self._relay_with_retries(scope, body, downstream, why, chosen), receive)
 
-        await self.under_way.run(scope, receive, send, pass_on)
+        await self.under_way.run(scope, receive, send, relay)
 
     def _count(self, why: Unprotected) -> None:
-        self.passed[why] += 1
+        self.relayed[why] += 1
         self._metrics.unprotected(why)
 
-    async def _answer(
-        self, scope: Scope, body: bytes, answer: StartedResponse, why: Unprotected | None, chosen: Sequence[RelayTarget]
+    async def _relay_with_retries(
+        self,
+        scope: Scope,
+        body: bytes,
+        downstream: StartedResponse,
+        why: Unprotected | None,
+        chosen: Sequence[RelayTarget],
     ) -> None:
-        deaths, loop = 0, asyncio.get_running_loop()
+        crashes, loop = 0, asyncio.get_running_loop()
         until = loop.time() + (0.0 if why is None else self._hold_timeout)
         while True:
             servers, chosen = chosen or self.servers.in_order(routing_key.get()), ()
             for server in servers:
-                passed_over = () if server is servers[-1] else _ask_next_after(scope, why)
+                retry_statuses = () if server is servers[-1] else _retry_statuses(scope, why)
                 try:
-                    return await self._from(server, scope, body, answer, why, passed_over)
+                    return await self._relay_from(server, scope, body, downstream, why, retry_statuses)
                 except NotReachedError:
                     continue
                 except RefusedError as refused:
-                    return await answer.fail(refused.failure)
-                except ConnectionLostError as died:
-                    deaths += 1
-                    if deaths >= self._deaths or (why == "route" and scope["method"] not in ("GET", "HEAD")):
+                    return await downstream.fail(refused.failure)
+                except ConnectionLostError as lost:
+                    crashes += 1
+                    if crashes >= self._max_crashes or (why == "route" and scope["method"] not in ("GET", "HEAD")):
                         # An unknown route may not be idempotent, so its request is not sent twice.
-                        text = f"{deaths} server(s) died or broke the connection under this request: {died}"
-                        return await answer.fail(Failure(502, text, "poison"))
+                        text = (
+                            f"{crashes} worker(s) crashed or dropped the connection while serving this request: {lost}"
+                        )
+                        return await downstream.fail(Failure(502, text, "poison"))
             if loop.time() >= until or self._waiting >= self._hold_queue:
-                return await answer.fail(Failure(503, "no server can be reached", "no_group", BUSY_RETRY_AFTER))
+                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", BUSY_RETRY_AFTER))
             self._waiting += 1
             try:
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(RETRY_INTERVAL_S)
             finally:
                 self._waiting -= 1
 
-    async def _from(
+    async def _relay_from(
         self,
         server: RelayTarget,
         scope: Scope,
         body: bytes,
-        answer: StartedResponse,
+        downstream: StartedResponse,
         why: Unprotected | None,
-        passed_over: Collection[int],
+        retry_statuses: Collection[int],
     ) -> None:
         """Relay this worker's response.
 
@@ -127,43 +134,43 @@ class Relay:
         """
         try:
             async with (
-                self.servers.while_living(server),
-                self.servers.paired(server, scope, body, lambda: answer.start is None) as asked,
-                await self.servers.ask(server, scope, asked) as response,
+                self.servers.while_alive(server),
+                self.servers.paired(server, scope, body, lambda: downstream.start is None) as worker_body,
+                await self.servers.ask(server, scope, worker_body) as response,
             ):
                 if response.status in BAD_GATEWAY:
-                    raise ConnectionLostError(f"a proxy answers with status {response.status}")
-                if response.status in passed_over:
+                    raise ConnectionLostError(f"a proxy responded with status {response.status}")
+                if response.status in retry_statuses:
                     raise NotReachedError(f"status {response.status}")
-                piece = await response.content.readany()
+                chunk = await response.content.readany()
                 headers = list(headers_of(response, server.url))
-                if why == "refused" and (response.status >= 400 or piece.startswith(_ERROR_EVENT)):
+                if why == "refused" and (response.status >= 400 or chunk.startswith(_ERROR_EVENT)):
                     why = None  # the worker refuses it too
                 elif why == "refused":
                     self._count(why)
                 if why is not None:
                     headers.append((UNPROTECTED, why.encode()))
-                await answer.send({"type": "http.response.start", "status": response.status, "headers": headers})
-                while piece:
-                    await answer.send({"type": "http.response.body", "body": piece, "more_body": True})
-                    piece = await response.content.readany()
+                await downstream.send({"type": "http.response.start", "status": response.status, "headers": headers})
+                while chunk:
+                    await downstream.send({"type": "http.response.body", "body": chunk, "more_body": True})
+                    chunk = await response.content.readany()
         except (aiohttp.ClientError, TimeoutError) as error:  # another OSError would be the client's
-            problem = str(error) or "it is silent"
-            if answer.start is None:
+            problem = str(error) or "the worker does not respond"
+            if downstream.start is None:
                 raise ConnectionLostError(problem) from error
             # The client must not mistake a truncated response for a complete one.
-            text = "the answer is cut off, because it was passed through unprotected and its server is lost"
+            text = "the response is cut off, because it was relayed without failover and its worker is lost"
             text += f" ({server.url}: {problem})"
-            await answer.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER))
+            await downstream.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER))
         else:
-            await answer.send({"type": "http.response.body", "body": b"", "more_body": False})
+            await downstream.send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def to_all(self, scope: Scope, body: bytes) -> Mapping[str, str]:
         """Broadcast a request to all workers. Returns the errors, by URL."""
 
         async def ask(server: RelayTarget) -> str:
             try:
-                async with asyncio.timeout(ALL_TIMEOUT):
+                async with asyncio.timeout(BROADCAST_TIMEOUT_S):
                     response = await self.servers.ask(server, scope, body)
                     async with response:
                         text = (await response.read()).decode(errors="replace")
@@ -172,15 +179,15 @@ class Relay:
                 return str(error) or type(error).__name__
 
         servers = self.servers.all
-        answers = await asyncio.gather(*map(ask, servers))
-        return {server.url: problem for server, problem in zip(servers, answers, strict=True) if problem}
+        problems = await asyncio.gather(*map(ask, servers))
+        return {server.url: problem for server, problem in zip(servers, problems, strict=True) if problem}
 
     async def close(self) -> None:
         with contextlib.suppress(aiohttp.ClientError):
             await self.servers.close()
 
 
-def _ask_next_after(scope: Scope, why: Unprotected | None) -> Collection[int]:
+def _retry_statuses(scope: Scope, why: Unprotected | None) -> Collection[int]:
     """The statuses with which one worker refuses a request that another worker may serve."""
     if "/v1/responses" in scope["path"]:
         return 404, 503  # only one worker has a stored response

@@ -24,20 +24,20 @@ _CHAT = """
 """.split()  # noqa: SIM905 - a list literal would be longer
 _CHAT_ENDPOINTS = (*_CHAT, http_api.SAGEMAKER_ENDPOINT)
 #: Endpoints that describe a worker. The frontend's own response would not be what their users want to know.
-_OF_SERVERS = """
+_WORKER_INFO = """
     server_info get_server_info model_info get_model_info available_models retrieve_model ollama_tags ollama_show
     get_loads
 """.split()  # noqa: SIM905
 _PROBES = ("health_generate",)
 #: endpoints that every worker must execute
-_AT_ALL = ("flush_cache", "abort_request")
+_BROADCAST = ("flush_cache", "abort_request")
 #: the admin endpoints that apply to the frontend itself
-_OF_FRONTEND = ("configure_logging", "freeze_gc_async", "set_trace_level")
+_FRONTEND_ADMIN = ("configure_logging", "freeze_gc_async", "set_trace_level")
 #: Admin routes of later SGLang releases. They pause a worker or change its weights.
-_OF_ONE_SERVER = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
+_SINGLE_WORKER_ADMIN = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
 #: The frontend knows these fields, but cannot include them in the requests that it builds for a worker.
 _NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
-_OURS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
+_OWN_PATHS = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
 
 
 class Handling(Enum):
@@ -51,7 +51,7 @@ class Handling(Enum):
 
 
 class RouteDecision(msgspec.Struct, frozen=True):
-    way: Handling
+    handling: Handling
     #: why the request has no failover; None if it needs none
     unprotected: Unprotected | None = None
 
@@ -88,8 +88,8 @@ class RouteTable:
 
     def endpoint(self, scope: Scope) -> Endpoint | None:
         """The frontend's endpoint for this request, or None if there is none."""
-        asked = (scope["method"], scope["path"])
-        if (known := self._found.get(asked)) is not None:
+        key = (scope["method"], scope["path"])
+        if (known := self._found.get(key)) is not None:
             return known
         for route in self._routes:
             match, child = route.matches(scope)
@@ -97,7 +97,7 @@ class RouteTable:
                 function = child.get("endpoint")
                 found = Endpoint(function, http_api.auth_level(route))
                 if getattr(route, "path", None) == scope["path"]:  # bounds the cache by the number of routes
-                    self._found[asked] = found
+                    self._found[key] = found
                 return found
         # Starlette redirects to the path without the trailing slash.
         bare = scope["path"].rstrip("/")
@@ -105,18 +105,18 @@ class RouteTable:
 
     def of(self, endpoint: Endpoint | None, path: str) -> RouteDecision:
         """How a request is handled, judging by its route alone."""
-        if path.startswith(_OURS):
+        if path.startswith(_OWN_PATHS):
             return HERE
-        if path.startswith(_OF_ONE_SERVER):
+        if path.startswith(_SINGLE_WORKER_ADMIN):
             return RouteDecision(Handling.REFUSED)
         if endpoint is None:
             return RouteDecision(Handling.ONE, "route")
         name = endpoint.name
-        if name in _AT_ALL:
+        if name in _BROADCAST:
             return RouteDecision(Handling.ALL)
         if endpoint.level is not AuthLevel.NORMAL:
-            return HERE if name in _OF_FRONTEND else RouteDecision(Handling.REFUSED)
-        if name in _OF_SERVERS and self.only_routes:
+            return HERE if name in _FRONTEND_ADMIN else RouteDecision(Handling.REFUSED)
+        if name in _WORKER_INFO and self.only_routes:
             return RouteDecision(Handling.ONE)
         if self.unread.all:
             return RouteDecision(Handling.ONE, "files")
@@ -128,7 +128,7 @@ class RouteTable:
 
     def asks_worker_after_refusal(self, path: str) -> bool:
         """Whether a request that the frontend's own SGLang refuses is relayed to a worker."""
-        return self.only_routes and not path.startswith(_OURS)
+        return self.only_routes and not path.startswith(_OWN_PATHS)
 
     def concerns_frontend(self, endpoint: Endpoint | None) -> bool:
         """Whether the frontend must execute a broadcast request too, after all workers have."""
@@ -136,21 +136,21 @@ class RouteTable:
             return not self.unread.all
         return not self.only_routes
 
-    def telling_fields(self, endpoint: Endpoint | None, path: str) -> Mapping[str, Unprotected]:
+    def relay_fields(self, endpoint: Endpoint | None, path: str) -> Mapping[str, Unprotected]:
         """The body fields that the frontend cannot parse, each with its reason. See `relay_reason`."""
         if endpoint is None:
             return {}
-        telling: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
+        relay_fields: dict[str, Unprotected] = dict.fromkeys(self.new_fields.get(path, ()), "field")
         if self.only_routes and path in ("/generate", "/encode"):
-            telling |= dict.fromkeys(_NOT_SENT, "field")
+            relay_fields |= dict.fromkeys(_NOT_SENT, "field")
         if (self.unread.tools or self.outdated.tools) and endpoint.name in _CHAT_ENDPOINTS:
-            telling["tools"] = "tools" if self.unread.tools else "settings"
-        return telling
+            relay_fields["tools"] = "tools" if self.unread.tools else "settings"
+        return relay_fields
 
 
-def unread_field(body: bytes, telling: Mapping[str, Unprotected]) -> Unprotected | None:
+def relay_reason(body: bytes, relay_fields: Mapping[str, Unprotected]) -> Unprotected | None:
     """Why the frontend cannot parse this body; None if it can."""
-    if not any(f'"{field}"'.encode() in body for field in telling):
+    if not any(f'"{field}"'.encode() in body for field in relay_fields):
         return None
     try:
         request = json.loads(body)
@@ -158,6 +158,6 @@ def unread_field(body: bytes, telling: Mapping[str, Unprotected]) -> Unprotected
         return None  # the frontend's endpoint reports the invalid JSON
     if not isinstance(request, dict):
         return None
-    used = {field for field in telling if request.get(field) not in (None, [])}
+    used = {field for field in relay_fields if request.get(field) not in (None, [])}
     used -= {field for field in _NOT_SENT if not request.get(field)}
-    return next((why for field, why in telling.items() if field in used), None)
+    return next((why for field, why in relay_fields.items() if field in used), None)

@@ -29,9 +29,9 @@ from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.streams.peers.forward import path_of
 
 #: how often to check for lost workers
-LOOK = 0.5
+POLL_INTERVAL_S = 0.5
 #: Headers that the frontend's HTTP server writes itself, including those for CORS (--cors-allowed-origins).
-_OF_SERVER = frozenset(
+_OWN_HEADERS = frozenset(
     b"connection keep-alive transfer-encoding trailer date server access-control-allow-origin "
     b"access-control-allow-credentials access-control-expose-headers".split()
 )
@@ -57,7 +57,7 @@ class RelayTarget:
         self.running = 0
 
     @property
-    def is_there(self) -> bool:
+    def is_reachable(self) -> bool:
         return self.server.unreachable_since is None and not self.server.lifecycle.is_over
 
     @property
@@ -88,9 +88,9 @@ class RelayTargets:
         self._pairs = pairs
         self._targets: dict[ExternalWorker, RelayTarget] = {}
         self._session: aiohttp.ClientSession | None = None
-        self._turn = 0
+        self._round_robin = 0
         #: the timeout of each request in flight, with the lifecycle of its worker
-        self._under_way: dict[asyncio.Timeout, GroupLifecycle] = {}
+        self._timeouts: dict[asyncio.Timeout, GroupLifecycle] = {}
         self._watching: asyncio.Task[None] | None = None
 
     @property
@@ -114,33 +114,33 @@ class RelayTargets:
         out until they serve again.
         """
         chosen = self._choose(key)
-        self._turn += 1
-        servers = [one for one in self.all if one.server.half != "prefill" and one.is_there]
-        start = self._turn % max(1, len(servers))
+        self._round_robin += 1
+        servers = [one for one in self.all if one.server.half != "prefill" and one.is_reachable]
+        start = self._round_robin % max(1, len(servers))
         return sorted([*servers[start:], *servers[:start]], key=lambda one: (one.server.id != chosen, *one.order))
 
     @asynccontextmanager
-    async def while_living(self, server: RelayTarget) -> AsyncIterator[None]:
+    async def while_alive(self, server: RelayTarget) -> AsyncIterator[None]:
         """Raises TimeoutError once the worker is known to be lost, because a hung worker keeps its connections open."""
         server.running += 1
         try:
             async with asyncio.timeout(None) as limit:
-                self._under_way[limit] = server.server.lifecycle
+                self._timeouts[limit] = server.server.lifecycle
                 if self._watching is None:
                     self._watching = asyncio.ensure_future(self._watch())
                 try:
                     yield
                 finally:
-                    self._under_way.pop(limit, None)
+                    self._timeouts.pop(limit, None)
         finally:
             server.running -= 1
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(LOOK)
-            for limit, lifecycle in list(self._under_way.items()):
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for limit, lifecycle in list(self._timeouts.items()):
                 if lifecycle.is_over:
-                    del self._under_way[limit]
+                    del self._timeouts[limit]
                     limit.reschedule(0.0)
 
     @asynccontextmanager
@@ -158,7 +158,7 @@ class RelayTargets:
             return
         if _wants_several(request):
             raise RefusedError(
-                400, "n: the halves of a pair wait for each other then, unless the router reads the request"
+                400, "n: must be 1 in a relayed request, or the prefill and decode workers wait for each other"
             )
         try:
             async with self._pairs.prompt(server.server.lifecycle, request, waits, path_of(scope)) as prompt:
@@ -225,7 +225,7 @@ def headers_of(response: aiohttp.ClientResponse, url: str) -> Iterable[tuple[byt
         name = name.lower()
         if name == b"location":
             value = _without_server(value.decode("latin-1"), url).encode("latin-1")
-        if name not in _OF_SERVER and (name, value) != (b"vary", b"Origin"):
+        if name not in _OWN_HEADERS and (name, value) != (b"vary", b"Origin"):
             yield name, value
 
 

@@ -22,7 +22,7 @@ from sglang_kevlar.router.external.table import WorkerAddress
 
 PATH = "/v1/tokenize"
 #: total timeout for all probes of one worker
-PATIENCE = 10.0
+PROBE_TIMEOUT_S = 10.0
 TEXT = {"prompt": "Zoë's 12345 tokens:\n\tdef f(x): return x**2  # 你好 🙂"}
 CHAT = {"messages": [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hello, how are you?"}]}
 
@@ -42,12 +42,12 @@ async def compare(unread: Unparsed, ours: Tokenize, theirs: Tokenize) -> Unparse
     if await differs(TEXT):
         return msgspec.structs.replace(
             unread,
-            all="the tokenizer here makes other tokens than the servers'; --tokenizer-path FOLDER names a copy",
+            all="the router's tokenizer differs from the workers'; pass a copy with --tokenizer-path FOLDER",
         )
     if not unread.chat and await differs(CHAT):
         return msgspec.structs.replace(
             unread,
-            chat="the chat template here makes another prompt than the servers'; --chat-template FILE names a copy",
+            chat="the router's chat template differs from the workers'; pass a copy with --chat-template FILE",
         )
     return unread
 
@@ -57,11 +57,11 @@ def of_application(app: Any) -> Tokenize:
     from sglang.srt.entrypoints.openai.protocol import TokenizeRequest, TokenizeResponse
 
     async def tokenize(body: Mapping[str, Any]) -> Sequence[int] | None:
-        answer = await app.state.openai_serving_tokenize.handle_request(TokenizeRequest(**body), None)
-        if isinstance(answer, Response):  # as `server.endpoint_threads` makes it
-            answer = parsed(bytes(answer.body))
-            return answer.get("tokens") if isinstance(answer, dict) else None
-        return answer.tokens if isinstance(answer, TokenizeResponse) else None
+        response = await app.state.openai_serving_tokenize.handle_request(TokenizeRequest(**body), None)
+        if isinstance(response, Response):  # as `server.endpoint_threads` makes it
+            response = parsed(bytes(response.body))
+            return response.get("tokens") if isinstance(response, dict) else None
+        return response.tokens if isinstance(response, TokenizeResponse) else None
 
     return tokenize
 
@@ -86,13 +86,13 @@ async def with_server(unread: Unparsed, app: Any, server: WorkerAddress) -> tupl
     """
 
     async def theirs(body: Mapping[str, Any]) -> Sequence[int] | None:
-        status, answer = await http.ask(PATH, body=body)
-        tokens = answer.get("tokens") if status == 200 and isinstance(answer, dict) else None
+        status, response = await http.ask(PATH, body=body)
+        tokens = response.get("tokens") if status == 200 and isinstance(response, dict) else None
         return tokens if isinstance(tokens, list) else None
 
     http = WorkerHttp(server.url, server.key)
     try:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             unread = await compare(unread, of_application(app), theirs)
             _, load = await http.ask("/v1/loads?include=core")
             if isinstance(load, dict) and load.get("version") == version("sglang"):

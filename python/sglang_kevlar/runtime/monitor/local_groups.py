@@ -36,26 +36,26 @@ class LocalGroups(GroupMonitor):
         self._context_of_groups: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         #: The sockets of each group's warm standby. They are bound early, so that the standby is connected at
         #: promotion.
-        self._ahead: dict[int, EpochSockets] = {}
+        self._standby_sockets: dict[int, EpochSockets] = {}
 
     def _watch(self, report: GroupReportMessage) -> frozenset[str]:
-        ahead = self._ahead.get(report.group)
-        if report.next_number not in (None, None if ahead is None else ahead.epoch):
-            self._drop_ahead(report.group)
+        standby = self._standby_sockets.get(report.group)
+        if report.next_number not in (None, None if standby is None else standby.epoch):
+            self._close_standby_sockets(report.group)
             with contextlib.suppress(zmq.ZMQError):  # out of file descriptors; `open` will report it
-                self._ahead[report.group] = self._bind(report.group, report.next_number)
+                self._standby_sockets[report.group] = self._bind(report.group, report.next_number)
         return super()._watch(report)
 
     def _bind(self, group: int, epoch: int) -> EpochSockets:
         return EpochSockets(self._context_of_groups, self._paths, group, epoch)
 
-    def _drop_ahead(self, group: int) -> None:
-        if (old := self._ahead.pop(group, None)) is not None:
+    def _close_standby_sockets(self, group: int) -> None:
+        if (old := self._standby_sockets.pop(group, None)) is not None:
             old.close()
 
     def close(self) -> None:
-        for group in list(self._ahead):
-            self._drop_ahead(group)
+        for group in list(self._standby_sockets):
+            self._close_standby_sockets(group)
         super().close()
 
     def skip_backoff(self) -> None:
@@ -76,7 +76,7 @@ class LocalGroups(GroupMonitor):
             version=__version__,
             endpoints=tuple(ready.shadow_endpoints),
         )
-        sockets = self._ahead.pop(lifecycle.group, None)
+        sockets = self._standby_sockets.pop(lifecycle.group, None)
         if sockets is not None and sockets.epoch != lifecycle.epoch:
             sockets.close()
             sockets = None
