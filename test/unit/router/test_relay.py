@@ -379,9 +379,9 @@ def test_sglang_has_every_endpoint_in_the_route_table():
             optional = {"v1_decisions_request", "systemone_decisions", "get_loads"}
             assert {
                 *route_table._CHAT,
-                *route_table._OF_SERVERS,
-                *route_table._AT_ALL,
-                *route_table._OF_FRONTEND,
+                *route_table._WORKER_INFO,
+                *route_table._BROADCAST,
+                *route_table._FRONTEND_ADMIN,
             } - optional <= names
 
     asyncio.run(main())

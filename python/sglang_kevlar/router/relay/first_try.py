@@ -18,7 +18,7 @@ _REFUSALS = (400, 404, 422)
 class FirstTry:
     """One request to the router's own endpoints."""
 
-    __slots__ = ("_has_read_all", "_headers", "_outcome", "_chunks", "_receive", "_send", "refusal")
+    __slots__ = ("_chunks", "_has_read_all", "_headers", "_outcome", "_receive", "_send", "refusal")
 
     def __init__(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
         """``headers`` are added to the response."""
