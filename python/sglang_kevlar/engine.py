@@ -1,4 +1,4 @@
-"""``sglang_kevlar.Engine``: takes the place of ``sglang.Engine`` for offline use, and has several worker groups."""
+"""``sglang_kevlar.Engine``: a drop-in replacement for the offline ``sglang.Engine``, with several worker groups."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from sglang_kevlar.server.main import load_upstream  # noqa: E402
 logger = logging.getLogger(__name__)
 
 _OURS = frozenset(KevlarArgs.__struct_fields__)
-#: how many seconds the launcher has to end the groups
-_STOP_TIMEOUT = 15.0
+#: how long the launcher may take to stop the groups
+_STOP_TIMEOUT_S = 15.0
 
 
 class EngineStartError(RuntimeError):
@@ -41,8 +41,8 @@ class EngineStartError(RuntimeError):
 class Engine(GroupsEngine):
     """Takes the arguments of ``sglang.Engine``, and those of SGLang-Kevlar such as ``worker_groups=2``.
 
-    This process is the frontend and has the journal. A launcher runs the worker groups in other processes, and ends
-    with this one. Raises EngineStartError if the groups cannot be started.
+    This process is the frontend and holds the journal. A launcher runs the worker groups in other processes, and exits
+    with this process. Raises EngineStartError if the groups cannot be started.
     """
 
     def __init__(self, **kwargs: Any) -> None:
@@ -76,14 +76,14 @@ class Engine(GroupsEngine):
         prepared = status.wait()
         if prepared is None or prepared["status"] != "prepared":
             self._stop_groups()
-            raise EngineStartError(str((prepared or {}).get("cause", "the launcher ended; see standard error")))
+            raise EngineStartError(str((prepared or {}).get("cause", "the launcher exited; see standard error")))
         paths = Paths(str(prepared["run_dir"]))
         type(self).plan, type(self).paths = read_json(paths.plan, LaunchPlan), paths
         started = status.wait()
         status.close()
         if started is None or started["status"] != "ready":
             self._stop_groups()
-            raise EngineStartError(str((started or {}).get("cause", "the launcher ended; see standard error")))
+            raise EngineStartError(str((started or {}).get("cause", "the launcher exited; see standard error")))
 
     def _stop_groups(self) -> None:
         launcher, self._launcher = self._launcher, None
@@ -91,9 +91,9 @@ class Engine(GroupsEngine):
             return
         launcher.terminate()
         try:
-            launcher.wait(_STOP_TIMEOUT)
+            launcher.wait(_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            logger.warning("the launcher (pid %d) did not end within %g s", launcher.pid, _STOP_TIMEOUT)
+            logger.warning("the launcher (pid %d) did not exit within %g s", launcher.pid, _STOP_TIMEOUT_S)
             launcher.kill()
             launcher.wait()
 
@@ -113,7 +113,7 @@ def to_flags(arguments: dict[str, Any]) -> list[str]:
     """Convert keyword arguments to command-line flags: ``{"tp_size": 2}`` becomes ``["--tp-size", "2"]``.
 
     None and False are omitted, True is a bare flag, a dict is JSON, and a list or tuple gives one value per item.
-    The conversion depends on names and values alone. ``Engine`` uses ``config.engine_flags``, which also handles
+    The conversion depends on names and values alone. ``Engine`` uses ``config.cli.engine_flags``, which also handles
     SGLang options that are spelled differently from their field.
     """
     flags: list[str] = []

@@ -15,7 +15,7 @@ from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 
 logger = logging.getLogger(__name__)
 
-_WAY_OUT = "Start the server with --admin-api-key KEY, or with --admin-key-optional to allow them without a key."
+_REMEDY = "Start the server with --admin-api-key KEY, or with --admin-key-optional to allow them without a key."
 
 
 def is_required(host: str, args: KevlarArgs) -> bool:
@@ -25,14 +25,14 @@ def is_required(host: str, args: KevlarArgs) -> bool:
 
 
 def install(app: Any, plan: LaunchPlan, server_args: Any, announce: bool) -> None:
-    """To be called when the application has all its routes. ``announce``: log a line if routes will be refused."""
+    """Call once the application has all its routes. ``announce``: log a warning if routes will be refused."""
     from sglang_kevlar.upstream.adapter import http_api
 
     http_api.keep_key_check_outermost(app)
-    refusal = f"Admin routes are off: other hosts can reach this server, and it has no admin key. {_WAY_OUT}"
+    refusal = f"Admin routes are off: other hosts can reach this server, and it has no admin key. {_REMEDY}"
     in_force = http_api.set_admin_key_rule(is_required(server_args.host, plan.kevlar), refusal)
     if in_force and announce and not server_args.admin_api_key and not plan.kevlar.only_routes:
-        logger.warning("Weight updates, pause, adapter loading and other admin routes answer 403. %s", _WAY_OUT)
+        logger.warning("Weight updates, pause, adapter loading and other admin routes answer 403. %s", _REMEDY)
 
 
 def _is_loopback(host: str) -> bool:

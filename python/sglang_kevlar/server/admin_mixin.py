@@ -1,4 +1,4 @@
-"""What operators ask of a frontend: its status, and to drain, restart and probe worker groups."""
+"""The frontend's admin operations: report status, and drain, restart or probe worker groups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sglang.srt.managers.io_struct import (
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.runtime.processes import full_disks
-from sglang_kevlar.server.endpoints import first_answer
+from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
@@ -31,7 +31,7 @@ probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probe
 
 
 class AdminMixin(frontend_api.TokenizerManager):
-    """The part of `KevlarTokenizerManager` that clients do not need."""
+    """The admin methods of `KevlarTokenizerManager`."""
 
     plugins: Sequence[ServerPlugin]
     groups: WorkerGroups
@@ -55,7 +55,9 @@ class AdminMixin(frontend_api.TokenizerManager):
             group["running"] = running[group["id"]]
             group["queued"] = self._queued(group["id"])
             group["work"] = self.failover.groups.router.roles.get(group["id"]) or known.half or None
-            group["grace_left_s"] = group["moves_in_s"] = known.moves_in(time.monotonic())  # the latter is older
+            group["grace_left_s"] = group["moves_in_s"] = known.moves_in(
+                time.monotonic()
+            )  # the latter is a legacy name
             outage = self.failover.outages.last.get(group["id"])
             group["last_outage"] = None if outage is None else outage.rounded()
         status = {
@@ -86,19 +88,19 @@ class AdminMixin(frontend_api.TokenizerManager):
         return 0 if load is None else load.num_waiting_reqs
 
     def load(self, group: int) -> int:
-        """How many requests the group has."""
+        """The number of requests in flight on the group."""
         known = self.failover.groups.router.groups.get(group)
         return 0 if known is None else known.requests
 
     def serves(self) -> bool:
-        """Whether a group takes requests now."""
+        """Whether any group currently accepts requests."""
         return self.failover.groups.router.any_serves()
 
     async def drain_group(self, group: int, grace: float) -> None:
-        """Give this group no new requests, and move its running ones after ``grace`` seconds.
+        """Stop routing requests to this group, and migrate its running requests after ``grace`` seconds.
 
-        This holds when the group restarts, too. A later call sets another time.
-        Like the next two methods this raises HTTPException.
+        The drain persists across restarts of the group. A later call replaces the deadline. Raises HTTPException, as
+        `undrain_group` and `restart_group` do.
         """
         self.rolling.refuse_if_under_way()
         self._known(group).moves_at = time.monotonic() + grace
@@ -113,13 +115,13 @@ class AdminMixin(frontend_api.TokenizerManager):
             await self.others.too("undrain_group", group)
 
     async def restart_group(self, group: int) -> None:
-        """Move the group's requests to the others and start it anew, also if it hangs while it starts."""
+        """Migrate the group's requests and restart it, even if it hangs during startup."""
         self.rolling.refuse_if_under_way()
         lifecycle = self._known(group).lifecycle
         if lifecycle.is_over:
             raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")
         if self.others is not None:
-            # They have to know why the group ends, before they see that it does.
+            # The other frontends must learn the cause before they see the group exit.
             await self.others.too("end_for_operator", group, lifecycle.epoch)
         await self.end_for_operator(group, lifecycle.epoch)
 
@@ -134,12 +136,13 @@ class AdminMixin(frontend_api.TokenizerManager):
         return known
 
     async def probe_groups(self, timeout: float) -> dict[int, bool]:
-        """Whether each group that serves generates. An idle group is asked for one token; a busy one is watched.
+        """Whether each serving group generates. An idle group gets a one-token request; a busy group's output is
+        watched.
 
-        Returns when the first group has sent one (see `first_answer`), or after ``timeout`` seconds.
+        Returns as soon as one group has produced a token (see `first_success`), or after ``timeout`` seconds.
         """
         probes = {group: self._probe(group) for group in list(self.failover.groups.router.groups)}
-        return await first_answer(probes, timeout)
+        return await first_success(probes, timeout)
 
     async def _probe(self, group: int) -> bool:
         channel = self.failover.groups.channels[group]
@@ -155,7 +158,7 @@ class AdminMixin(frontend_api.TokenizerManager):
         return True
 
     async def _generate_one(self, group: int) -> None:
-        # Upstream's health-check id is not used, because a busy scheduler does not answer it.
+        # SGLang's health-check id is not used, because a busy scheduler ignores such requests.
         rid = f"kevlar-probe-{uuid.uuid4().hex}"
         fields: dict[str, Any] = {"rid": rid, "input_ids": [0], "log_metrics": False}
         fields["sampling_params"] = {"max_new_tokens": 1, "temperature": 0.0}
@@ -168,7 +171,7 @@ class AdminMixin(frontend_api.TokenizerManager):
             if rid in self.rid_to_state:
                 self.abort_request(rid)
 
-    # ---- mistakes that SGLang would answer with 500 --------------------------------------------------------------
+    # ---- client errors that SGLang reports as 500 ----------------------------------------------------------------
 
     async def _execute_profile(self, req: Any) -> Any:
         """For example, stopping a profile that was not started."""

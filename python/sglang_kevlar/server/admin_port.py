@@ -1,8 +1,9 @@
-"""--admin-port: operators and scrapers get a port of their own, and clients cannot reach the operators' paths.
---prometheus-port has the metrics and nothing else.
+"""Serves the admin paths on a separate port (--admin-port), out of reach of clients.
 
-One HTTP application answers on all ports, so all have the same keys, page and endpoints. These ports mark each request
-that comes in through them. Where there is an admin port, a request for an operator's path gets a 404 without that mark.
+--prometheus-port serves only the metrics.
+
+All ports share one HTTP application, and so its API keys, dashboard and endpoints. The extra ports mark each request
+that they receive. If there is an admin port, an unmarked request for an admin path gets 404.
 """
 
 from __future__ import annotations
@@ -25,35 +26,36 @@ logger = logging.getLogger(__name__)
 
 #: key in the ASGI scope of a request that came through the admin port
 MARK = "kevlar.admin"
-#: Clients need these paths to read on in a request with an Idempotency-Key.
-_CLIENTS = "/kevlar/requests/"
+#: Clients need these paths to reconnect to a request with an Idempotency-Key.
+_CLIENT_PREFIX = "/kevlar/requests/"
 _TLS = ("ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_keyfile_password")
-_OPERATORS = ("/kevlar", "/metrics", "/workers")
+_ADMIN_PREFIXES = ("/kevlar", "/metrics", "/workers")
 
 
-def is_operators(path: str, root: str = "") -> bool:
-    """Whether only operators may ask for ``path``. ``root`` is what --fastapi-root-path puts in front of each path."""
+def is_admin_path(path: str, root: str = "") -> bool:
+    """Whether ``path`` is an admin path. ``root`` is the prefix from --fastapi-root-path."""
     return any(
-        each.startswith(_OPERATORS) and not each.startswith(_CLIENTS) for each in (path, path.removeprefix(root))
+        each.startswith(_ADMIN_PREFIXES) and not each.startswith(_CLIENT_PREFIX)
+        for each in (path, path.removeprefix(root))
     )
 
 
 class AdminGate:
-    """Middleware: 404 for the operator's paths, unless they were asked for at the operator's port."""
+    """Middleware that returns 404 for admin paths, unless the request came through the admin port."""
 
     def __init__(self, app: ASGIApp) -> None:
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and MARK not in scope and is_operators(scope["path"], scope.get("root_path", "")):
-            # The same answer as for a path that does not exist, so that clients do not learn of the other port.
+        if scope["type"] == "http" and MARK not in scope and is_admin_path(scope["path"], scope.get("root_path", "")):
+            # The same response as for an unknown path, so that clients do not learn of the admin port.
             await JSONResponse({"detail": "Not Found"}, 404)(scope, receive, send)
             return
         await self.app(scope, receive, send)
 
 
 class _Server(uvicorn.Server):
-    """A server that does not handle signals, because upstream's server does."""
+    """A server that does not handle signals, because SGLang's server does."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -61,11 +63,11 @@ class _Server(uvicorn.Server):
 
 
 class ExtraPort:
-    """Answers for an application at another port than upstream's server."""
+    """Serves an application on a port other than that of SGLang's server."""
 
     def __init__(self, app: ASGIApp, marks: Sequence[str], sockets: list[socket.socket] | None, **config: Any) -> None:
-        """``marks``: keys that requests which come here get in their ASGI scope. ``config``: for uvicorn, and where to
-        listen without ``sockets``."""
+        """``marks``: keys to set in the ASGI scope of each request on this port. ``config``: uvicorn's settings,
+        including the address if ``sockets`` is None."""
         self._sockets = sockets
 
         async def marked(scope: Scope, receive: Receive, send: Send) -> None:
@@ -76,12 +78,12 @@ class ExtraPort:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to answer. To be called on the event loop."""
+        """Start serving. Call on the event loop."""
         self._task = asyncio.get_running_loop().create_task(self._server.serve(self._sockets))
-        self._task.add_done_callback(_log_end)
+        self._task.add_done_callback(_log_crash)
 
     async def close(self) -> None:
-        """Stop. Answers that are under way have one second to complete."""
+        """Stop serving. Responses in progress have one second to complete."""
         self._server.should_exit = True
         if self._task is not None:
             await asyncio.wait([self._task], timeout=1.0)
@@ -91,20 +93,19 @@ class ExtraPort:
 
 
 def tls_of(server_args: Any) -> dict[str, Any]:
-    """For `ExtraPort`, as upstream's server has it."""
+    """The TLS settings of SGLang's server, as arguments for `ExtraPort`."""
     return {name: getattr(server_args, name) for name in _TLS}
 
 
 class AdminPort(ExtraPort):
     """The server on the admin port.
 
-    It is created before the application serves, so that the start fails when another program has the port. Raises
-    OSError then.
+    It is created before the application serves, so that startup fails with OSError if the port is in use.
     """
 
     def __init__(self, app: Any, plan: LaunchPlan, server_args: Any) -> None:
         bound = _bound("--admin-port", plan.kevlar.admin_host, plan.kevlar.admin_port, shared=plan.frontends > 1)
-        # The gate goes around the whole stack, because the page is answered in front of all other middleware.
+        # The gate wraps the whole stack, because the dashboard is served ahead of all other middleware.
         build = app.build_middleware_stack
         app.build_middleware_stack = lambda: AdminGate(build())
         super().__init__(
@@ -113,7 +114,7 @@ class AdminPort(ExtraPort):
             [bound],
             log_level=server_args.log_level_http or server_args.log_level,
             **tls_of(server_args),
-            timeout_keep_alive=envs.SGLANG_TIMEOUT_KEEP_ALIVE.get(),  # upstream sets the same on the clients' port
+            timeout_keep_alive=envs.SGLANG_TIMEOUT_KEEP_ALIVE.get(),  # SGLang sets the same on the clients' port
         )
 
 
@@ -136,7 +137,7 @@ class MetricsPort(ExtraPort):
 
 
 def _bound(flag: str, host: str, port: int, shared: bool) -> socket.socket:
-    """``shared``: other frontends of this launch listen there, too."""
+    """``shared``: other frontends of this launch listen on the same port."""
     bound = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -149,6 +150,6 @@ def _bound(flag: str, host: str, port: int, shared: bool) -> socket.socket:
     return bound
 
 
-def _log_end(task: asyncio.Task[None]) -> None:
+def _log_crash(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        logger.error("a port beside the clients' serves no more: %s: %s", type(error).__name__, error)
+        logger.error("The server on the admin or metrics port has stopped: %s: %s", type(error).__name__, error)

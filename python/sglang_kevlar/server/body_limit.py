@@ -1,6 +1,6 @@
-"""Limits the bodies of requests, which the server keeps in memory until they are answered.
+"""Limits the size of request bodies, which stay in memory until the response is complete.
 
-Requests with an ``Idempotency-Key`` have a limit of their own (``--stream-memory``).
+Requests with an ``Idempotency-Key`` have a separate limit (``--stream-memory``).
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.outcome import SCOPE_KEY
 
-#: most bytes of one body, unless --max-payload-size says otherwise
-MOST = 512 << 20
-#: Bodies from this size on share the room below.
-LARGE = 16 << 20
-#: most bytes of all large bodies
-MOST_TOGETHER = 4 << 30
-#: seconds after which a client that found no room may try again
-RETRY_AFTER = 5
+#: default size limit of one body (--max-payload-size)
+MAX_BODY_BYTES = 512 << 20
+#: Bodies of at least this size count against the shared budget below.
+LARGE_BODY_BYTES = 16 << 20
+#: budget for all large bodies together
+LARGE_BODIES_BUDGET_BYTES = 4 << 30
+#: Retry-After for a request that exceeds the shared budget
+RETRY_AFTER_S = 5
 
 
 async def pieces(receive: Receive) -> AsyncIterator[bytes]:
-    """The request's body as it comes. It ends early if the client leaves."""
+    """Yield the chunks of the request's body. Stops early if the client disconnects."""
     more = True
     while more:
         message = await receive()
@@ -36,7 +36,7 @@ async def pieces(receive: Receive) -> AsyncIterator[bytes]:
 
 
 def again(body: bytes, receive: Receive) -> Receive:
-    """Like ``receive`` before the body was read."""
+    """Wrap ``receive`` so that it replays a body that was already read."""
     pending: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def replay() -> Message:
@@ -46,27 +46,27 @@ def again(body: bytes, receive: Receive) -> Receive:
 
 
 class BodyBudget:
-    """Counts bodies that are kept until their requests are answered."""
+    """Accounts for the bodies of in-flight requests."""
 
-    def __init__(self, most: int = MOST) -> None:
-        """``most``: bytes of one body."""
+    def __init__(self, most: int = MAX_BODY_BYTES) -> None:
+        """``most``: size limit of one body, in bytes."""
         self.most = most
         self._large = 0
 
     def take(self, size: int, counted: int) -> int:
-        """A body has come to ``size`` bytes, of which so many are counted. Returns how many are counted now.
+        """Account for a body that has grown to ``size`` bytes, ``counted`` of which are already charged to the budget.
 
-        A single body always finds room. Raises RefusedError.
+        Returns the bytes charged now. A large body always fits if it is the only one. Raises RefusedError.
         """
         if size > self.most:
             limit = f"{self.most} bytes" if self.most % (1 << 20) else f"{self.most >> 20} MiB"
             raise RefusedError(413, f"the request is larger than {limit}")
-        if size < LARGE:
+        if size < LARGE_BODY_BYTES:
             return counted
         others = self._large - counted
-        if others and others + size > MOST_TOGETHER:
-            full = f"large requests take all of the {MOST_TOGETHER >> 30} GiB that they may: try again later"
-            raise RefusedError(503, full, RETRY_AFTER)
+        if others and others + size > LARGE_BODIES_BUDGET_BYTES:
+            full = f"the {LARGE_BODIES_BUDGET_BYTES >> 30} GiB budget for large requests is in use: try again later"
+            raise RefusedError(503, full, RETRY_AFTER_S)
         self._large = others + size
         return size
 
@@ -87,10 +87,10 @@ class BodyBudget:
 
 
 class BodyLimit(BodyBudget):
-    """An ASGI middleware, inside `OutcomeMiddleware`, which tells the client of a failure."""
+    """ASGI middleware. It runs inside `OutcomeMiddleware`, which reports a rejection to the client."""
 
-    def __init__(self, app: ASGIApp, routes: Sequence[BaseRoute], most: int = MOST) -> None:
-        """``routes`` are those of the endpoints that generate. Others take weights, which may be larger."""
+    def __init__(self, app: ASGIApp, routes: Sequence[BaseRoute], most: int = MAX_BODY_BYTES) -> None:
+        """``routes``: the generation endpoints. Other endpoints accept weights, which may exceed the limit."""
         super().__init__(most)
         self.app = app
         self._routes = routes
@@ -100,26 +100,26 @@ class BodyLimit(BodyBudget):
             await self.app(scope, receive, send)
             return
         headers = Headers(scope=scope)
-        # A body that comes in chunks has no length in its header.
+        # A chunked body has no Content-Length.
         length = int(given) if (given := headers.get("content-length", "")).isdigit() else None
         if (
-            (length is not None and length < min(LARGE, self.most))
+            (length is not None and length < min(LARGE_BODY_BYTES, self.most))
             or "idempotency-key" in headers
             or not any(route.matches(scope)[0] is Match.FULL for route in self._routes)
         ):
             await self.app(scope, receive, send)
             return
-        size, said, counted = 0, length or 0, 0
+        size, declared, counted = 0, length or 0, 0
 
         async def receive_counted() -> Message:
             """Raises HTTPException, which ends the endpoint."""
             nonlocal size, counted
             message: Message = {}
-            if said <= self.most:
+            if declared <= self.most:
                 message = await receive()
                 size += len(message.get("body", b""))
             try:
-                counted = self.take(max(size, said), counted)
+                counted = self.take(max(size, declared), counted)
             except RefusedError as refused:
                 scope[SCOPE_KEY].fail(refused.failure)
                 raise HTTPException(refused.failure.status, str(refused)) from refused

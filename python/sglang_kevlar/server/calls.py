@@ -1,8 +1,8 @@
-"""The calls of clients that are under way: which requests belong to an id, and which LoRA adapters are in use.
+"""Tracks in-flight client calls: which requests belong to a client's id, and which LoRA adapters are in use.
 
-Upstream has two books of its own that can be wrong. It finds a request by its id, but the answers of a call with
-several texts or ``n > 1`` get other ids than the client gave. And it counts how often each adapter was taken and given
-back, so that one call that takes more than it gives back makes every later unload wait for ever.
+SGLang's own bookkeeping can be wrong on both. It looks up a request by id, but the sub-requests of a call with several
+prompts or ``n > 1`` get other ids than the client gave. And it reference-counts adapters, so one call that acquires
+more than it releases blocks every later unload forever.
 """
 
 from __future__ import annotations
@@ -16,24 +16,25 @@ from sglang.srt.lora.lora_registry import LoRARegistry
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.server.in_flight import SglangRequest
 
-#: seconds between two looks whether an adapter is still used
-LOOK = 0.02
+#: how often a wait checks whether calls have ended, or an adapter is still in use
+POLL_INTERVAL_S = 0.02
 
 
 class ActiveCalls:
-    """Also remembers aborts that come before a request is submitted, while a thread still tokenizes its text.
+    """The in-flight calls, and the aborts that arrive while a thread still tokenizes a call's prompt.
 
-    Upstream does not need that: it tokenizes on the event loop, so no abort can come between the text and the request.
+    SGLang need not remember such aborts: it tokenizes on the event loop, so none can arrive between tokenization and
+    submission.
     """
 
     def __init__(self, in_flight: Mapping[str, SglangRequest]) -> None:
         self._in_flight = in_flight
         self._calls: set[Call] = set()
-        #: by each id that a client gave: one for a whole call, or one for each text of it
+        #: by client-given id: one id for a whole call, or one for each of its prompts
         self._named: dict[str, Call] = {}
 
     def begins(self, rid: Any) -> Call:
-        """``rid``: what the client gave as the id. It may be anything, because nothing has checked it yet."""
+        """Register a call. ``rid``: the client-given id, which is not validated yet and may have any type."""
         call = Call()
         self._calls.add(call)
         for name in [rid] if isinstance(rid, str) else rid if isinstance(rid, list) else ():
@@ -51,13 +52,13 @@ class ActiveCalls:
         """Return when the calls that are in flight now have ended. Later calls do not count."""
         current = set(self._calls)
         while current := current & self._calls:
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---- aborts
 
     @staticmethod
     def tokenizes(call: Call | None, text: Any) -> None:
-        """``text`` is upstream's object of one text, which still has the id that the client knows."""
+        """Note that tokenization begins. ``text``: SGLang's object for one prompt, still with the client's id."""
         if call is not None:
             call.tokenizes = True
             # SGLang copies the object for each of its responses. The copies keep this attribute, and get other ids.
@@ -68,25 +69,26 @@ class ActiveCalls:
             call.all_aborted |= call.tokenizes
 
     def abort(self, rid: str, states: Mapping[str, Any]) -> list[str]:
-        """The requests that the client means by ``rid``. Those that are submitted later are aborted, too.
+        """Return the ids of the sub-requests that ``rid`` refers to. Those submitted later are aborted too.
 
-        ``states``: upstream's states of requests, by their ids."""
+        ``states``: SGLang's request states, by id.
+        """
         call = self._named.get(rid)
         if call is None:
             return []
         call.aborted.add(rid)
-        return [name for name in call.requests if name in states and self._is_meant(call, states[name])]
+        return [name for name in call.requests if name in states and self._is_aborted(call, states[name])]
 
     def submitted(self, call: Call | None, rid: str, state: Any) -> bool:
-        """Note a request of a call. Returns whether it was aborted before. ``state`` is upstream's, if it has one."""
+        """Record a sub-request, and return whether it is already aborted. ``state``: SGLang's request state, if any."""
         if call is not None:
             call.requests.append(rid)
-        aborted = call is not None and (call.all_aborted or self._is_meant(call, state))
+        aborted = call is not None and (call.all_aborted or self._is_aborted(call, state))
         return aborted or (state is not None and state.abort_sent)
 
     @staticmethod
-    def _is_meant(call: Call, state: Any) -> bool:
-        """Whether the client has aborted the whole call, or the text to which the request belongs."""
+    def _is_aborted(call: Call, state: Any) -> bool:
+        """Whether the client has aborted the whole call, or the prompt of this sub-request."""
         if len(call.names) == 1:
             return bool(call.aborted)
         return state is not None and getattr(state.obj, "kevlar_text", None) in call.aborted
@@ -101,7 +103,7 @@ class ActiveCalls:
 
 
 class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
-    """Upstream's registry of LoRA adapters, which looks at what is under way where upstream counts."""
+    """SGLang's LoRA registry, which inspects the in-flight calls instead of counting references."""
 
     def __init__(
         self,
@@ -114,34 +116,34 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
         being unloaded, once no request of this frontend uses it."""
         super().__init__(adapters)
         self._on_unused = on_unused
-        self._under_way = calls
+        self._calls_in_flight = calls
         self._call = call
-        #: how many calls are just taking adapters, whose ids are not known yet
-        self._taking = 0
+        #: number of calls that are acquiring adapters, whose ids are not known yet
+        self._acquiring = 0
 
     async def acquire(self, lora_name: Any) -> Any:
-        self._taking += 1
+        self._acquiring += 1
         try:
             taken = await super().acquire(lora_name)
             if (call := self._call()) is not None:
                 call.adapters.update([taken] if isinstance(taken, str) else filter(None, taken))
             return taken
         finally:
-            self._taking -= 1
+            self._acquiring -= 1
 
     async def release(self, lora_id: Any) -> None:
-        """Does nothing: an adapter is free when nothing uses it."""
+        """Does nothing: an adapter is free once no call or request uses it."""
 
     async def wait_for_unload(self, lora_id: str) -> None:
-        while self._taking or self._under_way.use(lora_id):
-            await asyncio.sleep(LOOK)
+        while self._acquiring or self._calls_in_flight.use(lora_id):
+            await asyncio.sleep(POLL_INTERVAL_S)
         self._counters.pop(lora_id, None)
         if self._on_unused is not None:
             await self._on_unused(lora_id)
 
 
 class WorkersAdapters(AdapterRegistry):
-    """The registry of a router. Adapters are loaded at the workers, so every name is sent on, and is its own id."""
+    """A router's registry. The workers load the adapters, so every name is forwarded and serves as its own id."""
 
     async def get_unregistered_loras(self, lora_name: Any) -> list[str]:
         return []

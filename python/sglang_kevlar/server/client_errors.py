@@ -1,8 +1,7 @@
-"""Tells a client's mistake from an error of the server, where upstream's endpoints do not.
+"""Distinguishes client errors from server errors where SGLang's endpoints do not.
 
-Upstream checks few values of a request. Its code fails at others, wherever it first uses them, and most endpoints then
-answer with status 500. Before a worker group has got the request, only the client's values can be the cause of such an
-error.
+SGLang validates few request values. A bad value raises an exception at its first use, which most endpoints report as
+status 500. Until a worker group has received the request, only the client's values can cause such an exception.
 """
 
 from __future__ import annotations
@@ -24,30 +23,30 @@ from starlette.types import Scope
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.outcome import RequestOutcome
 
-#: what upstream's code raises at a value that it does not expect. (ImportError: for the value it needs a library.)
+#: exceptions that SGLang raises on an unexpected value (ImportError: the value needs a missing library)
 MISREAD = (TypeError, AttributeError, LookupError, ArithmeticError, AssertionError, RecursionError, ImportError)
-#: these say themselves what is wrong with the request. Upstream answers most of them with status 400.
+#: exceptions whose message explains what is wrong with the request; SGLang maps most of them to status 400
 _EXPLAINED = (ValueError, TemplateError, re.error)
-#: types of what a client sends
+#: the types of JSON values
 _JSON = (type(None), bool, int, float, str, list, dict)
 
-#: the most characters of a reason that a client is told
+#: maximum length of the reason in an error response
 _REASON_LENGTH = 300
-#: The most errors of one body that a client is told, and the most characters of each value. Upstream repeats the whole
-#: value for each way to read it.
-_ERRORS, _VALUE_LENGTH = 20, 500
+#: Maximum number of validation errors reported for one body, and maximum length of each quoted value. SGLang repeats
+#: the whole value for each type that the field accepts.
+_MAX_ERRORS, _VALUE_LENGTH = 20, 500
 
-#: the outcome of the HTTP request that is answered now
+#: the outcome of the HTTP request being handled
 current: contextvars.ContextVar[RequestOutcome | None] = contextvars.ContextVar("answered", default=None)
 
 
 def mistake(error: BaseException | None, scope: Scope, outcome: RequestOutcome) -> Failure | None:
-    """What to tell the client of a request that ended with ``error``. None if that is not the client's mistake."""
+    """The failure to report for a request that ended with ``error``, or None if it is not a client error."""
     if outcome.submitted or not _has_body(scope):
         return None
     cause = None if error is None else error.__cause__ or error.__context__
     if isinstance(error, RuntimeError) and cause is not None:
-        reason = str(error)  # upstream has failed at a value, such as a file that is not there, and says which
+        reason = str(error)  # SGLang names the bad value, such as a missing file
     elif isinstance(error, HTTPException):
         return mistake(cause, scope, outcome)
     elif isinstance(error, _EXPLAINED):
@@ -59,15 +58,15 @@ def mistake(error: BaseException | None, scope: Scope, outcome: RequestOutcome) 
     kind = _header(scope, b"content-type")
     if b"json" not in kind and not kind.startswith(b"multipart/"):
         reason = f"the body is read as JSON only with the header Content-Type: application/json ({reason})"
-    # JSON has no room for half of a surrogate pair, which a client can send.
+    # The response cannot encode a lone surrogate, which a client can send.
     return Failure(400, _short(reason, _REASON_LENGTH).encode(errors="replace").decode(), "invalid")
 
 
 def misread(error: Exception) -> str:
-    """What to tell the client about one of `MISREAD`."""
+    """The error message for one of the exceptions in `MISREAD`."""
     reason = f"the request cannot be read: {type(error).__name__}: {error}"
     if isinstance(error, AttributeError) and isinstance(error.obj, _JSON):
-        # That names the value, which otherwise only its type would hint at.
+        # Quote the value; the exception names only its type.
         reason += f"; it has {_short(json.dumps(error.obj, default=str), _VALUE_LENGTH // 10)} in a wrong place"
     return reason
 
@@ -84,30 +83,30 @@ def _short(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[:length]}…"
 
 
-def note_causes() -> None:
-    """Note which error upstream's code answers with status 500, while it handles that error."""
-    plain = Response.__init__
-    if hasattr(plain, "__wrapped__"):
+def record_500_causes() -> None:
+    """Record the exception that SGLang is handling when it creates a response with status 500."""
+    original = Response.__init__
+    if hasattr(original, "__wrapped__"):
         return
 
-    @functools.wraps(plain)
-    def noting(self: Response, content: Any = None, status_code: int = 200, *args: Any, **kwargs: Any) -> None:
+    @functools.wraps(original)
+    def recording(self: Response, content: Any = None, status_code: int = 200, *args: Any, **kwargs: Any) -> None:
         if status_code == 500 and (outcome := current.get()) is not None:
             outcome.cause = sys.exception()
-        plain(self, content, status_code, *args, **kwargs)
+        original(self, content, status_code, *args, **kwargs)
 
-    Response.__init__ = noting  # type: ignore[method-assign]
+    Response.__init__ = recording  # type: ignore[method-assign]
 
 
 _Handler = Callable[[Any, RequestValidationError], Awaitable[Response]]
 
 
-def in_few_words(handler: _Handler) -> _Handler:
-    """Upstream's handler of bodies with wrong fields, which would repeat a long body hundreds of times."""
+def with_short_errors(handler: _Handler) -> _Handler:
+    """Wrap SGLang's handler of validation errors, which would repeat a long body hundreds of times."""
 
     async def handle(request: Any, error: RequestValidationError) -> Response:
-        # Without the place in upstream's code, which the error names, too.
-        return await handler(request, RequestValidationError(list(_shortened(error.errors()[:_ERRORS]))))
+        # A new error, because the original also names the location in SGLang's code.
+        return await handler(request, RequestValidationError(list(_shortened(error.errors()[:_MAX_ERRORS]))))
 
     return handle
 

@@ -1,7 +1,7 @@
-"""Sessions of clients (``/open_session``): each lives in the worker group that opened it, and ends with that group.
+"""Client sessions (``/open_session``). A session is pinned to the worker group that opened it, and is lost with it.
 
-A scheduler keeps the requests of a session, and builds the next prompt from them. So all requests of a session go to
-its group. SGLang loses its sessions when it ends; here a request of a lost session gets an error that says so.
+The scheduler stores a session's requests and builds the next prompt from them, so all requests of a session go to the
+same group. SGLang's sessions do not survive a crash; a request in a lost session gets an error that says so.
 """
 
 from __future__ import annotations
@@ -22,103 +22,106 @@ from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
 
-#: seconds that groups have to open a session, and seconds until another one is asked
+#: timeout for opening a session, and the delay before retrying on another group, in seconds
 OPEN_TIMEOUT, OPEN_AGAIN = 60.0, 0.05
-#: SGLang keeps sessions that no client closes. When there are so many, the one that was not used for longest is closed.
-MOST = 100_000
+#: SGLang never frees a session that no client closes. At this limit, the least recently used session is closed.
+MAX_SESSIONS = 100_000
 
 
 @dataclass
-class _Home:
-    """Where a session lives."""
+class _Session:
+    """The group and epoch that hold a session."""
 
     group: int
     epoch: int
-    #: whether its KV stays in place between its requests, so that these come one after the other
+    #: whether the session's KV stays in place between requests, which must then be sequential
     streaming: bool
-    #: The ids under which the group knows the session's requests, by the ids that the client knows.
+    #: the group's id of each request in the session, by the client's id
     wire_rids: dict[str, str] = field(default_factory=dict)
 
 
 class ClientSessions(RequestHooks):
     def __init__(self, groups: ConnectedGroups) -> None:
         self._groups = groups
-        #: in the order of their last use
-        self._homes: dict[str, _Home] = {}
+        #: least recently used first
+        self._sessions: dict[str, _Session] = {}
         self._was_full = False
 
     def open(self, request: OpenSessionReqInput) -> None:
         """Let the group with the fewest requests open a session. Raises ConnectionError if none can."""
-        home = self._homes.get(request.session_id)
-        channel = None if home is None else self._channel(home)
-        if home is not None and channel is not None and not channel.lifecycle.is_emptied:
+        session = self._sessions.get(request.session_id)
+        channel = None if session is None else self._channel(session)
+        if session is not None and channel is not None and not channel.lifecycle.is_emptied:
             # Another group would open it, and the client's next turn would come without the earlier ones.
-            home.streaming |= bool(request.streaming)  # the group may have closed the first one after its time
+            session.streaming |= bool(request.streaming)  # the earlier session may have timed out in the group
             self._groups.send(channel, request)
             return
-        self.close(CloseSessionReqInput(session_id=request.session_id))  # its group takes no request any more
+        self.close(CloseSessionReqInput(session_id=request.session_id))  # its group no longer accepts requests
         channels = self._groups.channels
         loads = self._groups.router.groups
-        here = [group for group in loads if not channels[group].remote]
-        if not here:
+        local = [group for group in loads if not channels[group].remote]
+        if not local:
             raise ConnectionError("no worker group of this host serves now, which could open a session")
-        channel = channels[min(here, key=lambda group: loads[group].requests)]
-        if len(self._homes) >= MOST:
+        channel = channels[min(local, key=lambda group: loads[group].requests)]
+        if len(self._sessions) >= MAX_SESSIONS:
             if not self._was_full:
-                logger.warning("%d sessions are open: each new one closes the one that was not used for longest", MOST)
+                logger.warning("%d sessions are open: each new one closes the least recently used", MAX_SESSIONS)
             self._was_full = True
-            self.close(CloseSessionReqInput(session_id=next(iter(self._homes))))
-        self._homes[request.session_id] = _Home(channel.group, channel.epoch, bool(request.streaming))
+            self.close(CloseSessionReqInput(session_id=next(iter(self._sessions))))
+        self._sessions[request.session_id] = _Session(channel.group, channel.epoch, bool(request.streaming))
         self._groups.send(channel, request)
 
     def close(self, request: CloseSessionReqInput) -> None:
-        home = self._homes.pop(request.session_id, None)
-        if home is not None and (channel := self._channel(home)) is not None:
+        session = self._sessions.pop(request.session_id, None)
+        if session is not None and (channel := self._channel(session)) is not None:
             self._groups.send(channel, request)
 
     def is_streaming(self, session_id: Any) -> bool:
-        home = self._homes.get(session_id) if isinstance(session_id, str) else None
-        return home is not None and home.streaming
+        session = self._sessions.get(session_id) if isinstance(session_id, str) else None
+        return session is not None and session.streaming
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        """Forget the requests of its sessions. The sessions stay, for the error of their next request."""
-        for home in self._homes.values():
-            if (home.group, home.epoch) == (group, epoch):
-                home.wire_rids.clear()
+        """Forget the requests of the group's sessions. The sessions remain, so that their next request gets a clear
+        error."""
+        for session in self._sessions.values():
+            if (session.group, session.epoch) == (group, epoch):
+                session.wire_rids.clear()
 
     def is_in(self, session_id: str, group: int, epoch: int) -> bool:
-        home = self._homes.get(session_id)
-        return home is not None and (home.group, home.epoch) == (group, epoch)
+        session = self._sessions.get(session_id)
+        return session is not None and (session.group, session.epoch) == (group, epoch)
 
     def group_of(self, request: Any) -> int | None:
-        """The group to which this request has to go; None if it belongs to no session.
+        """The group that this request is pinned to, or None if it belongs to no session.
 
-        Raises InvalidRequestError if its session is no more.
+        Raises InvalidRequestError if the session no longer exists.
         """
         params = messages_api.session_params(request)
         if params is None:
             return None
-        home = self._homes.get(params.id)
-        if home is None:
-            closed = f", or it was closed to make room: {MOST} others were used later" if self._was_full else ""
+        session = self._sessions.get(params.id)
+        if session is None:
+            closed = f", or it was closed to make room: {MAX_SESSIONS} others were used later" if self._was_full else ""
             raise InvalidRequestError(f"request {request.rid}: there is no session {params.id}{closed}")
-        channel = self._channel(home)
+        channel = self._channel(session)
         if channel is None or channel.lifecycle.is_emptied:
             raise InvalidRequestError(
-                f"request {request.rid}: session {params.id} was in worker group {home.group}, which was lost or is "
+                f"request {request.rid}: session {params.id} was in worker group {session.group}, which was lost or is "
                 f"being emptied; open another one"
             )
-        return home.group
+        return session.group
 
     def on_dispatch(self, request: InFlight, message: Any) -> None:
         """Replace the client's id of an earlier request by the one that the group knows."""
         params = messages_api.session_params(message)
-        if params is not None and (home := self._homes.pop(params.id, None)) is not None:
-            self._homes[params.id] = home
-            earlier = home.wire_rids.get(params.rid, params.rid)
+        if params is not None and (session := self._sessions.pop(params.id, None)) is not None:
+            self._sessions[params.id] = session
+            earlier = session.wire_rids.get(params.rid, params.rid)
             message.session_params = msgspec.structs.replace(params, rid=earlier)
-            home.wire_rids[request.entry.rid] = message.rid
+            session.wire_rids[request.entry.rid] = message.rid
 
-    def _channel(self, home: _Home) -> Channel | None:
-        channel = self._groups.channels.get(home.group)
-        return channel if channel is not None and channel.epoch == home.epoch and channel.lifecycle.is_ready else None
+    def _channel(self, session: _Session) -> Channel | None:
+        channel = self._groups.channels.get(session.group)
+        return (
+            channel if channel is not None and channel.epoch == session.epoch and channel.lifecycle.is_ready else None
+        )

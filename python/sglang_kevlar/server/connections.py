@@ -1,11 +1,11 @@
-"""The connections of clients.
+"""Paces client connections, and closes them at shutdown.
 
-What very many clients send at the same moment is read in several turns of the event loop. Each request takes 0.5 ms of
-the turn in which it is read, and 0.2 ms of the one in which its client leaves.
+A burst of requests is spread over several event loop iterations. Reading a request blocks the loop for 0.5 ms, and
+handling a disconnect for 0.2 ms.
 
-At the end of this process each connection gets one more answer, with which it closes (`close_after_next`). A Service of
-Kubernetes, and many a balancer, chooses a server for each new connection, and not for each request. So a client that
-keeps its connection would be refused here, again and again.
+At shutdown, each open connection gets one more response and is then closed (`close_after_next`). A Kubernetes Service,
+like many load balancers, picks a server for each connection and not for each request. A client that reuses its
+connection would otherwise be rejected here again and again.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.server.http_protocol import HttpProtocol
 
-#: so many requests are read, or ended because their clients have left, in one turn of the event loop
-AT_ONCE = 16
+#: how many requests are read, or disconnects handled, in one event loop iteration
+MAX_PER_TICK = 16
 
-_gate = PerTickLimiter(AT_ONCE)
+_limiter = PerTickLimiter(MAX_PER_TICK)
 _open: set[PacedConnection] = set()
-#: whether the connection of the present request was made when the end had begun
-_came_late: ContextVar[bool] = ContextVar("came_late", default=False)
-_ending = False
+#: whether the current request's connection was opened after shutdown began
+_opened_in_shutdown: ContextVar[bool] = ContextVar("came_late", default=False)
+_shutting_down = False
 
 
 class PacedConnection(HttpProtocol):
-    """Uvicorn's end of a connection."""
+    """The server side of a connection, whose reads and disconnects are paced."""
 
-    #: what has arrived and not been read
+    #: received bytes that are not parsed yet
     _unread = b""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         _open.add(self)
-        if _ending:
+        if _shutting_down:
             self.app = _late(self.app)
 
     def data_received(self, data: bytes) -> None:
@@ -46,7 +46,7 @@ class PacedConnection(HttpProtocol):
             self._unread += data
         elif data.startswith(b"POST "):
             self._unread = data
-            _gate.enter(self._read)
+            _limiter.enter(self._read)
             if self._unread:
                 self.transport.pause_reading()
                 self._unset_keepalive_if_required()  # its timer would close the connection
@@ -63,29 +63,31 @@ class PacedConnection(HttpProtocol):
         _open.discard(self)
         if self.cycle is not None:
             self.cycle.disconnected = True  # uvloop raises an error if anything is written from now on
-        _gate.enter(lambda: super(PacedConnection, self).connection_lost(exc))
+        _limiter.enter(lambda: super(PacedConnection, self).connection_lost(exc))
 
 
 def close_after_next() -> None:
-    """To be called when this process is about to end."""
-    global _ending
-    _ending = True
+    """Close each open connection after its next response. Call when shutdown begins."""
+    global _shutting_down
+    _shutting_down = True
     for connection in _open:
-        connection.app = _last_answer_of(connection.app)
+        connection.app = _with_connection_close(connection.app)
 
 
 def is_late() -> bool:
-    """Whether the present request may be refused because this process ends. The HTTP server for --enable-http2 has none
-    of these connections: there all new ones may."""
-    return _came_late.get() or not _open
+    """Whether the current request may be rejected during shutdown: its connection was opened after shutdown began.
+
+    The HTTP server for --enable-http2 has no `PacedConnection`, so there every new request may be rejected.
+    """
+    return _opened_in_shutdown.get() or not _open
 
 
 def are_open() -> bool:
     return bool(_open)
 
 
-def _last_answer_of(app: ASGIApp) -> ASGIApp:
-    async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+def _with_connection_close(app: ASGIApp) -> ASGIApp:
+    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_last(message: Message) -> None:
             if message["type"] == "http.response.start":
                 message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
@@ -93,17 +95,17 @@ def _last_answer_of(app: ASGIApp) -> ASGIApp:
 
         await app(scope, receive, send_last)
 
-    return answer
+    return respond
 
 
 def _late(app: ASGIApp) -> ASGIApp:
-    async def answer(scope: Scope, receive: Receive, send: Send) -> None:
-        _came_late.set(True)
+    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
+        _opened_in_shutdown.set(True)
         await app(scope, receive, send)
 
-    return answer
+    return respond
 
 
 def install() -> None:
-    """Let uvicorn use this for servers that are made from now on."""
+    """Make uvicorn use `PacedConnection` for servers that are created from now on."""
     uvicorn.config.HTTP_PROTOCOLS["auto"] = f"{__name__}:{PacedConnection.__name__}"

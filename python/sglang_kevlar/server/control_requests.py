@@ -41,17 +41,17 @@ from sglang_kevlar.worker.messages import RefusedReqOutput, tag_of
 
 logger = logging.getLogger(__name__)
 
-#: is called at a cache flush, with the groups that get it (`ServerPlugin.flush_stored_kv`)
+#: called on a cache flush, with the groups that receive the flush (`ServerPlugin.flush_stored_kv`)
 FlushStoredKv: TypeAlias = Callable[[Collection[int]], None]
 
 #: requests after which a restarted group computes the same as the others, so that they need no replay
 _NEED_NO_REPLAY = (FlushCacheReqInput, GetInternalStateReq, ProfileReq)
-#: requests that a scheduler follows without an answer
+#: requests to which a scheduler sends no reply
 UNANSWERED = (PauseGenerationReqInput, ContinueGenerationReqInput)
-#: All groups get these requests at the same time. At some of them the ranks of all groups have to meet, some free
-#: memory that is needed everywhere, and some are frequent and cannot harm a group. Any other request goes to one group
-#: first, and to the rest if that group has done it.
-_AT_ONCE = (
+#: Requests that go to all groups at once: some need a rendezvous of all groups' ranks, some free memory that is needed
+#: everywhere, and some are frequent and harmless. Any other request goes to one canary group first, and to the rest
+#: only if it succeeds there.
+_NO_CANARY = (
     DestroyWeightsUpdateGroupReqInput,
     FlushCacheReqInput,
     GetInternalStateReq,
@@ -63,14 +63,15 @@ _AT_ONCE = (
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromIPCReqInput,
 )
-#: Upstream's message has one of these parts if a failed update may have changed some of the weights, or all of them.
-_SPOILED = ("Rolling back", "partially updated", "the cache was not flushed")
+#: SGLang's error message contains one of these if a failed update may have changed some or all of the weights.
+_PARTIAL_UPDATE_MARKERS = ("Rolling back", "partially updated", "the cache was not flushed")
+#: how the failure reason of a group that timed out begins
 NO_ANSWER = "no answer"
 #: the ``rid`` of a flush that does not wait for running requests
 _UNDER_LOAD = "kevlar-under-load"
 _RETRACT = PauseGenerationReqInput(mode="retract")
 _CONTINUE = ContinueGenerationReqInput(torch_empty_cache=False)
-#: A group refuses even that flush while a grammar is being compiled, or KV is on its way from or to it.
+#: A group rejects even a flush under load while it compiles a grammar, or sends or receives KV.
 FLUSH_ATTEMPTS, FLUSH_RETRY_S = 5, 0.5
 #: how long the stages of a pipeline may take to become idle for a flush under load
 PIPELINE_FLUSH_S = 5.0
@@ -82,7 +83,7 @@ def _is_under_load(request: Any) -> bool:
 
 def spoiled(why: str) -> bool:
     """Whether a group may have a mixture of old and new weights, after an update that failed with this message."""
-    return any(said in why for said in _SPOILED)
+    return any(marker in why for marker in _PARTIAL_UPDATE_MARKERS)
 
 
 class ControlRequests:
@@ -108,7 +109,7 @@ class ControlRequests:
         self._is_paused = False
         #: by the type of the reply
         self._communicators: dict[type, GroupCommunicator] = {}
-        #: groups that are being brought up to date, each with the reply that it owes
+        #: groups that are being brought up to date, each with its outstanding reply
         self._replaying: dict[GroupEpoch, asyncio.Future[Any]] = {}
 
     @property
@@ -117,23 +118,23 @@ class ControlRequests:
         return self._is_paused
 
     def communicator(self, name: str, answer: type) -> GroupCommunicator:
-        made = self._communicators[answer] = GroupCommunicator(name, self)
-        return made
+        created = self._communicators[answer] = GroupCommunicator(name, self)
+        return created
 
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException if the groups would not survive it."""
         await self._failover.first_group()
 
     def turns(self, request: Any) -> list[Collection[GroupEpoch]]:
-        """Which groups get the request at the same time, in order: most requests go to the least busy group first.
+        """The waves of groups that get the request, in order. Most requests go to the least busy group first.
 
-        A request may end the group that gets it. The other groups then do not get it.
+        If the request crashes that group, the other groups never get it.
         """
         running = {group: load.requests for group, load in self._groups.router.groups.items()}
         members = sorted(self._up_to_date(), key=lambda member: running.get(member[0], 0))
         if _is_under_load(request):
             members = [member for member in members if self._groups.channels[member[0]].refusal(_RETRACT) is None]
-        if isinstance(request, _AT_ONCE) or len(members) < 2:
+        if isinstance(request, _NO_CANARY) or len(members) < 2:
             return [members] if members else []
         return [members[:1], members[1:]]
 
@@ -141,9 +142,9 @@ class ControlRequests:
         return {(c.group, c.epoch): c for c in self._groups.channels.values() if c.lifecycle.is_up_to_date}
 
     def broadcast(self, request: Any, members: Collection[GroupEpoch] | None = None) -> set[GroupEpoch]:
-        """Send a request to every group that serves, or only to ``members``. Returns the groups that it was sent to.
+        """Send a request to every serving group, or only to ``members``. Returns the groups that it was sent to.
 
-        Raises HTTPException if the request is refused. No group has got it then.
+        Raises HTTPException if the request is rejected, in which case no group has received it.
         """
         serving = self._up_to_date()
         self.check(request, serving.values())
@@ -171,59 +172,58 @@ class ControlRequests:
         return {member for member, channel in channels.items() if self._groups.send(channel, messages[member])}
 
     async def flush_under_load(self) -> str | None:
-        """Flush the KV of all groups and shadows although requests run; those recompute theirs.
+        """Flush the KV of all groups and shadows while requests are running; those requests recompute their KV.
 
-        Returns why that failed, or None. External workers share no KV with our groups, and keep their caches.
+        Returns the reason for a failure, or None. External workers share no KV with our groups, and keep their caches.
         """
         problem = None
         for attempt in range(FLUSH_ATTEMPTS):
             await asyncio.sleep(FLUSH_RETRY_S if attempt else 0)
             flush = FlushCacheReqInput(rid=_UNDER_LOAD, timeout_s=PIPELINE_FLUSH_S if self._pipelined else None)
             try:
-                answers = await self._communicators[FlushCacheReqOutput](flush)
+                replies = await self._communicators[FlushCacheReqOutput](flush)
             finally:
                 for channel in self._up_to_date().values():
                     self.continue_pipeline(channel)
-            problem = next((messages_api.error_message(each) for each in answers if not each.success), None)
+            problem = next((messages_api.error_message(each) for each in replies if not each.success), None)
             if problem is None:
                 break
         return problem
 
     def _send_under_load(self, channel: Channel, flush: FlushCacheReqInput) -> bool:
-        """SGLang flushes only when idle, or paused with its requests retracted. All three messages leave at once, so
-        neither an operator's call nor the end of this frontend can leave a group paused."""
+        """SGLang flushes only when idle, or paused with its requests retracted. All three messages are sent together,
+        so neither an admin call nor a crash of this frontend can leave a group paused."""
         then = [] if self.paused or self._pipelined else [_CONTINUE]
         return all(self._groups.send(channel, message) for message in (_RETRACT, flush, *then))
 
     def continue_pipeline(self, channel: Channel) -> None:
-        """End the pause of a flush under load. A pipeline flushes only after its stages have voted, so it continues
-        when it has answered, or when the next frontend finds it."""
+        """Unpause a pipeline after a flush under load. A pipeline flushes only after its stages have voted, so it is
+        unpaused once it has replied, or when the next frontend connects to it."""
         if self._pipelined and not self.paused and channel.refusal(_CONTINUE) is None:
             self._groups.send(channel, _CONTINUE)
 
     def tell(self, request: Any) -> None:
-        """Send a request that changes no answers to the groups that take it from this frontend."""
+        """Send a request that does not affect outputs to the groups that accept it from this frontend."""
         self.check(request, ())
         for channel in self._up_to_date().values():
             if channel.refusal(request) is None:
                 self._groups.send(channel, request)
 
     def ended(self, request: Any) -> None:
-        """Nobody waits for answers to a request any more."""
+        """Called when the wait for the replies to ``request`` is over."""
         if isinstance(request, FlushCacheReqInput):
             self._groups.set_flushing(False)
 
     def _flush_others(self) -> None:
-        """Flush what groups have left that do not serve: their KV outlives them."""
-        # A group that has just become up to date takes over KV when it gets its first plan. So it gets that before the
-        # flush.
+        """Flush the stored KV of groups that are not serving, because it outlives their processes."""
+        # A group that has just caught up adopts KV when it gets its first plan, so the plan must precede the flush.
         self._groups.notify_hooks()
         self._flush_stored_kv({group for group, _ in self._up_to_date()})
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
-        """Take a group's answer. Returns False if it answers no control request of this class."""
+        """Handle a group's reply. Returns False if it does not belong to a control request of this class."""
         refused = isinstance(reply, RefusedReqOutput)
-        communicator = self._asked_for(reply.request) if refused else self._communicators.get(type(reply))
+        communicator = self._communicator_for(reply.request) if refused else self._communicators.get(type(reply))
         asked = self._replaying.get(member, communicator)
         if asked is None and not refused:
             return False
@@ -232,13 +232,15 @@ class ControlRequests:
         if isinstance(asked, GroupCommunicator):
             asked.on_answer(member, reply)
         elif asked is None:
-            logger.error("worker group %d refused a request that nobody waits for: %s", member[0], reply.message)
+            logger.error(
+                "worker group %d rejected a control request that has no waiting caller: %s", member[0], reply.message
+            )
         elif not asked.done():
             asked.set_result(reply)
         return True
 
-    def _asked_for(self, request: str) -> GroupCommunicator | None:
-        """The communicator that waits for the answers to a request of this type, or None."""
+    def _communicator_for(self, request: str) -> GroupCommunicator | None:
+        """The communicator that awaits replies to a request of this type, or None."""
         waiting = (one for one in self._communicators.values() if tag_of(type(one.under_way)) == request)
         return next(waiting, None)
 
@@ -251,20 +253,22 @@ class ControlRequests:
         self._parts.group_lost(member)
 
     def awaits(self, member: GroupEpoch) -> bool:
-        """Whether this group still owes an answer."""
+        """Whether a reply from this group is outstanding."""
         return any(communicator.awaits(member) for communicator in self._communicators.values())
 
     async def prepare(self, channel: Channel) -> str | None:
-        """Bring a new group up to date. Returns None, or why the group must not serve (`Clients.prepare_group`)."""
+        """Bring a new group up to date. Returns None, or why the group must not serve (`prepare_group` in
+        `core.interfaces`)."""
         channel.lifecycle.weights = AT_START
         return None
 
     def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool:
-        """Some groups failed at a request that others followed. Returns True if the failed groups are restarted."""
+        """Called when a request failed on some groups and succeeded on others. Returns whether the former are
+        restarted."""
         return False
 
     def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
-        """No group is known to have followed the request."""
+        """Called when the request is not known to have succeeded on any group."""
 
     @staticmethod
     def check(request: Any, channels: Iterable[Channel]) -> None:

@@ -1,8 +1,8 @@
-"""Moves the work that upstream's endpoints do on a long request from the event loop into threads.
+"""Offloads the preprocessing of long requests from the event loop to threads.
 
-Before the tokenizer manager gets a request, upstream's endpoints render its chat template and tokenize it. They do so
-on the event loop, where all streams wait meanwhile (SGLang 0.5.23 uses threads for some endpoints). This module wraps
-upstream's methods and copies none of them: the part that waits for nothing runs in a thread, the rest on the loop.
+SGLang's endpoints render the chat template and tokenize before the tokenizer manager gets a request. They do so on the
+event loop, which stalls all streams (SGLang 0.5.23 uses threads for some endpoints). This module wraps SGLang's methods
+without copying them: the synchronous part runs in a thread, the rest on the loop.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingDetokeni
 from sglang.srt.observability.req_time_stats import monotonic_time
 from starlette.responses import Response
 
-from sglang_kevlar.server.large_batches import PORTION, asked_for
-from sglang_kevlar.server.long_prompts import LongPrompts, refusals_told_to
+from sglang_kevlar.server.large_batches import CHUNK_SIZE, batch_shape
+from sglang_kevlar.server.long_prompts import LongPrompts, busy_as_503
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.server.tokenizer_threads import LONG, finished
+from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, finished
 from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 
 def install() -> None:
-    """Wrap upstream's methods, once in a process. Endpoints whose tokenizer manager is not ours behave as before."""
+    """Wrap SGLang's methods, once in a process. Endpoints whose tokenizer manager is not ours behave as before."""
     for owner, name, ours in (
         (OpenAIServingBase, "handle_request", _handle_request),
-        (OpenAIServingCompletion, "_handle_non_streaming_request", _answer_whole),
-        (OpenAIServingChat, "_handle_non_streaming_request", _answer_whole),
-        (OpenAIServingEmbedding, "_handle_non_streaming_request", _answer_whole),
+        (OpenAIServingCompletion, "_handle_non_streaming_request", _respond_non_streaming),
+        (OpenAIServingChat, "_handle_non_streaming_request", _respond_non_streaming),
+        (OpenAIServingEmbedding, "_handle_non_streaming_request", _respond_non_streaming),
         (OpenAIServingTokenize, "_handle_non_streaming_request", _tokenize),
         (OpenAIServingDetokenize, "_handle_non_streaming_request", _tokenize),
         (OpenAIServingResponses, "_make_request", _make_request),
@@ -49,15 +49,15 @@ def install() -> None:
         (AnthropicServing, "handle_count_tokens", _count_tokens),
         (OllamaServing, "handle_chat", _ollama_chat),
     ):
-        upstreams = getattr(owner, name)
-        if not hasattr(upstreams, "__wrapped__"):
-            setattr(owner, name, _around(upstreams, ours))
+        original = getattr(owner, name)
+        if not hasattr(original, "__wrapped__"):
+            setattr(owner, name, _around(original, ours))
 
 
-def _around(upstreams: Method, ours: Method) -> Method:
-    @functools.wraps(upstreams)
+def _around(original: Method, ours: Method) -> Method:
+    @functools.wraps(original)
     async def method(*args: Any, **kwargs: Any) -> Any:
-        return await ours(upstreams, *args, **kwargs)
+        return await ours(original, *args, **kwargs)
 
     return method
 
@@ -69,56 +69,56 @@ async def _in_thread(
     *args: Any,
     check_length: Callable[[int], None] | None = None,
 ) -> Any:
-    """The result of the async ``function(*args)``, computed in a thread.
+    """Run the async ``function(*args)`` in a thread, and return its result.
 
-    Raises HTTPException 503 when the threads have too much to do.
+    Raises HTTPException 503 if the threads are overloaded.
     """
-    with refusals_told_to(outcome_of(raw_request)):
+    with busy_as_503(outcome_of(raw_request)):
         prompts: LongPrompts = serving.tokenizer_manager.long_prompts
         return await prompts.threads.finish(function, *args, characters=_length(raw_request), check_length=check_length)
 
 
 def _length(raw_request: Any) -> int:
-    """Length of the request's body in bytes.
-
-    A body that comes in chunks has no length in its header and counts as long.
-    """
+    """Length of the request's body in bytes. A chunked body has no Content-Length, and counts as long."""
     length = getattr(raw_request, "headers", {}).get("content-length", "")
-    return int(length) if length.isdigit() else LONG
+    return int(length) if length.isdigit() else LONG_TEXT_CHARS
 
 
 def _is_long(serving: Any, raw_request: Any) -> bool:
     prompts = getattr(serving.tokenizer_manager, "long_prompts", None)
-    return isinstance(prompts, LongPrompts) and _length(raw_request) >= LONG
+    return isinstance(prompts, LongPrompts) and _length(raw_request) >= LONG_TEXT_CHARS
 
 
-async def _handle_request(upstreams: Method, serving: Any, request: Any, raw_request: Any) -> Any:
+async def _handle_request(original: Method, serving: Any, request: Any, raw_request: Any) -> Any:
     manager = serving.tokenizer_manager
     prompts, logger = getattr(manager, "long_prompts", None), manager.request_logger
     if not isinstance(prompts, LongPrompts):
-        return await upstreams(serving, request, raw_request)
-    if _length(raw_request) >= LONG or messages_api.has_tools(request):  # a new tool's schema takes 1 to 3 ms
+        return await original(serving, request, raw_request)
+    if _length(raw_request) >= LONG_TEXT_CHARS or messages_api.has_tools(
+        request
+    ):  # a new tool's schema takes 1 to 3 ms
         # The processor of a multimodal model turns the text into another prompt, whose length is not known yet.
         check = prompts.check_length if manager.processor is None else None
         serving = await _in_thread(serving, raw_request, _converted, serving, request, raw_request, check_length=check)
     if not (logger.log_requests and logger.log_requests_level >= 2) and not serving._validate_request(request):
-        # SGLang 0.5.23 has a thread convert each request, which for a short one takes longer than the conversion.
+        # SGLang 0.5.23 converts every request in a thread. For a short request, that handoff costs more than the
+        # conversion.
         try:
-            return await _answer(serving, request, raw_request)
-        except Exception as error:  # upstream makes a response of it
+            return await _respond(serving, request, raw_request)
+        except Exception as error:  # SGLang turns it into an error response
             serving = copy.copy(serving)
             serving._convert_to_internal_request = functools.partial(_raise, error)
-    return await upstreams(serving, request, raw_request)
+    return await original(serving, request, raw_request)
 
 
-async def _answer(serving: Any, request: Any, raw_request: Any) -> Any:
+async def _respond(serving: Any, request: Any, raw_request: Any) -> Any:
     received = monotonic_time()
     adapted, request = serving._convert_to_internal_request(request, raw_request)
     if hasattr(adapted, "received_time"):
         adapted.received_time = received
     streams = messages_api.is_streamed(request)
-    answer = serving._handle_streaming_request if streams else serving._handle_non_streaming_request
-    return await answer(adapted, request, raw_request)
+    respond = serving._handle_streaming_request if streams else serving._handle_non_streaming_request
+    return await respond(adapted, request, raw_request)
 
 
 def _raise(error: Exception, *_: Any) -> NoReturn:
@@ -126,7 +126,7 @@ def _raise(error: Exception, *_: Any) -> NoReturn:
 
 
 async def _converted(serving: Any, request: Any, raw_request: Any) -> Any:
-    """A copy of ``serving`` that has checked and converted this request already, or has the error of that."""
+    """A copy of ``serving`` that has cached the validation and conversion of this request, or their error."""
     problem = serving._validate_request(request)
     conversion: Future[Any] = Future()
     if not problem:
@@ -140,76 +140,76 @@ async def _converted(serving: Any, request: Any, raw_request: Any) -> Any:
     return serving
 
 
-async def _tokenize(upstreams: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
+async def _tokenize(original: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
     if not _is_long(serving, raw_request):
-        return await upstreams(serving, adapted, request, raw_request)
+        return await original(serving, adapted, request, raw_request)
 
     async def rendered() -> Response:
         # Rendered here, since FastAPI would go through all tokens in Python on the event loop.
-        return _rendered(await upstreams(serving, adapted, request, raw_request))
+        return _rendered(await original(serving, adapted, request, raw_request))
 
     return await _in_thread(serving, raw_request, rendered)
 
 
-def _rendered(answer: Any) -> Response:
-    if isinstance(answer, Response):
-        return answer
-    return Response(answer.model_dump_json(by_alias=True), media_type="application/json")
+def _rendered(result: Any) -> Response:
+    if isinstance(result, Response):
+        return result
+    return Response(result.model_dump_json(by_alias=True), media_type="application/json")
 
 
-async def _answer_whole(upstreams: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
-    """Make the response in a thread if it has many answers, at 30 us each."""
+async def _respond_non_streaming(original: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
+    """Build the response in a thread if it has many choices, which take 30 us each."""
     manager = serving.tokenizer_manager
-    prompts, answers = asked_for(adapted)
-    if prompts * answers <= PORTION or not isinstance(getattr(manager, "long_prompts", None), LongPrompts):
-        return await upstreams(serving, adapted, request, raw_request)
+    prompts, choices = batch_shape(adapted)
+    if prompts * choices <= CHUNK_SIZE or not isinstance(getattr(manager, "long_prompts", None), LongPrompts):
+        return await original(serving, adapted, request, raw_request)
     given: Future[Any] = Future()
     try:
         given.set_result(await anext(manager.generate_request(adapted, raw_request)))
     except ValueError as error:
-        given.set_exception(error)  # upstream makes a response of it
+        given.set_exception(error)  # SGLang turns it into an error response
 
-    async def answered(*_: Any) -> AsyncIterator[Any]:
+    async def replay_output(*_: Any) -> AsyncIterator[Any]:
         yield given.result()
 
     async def rendered() -> Response:
-        return _rendered(await upstreams(again, adapted, request, raw_request))
+        return _rendered(await original(replaying, adapted, request, raw_request))
 
-    again = copy.copy(serving)
-    again.tokenizer_manager = copy.copy(manager)
-    again.tokenizer_manager.generate_request = answered
+    replaying = copy.copy(serving)
+    replaying.tokenizer_manager = copy.copy(manager)
+    replaying.tokenizer_manager.generate_request = replay_output
     return await asyncio.to_thread(finished, rendered)
 
 
-async def _make_request(upstreams: Method, serving: Any, *args: Any, **kwargs: Any) -> Any:
+async def _make_request(original: Method, serving: Any, *args: Any, **kwargs: Any) -> Any:
     prompts = getattr(serving.tokenizer_manager, "long_prompts", None)
     if not isinstance(prompts, LongPrompts):
-        return await upstreams(serving, *args, **kwargs)
+        return await original(serving, *args, **kwargs)
     # This runs in a thread whatever the length, since a short request may continue a long conversation that is stored.
-    return await _in_thread(serving, None, functools.partial(upstreams, serving, *args, **kwargs))
+    return await _in_thread(serving, None, functools.partial(original, serving, *args, **kwargs))
 
 
-async def _handle_message(upstreams: Method, serving: Any, chat: Any, request: Any, raw_request: Any) -> Any:
+async def _handle_message(original: Method, serving: Any, chat: Any, request: Any, raw_request: Any) -> Any:
     if _is_long(serving.openai_serving_chat, raw_request):
         inner = serving.openai_serving_chat
         serving = copy.copy(serving)
         serving.openai_serving_chat = await _in_thread(inner, raw_request, _converted, inner, chat, raw_request)
-    return await upstreams(serving, chat, request, raw_request)
+    return await original(serving, chat, request, raw_request)
 
 
-async def _count_tokens(upstreams: Method, serving: Any, request: Any, raw_request: Any) -> Any:
+async def _count_tokens(original: Method, serving: Any, request: Any, raw_request: Any) -> Any:
     if not _is_long(serving.openai_serving_chat, raw_request):
-        return await upstreams(serving, request, raw_request)
-    return await _in_thread(serving.openai_serving_chat, raw_request, upstreams, serving, request, raw_request)
+        return await original(serving, request, raw_request)
+    return await _in_thread(serving.openai_serving_chat, raw_request, original, serving, request, raw_request)
 
 
-async def _ollama_chat(upstreams: Method, serving: Any, request: Any, raw_request: Any) -> Any:
+async def _ollama_chat(original: Method, serving: Any, request: Any, raw_request: Any) -> Any:
     if not _is_long(serving, raw_request):
-        return await upstreams(serving, request, raw_request)
+        return await original(serving, request, raw_request)
     first = copy.copy(serving)
     for name in ("_stream_chat_response", "_generate_chat_response"):
         setattr(first, name, functools.partial(_later, getattr(serving, name)))
-    rest = await _in_thread(serving, raw_request, upstreams, first, request, raw_request)
+    rest = await _in_thread(serving, raw_request, original, first, request, raw_request)
     return await rest()
 
 

@@ -1,4 +1,4 @@
-"""Our endpoints, and upstream's health endpoints replaced by ones that tell the truth about several groups."""
+"""The /kevlar endpoints, and replacements for SGLang's health endpoints that account for several worker groups."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
 
-#: the most seconds that a drained group's requests may have to end
-MAX_GRACE = 86_400.0
-#: upstream's routes that we replace: path -> name of the endpoint function
+#: longest grace period of a drain
+MAX_GRACE_S = 86_400.0
+#: SGLang's routes that we replace: path -> name of the endpoint function
 HEALTH_ROUTES = {"/ready": "ready", "/health": "health_generate", "/health_generate": "health_generate"}
 
-#: the same of those that tell the server's flags, and which of these are secret
-_TELLING = {"/server_info": "server_info", "/get_server_info": "get_server_info"}
-_KEYS = ("api_key", "admin_api_key", "ssl_keyfile_password")
+#: likewise for the routes that report the server's flags; and the flags that are secret
+_SERVER_INFO_ROUTES = {"/server_info": "server_info", "/get_server_info": "get_server_info"}
+_SECRET_FLAGS = ("api_key", "admin_api_key", "ssl_keyfile_password")
 
 
 class AdminApi(Protocol):
@@ -54,36 +54,36 @@ class AdminApi(Protocol):
     async def restart_group(self, group: int) -> None: ...
 
 
-async def first_answer(probes: Mapping[int, Awaitable[bool]], timeout: float) -> dict[int, bool]:
-    """Run one probe for each group until one returns True, for at most `timeout` seconds, and cancel the others.
+async def first_success(probes: Mapping[int, Awaitable[bool]], timeout: float) -> dict[int, bool]:
+    """Run each group's probe until one returns True or ``timeout`` seconds pass, then cancel the rest.
 
-    The result is False for a group whose probe failed, raised an exception or was cancelled. So a group that hangs does
-    not delay the answer when another one works.
+    The result is False for a group whose probe failed, raised an exception or was cancelled. A hung group therefore
+    does not delay the result while another group works.
     """
     tasks = {asyncio.ensure_future(probe): group for group, probe in probes.items()}
-    answered = dict.fromkeys(probes, False)
+    succeeded = dict.fromkeys(probes, False)
     pending = set(tasks)
     deadline = asyncio.get_running_loop().time() + timeout
     try:
-        while pending and not any(answered.values()):
+        while pending and not any(succeeded.values()):
             left = deadline - asyncio.get_running_loop().time()
             done, pending = await asyncio.wait(pending, timeout=left, return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 break
             for task in done:
-                answered[tasks[task]] = task.exception() is None and task.result()
+                succeeded[tasks[task]] = task.exception() is None and task.result()
     finally:
         for task in pending:
             task.cancel()
         await asyncio.gather(*pending, return_exceptions=True)
-    return answered
+    return succeeded
 
 
 class HealthCheck:
-    """Decides what /ready, /ready/frontend, /health and /health_generate answer.
+    """Decides the status of /ready, /ready/frontend, /health and /health_generate.
 
-    ``timeout`` is how many seconds a check may take that lets a group generate. Requests that come during such a check
-    share its result, so many probes at once do not load the groups.
+    ``timeout`` limits a generation check, in seconds. Concurrent requests share one check, so a burst of probes does
+    not load the groups.
     """
 
     def __init__(self, source: AdminApi, timeout: float) -> None:
@@ -92,7 +92,8 @@ class HealthCheck:
         self._probe: asyncio.Task[bool] | None = None
 
     def takes_requests(self) -> bool:
-        """False while this frontend starts or shuts down. While no group serves, it takes requests and holds them."""
+        """False during startup and shutdown. While no group serves, the frontend still accepts requests and holds
+        them."""
         return not self._source.gracefully_exit and self._source.server_status != ServerStatus.Starting
 
     def serving(self) -> bool:
@@ -100,9 +101,9 @@ class HealthCheck:
         return self.takes_requests() and self._source.serves()
 
     async def generates(self) -> bool:
-        """Whether a group makes a token within the timeout.
+        """Whether any group generates a token within the timeout.
 
-        Unlike upstream, this does not set ``server_status``: once it is UnHealthy, upstream drops all requests at
+        Unlike SGLang's check, this does not set ``server_status``: once that is UnHealthy, SGLang drops all requests on
         SIGTERM.
         """
         if self._probe is None or self._probe.done():
@@ -111,23 +112,23 @@ class HealthCheck:
 
     async def _run_probe(self) -> bool:
         try:
-            # `probe_groups` keeps the timeout itself. The outer one is there in case it fails to.
-            answers = await asyncio.wait_for(self._source.probe_groups(self._timeout), self._timeout + 1)
+            # `probe_groups` enforces the timeout itself. The outer timeout is a safety net.
+            results = await asyncio.wait_for(self._source.probe_groups(self._timeout), self._timeout + 1)
         except Exception as error:
             logger.error("health check failed: %s: %s", type(error).__name__, error)
             return False
-        if not any(answers.values()):
-            logger.error("health check failed: no group made a token within %.0f s: %s", self._timeout, answers)
+        if not any(results.values()):
+            logger.error("health check failed: no group generated a token within %.0f s: %s", self._timeout, results)
             return False
         return True
 
 
 def install(app: FastAPI, source: AdminApi, health_timeout: float) -> None:
-    """Add our routes to upstream's app, and replace upstream's health routes.
+    """Add our routes to SGLang's app, and replace its health routes.
 
-    ``health_timeout`` is upstream's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError when upstream's health routes are not
-    those that we know. The routes are added one by one and not as a router, because upstream's key check looks for the
-    auth level on the app's own routes only.
+    ``health_timeout`` is SGLang's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError if SGLang's health routes are not the
+    expected ones. The routes are added individually and not as a router, because SGLang's key check reads the auth
+    level only from the app's own routes.
     """
     remove_routes(app, HEALTH_ROUTES)
     check = HealthCheck(source, health_timeout)
@@ -175,44 +176,45 @@ def install(app: FastAPI, source: AdminApi, health_timeout: float) -> None:
 
 
 def tell_of_server(app: FastAPI, ranks: Callable[[], int]) -> None:
-    """Hide keys in what upstream tells of the server, and add to it how many ``ranks`` all worker groups have.
+    """Redact secrets in /server_info, and report the total number of ``ranks`` in all worker groups.
 
-    Upstream tells all flags to whoever may ask for them, the operator's key among them. Trainers make a process group
-    with ``num_gpus`` ranks to send weights. Without it they would count those of one group.
+    SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their
+    process group for weight updates by ``num_gpus``; without that field they would count the ranks of only one group.
     """
-    for path, name in _TELLING.items():
+    for path, name in _SERVER_INFO_ROUTES.items():
         endpoint = next(
             (getattr(route, "endpoint", None) for route in app.routes if getattr(route, "path", "") == path), None
         )
         remove_routes(app, {path: name})
-        app.add_api_route(path, _told(endpoint, ranks), methods=["GET"])
+        app.add_api_route(path, _redacting(endpoint, ranks), methods=["GET"])
 
 
-def _told(endpoint: Any, ranks: Callable[[], int]) -> Callable[..., Awaitable[Any]]:
+def _redacting(endpoint: Any, ranks: Callable[[], int]) -> Callable[..., Awaitable[Any]]:
     @functools.wraps(endpoint)
-    async def told(**arguments: Any) -> Any:
+    async def redacted(**arguments: Any) -> Any:
         info = await endpoint(**arguments)
-        hidden = _hidden(info, [key for name in _KEYS if (key := info.get(name))])
+        hidden = _redacted(info, [key for name in _SECRET_FLAGS if (key := info.get(name))])
         return {**hidden, "num_gpus": ranks()}
 
-    return told
+    return redacted
 
 
-def _hidden(info: Any, keys: list[str]) -> Any:
-    """Each group tells the flags once more (``internal_states``). Other values may look like a short key, and stay."""
+def _redacted(info: Any, keys: list[str]) -> Any:
+    """Redact recursively, as each group repeats the flags (``internal_states``). Other values that merely match a short
+    key are left alone."""
     if isinstance(info, list):
-        return [_hidden(each, keys) for each in info]
+        return [_redacted(each, keys) for each in info]
     if not isinstance(info, dict):
         return info
-    told = {}
+    result = {}
     for name, value in info.items():
-        if value and (name in _KEYS or str(name).endswith("_KEY")):  # the latter are environment variables
+        if value and (name in _SECRET_FLAGS or str(name).endswith("_KEY")):  # the latter are environment variables
             value = "***"
         elif name == "launch_command" and isinstance(value, str):
             for key in keys:
                 value = value.replace(key, "***")
-        told[name] = _hidden(value, keys)
-    return told
+        result[name] = _redacted(value, keys)
+    return result
 
 
 def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
@@ -226,21 +228,24 @@ def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
         matching = [route for route in routes if getattr(route, "path", None) == path]
         names = [getattr(route, "name", "") for route in matching]
         if names != [name]:
-            raise RuntimeError(f"upstream's HTTP app serves {path} by {names or 'nothing'}, expected {name!r}")
+            raise RuntimeError(f"SGLang's HTTP app serves {path} by {names or 'nothing'}, expected {name!r}")
         found += matching
     for route in found:
         routes.remove(route)
 
 
 def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE_S) -> float:
-    """How many seconds requests may end where they are. ``deadline`` is an older name. Raises HTTPException."""
+    """The grace period in seconds, in which requests may finish on their group. ``deadline`` is a legacy name.
+
+    Raises HTTPException.
+    """
     value = given.get("grace", given.get("deadline"))
     try:
         seconds = default if value is None else float(value)
     except (TypeError, ValueError):
         seconds = -1.0
-    if not 0 <= seconds <= MAX_GRACE:
-        raise HTTPException(400, f"grace: must be 0 to {MAX_GRACE:g} seconds, got {str(value)[:64]!r}")
+    if not 0 <= seconds <= MAX_GRACE_S:
+        raise HTTPException(400, f"grace: must be 0 to {MAX_GRACE_S:g} seconds, got {str(value)[:64]!r}")
     return seconds
 
 

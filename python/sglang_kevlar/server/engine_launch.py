@@ -1,4 +1,4 @@
-"""Runs upstream's launch sequence in the frontend, with the worker groups in place of child processes."""
+"""Runs SGLang's launch sequence in the frontend, with the worker groups in place of child processes."""
 
 from __future__ import annotations
 
@@ -118,14 +118,13 @@ class GroupsEngine(frontend_api.Engine):
     def _launch_detokenizer_subprocesses(
         cls, server_args: ServerArgs, port_args: PortArgs, run_detokenizer_process_func: Callable[..., None]
     ) -> tuple[list[Any], list[str]]:
-        # Upstream's watchdog ends the server when a process in this list ends. The list is empty, so it watches
-        # nothing.
+        # SGLang's watchdog stops the server when a process in this list exits. With an empty list it watches nothing.
         return [], []
 
     def serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         """Send CPU tensors by value.
 
-        Upstream sends handles, which only one process can open, and only a child of ours.
+        SGLang sends handles, which only one process can open, and only a child of ours.
         """
         named = tensors.items() if isinstance(tensors, dict) else tensors
         if load_format == "flattened_bucket" or not all(_is_on_cpu(tensor) for _, tensor in named):
@@ -141,9 +140,9 @@ def _is_on_cpu(tensor: Any) -> bool:
 
 @contextlib.contextmanager
 def _already_checked() -> Iterator[None]:
-    """Skip upstream's check of the arguments, because `runtime.launcher.prepare` has made it.
+    """Skip SGLang's argument check, which `runtime.launcher.prepare` has already run.
 
-    The first check rewrites --lora-paths, and a second one would refuse the result.
+    The first check rewrites --lora-paths, and a second check would reject the result.
     """
     check = ServerArgs.check_server_args
     ServerArgs.check_server_args = lambda self: None

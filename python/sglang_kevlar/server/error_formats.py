@@ -1,10 +1,10 @@
-"""Writes errors in the form that the clients of each endpoint expect, as a response or as an event inside a stream.
+"""Formats errors as the clients of each endpoint expect them, as a response or as an event in a stream.
 
-The forms are those of SGLang. Responses follow `http_server.validation_exception_handler` and
+The formats are SGLang's. Responses follow `http_server.validation_exception_handler` and
 `OpenAIServingBase.create_error_response`. Events follow `create_streaming_error_response`, `/generate`,
-`AnthropicServing` and `OpenAIServingResponses`. Ollama has its own `{"error": ...}`. Upstream puts the fields of an
-error response at the top level. We add OpenAI's member ``error`` beside them, because openai's Node client reads
-nothing else.
+`AnthropicServing` and `OpenAIServingResponses`. Ollama has its own `{"error": ...}`. SGLang puts the fields of an error
+response at the top level. We add OpenAI's ``error`` object beside them, because OpenAI's Node client reads nothing
+else.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from starlette.responses import JSONResponse, Response
 
 from sglang_kevlar.core.failure import Failure
 
-#: the most characters of a text in an error response, of which the rest repeats the request
-_LONG = 10_000
+#: maximum length of a string in an error response; anything longer merely echoes the request
+_MAX_TEXT_CHARS = 10_000
 
 
 class Framing(Enum):
@@ -30,8 +30,8 @@ class Framing(Enum):
     OLLAMA = "ollama"
 
 
-#: The key is the name of the endpoint function, because environment variables and --fastapi-root-path can change paths.
-#: All other endpoints of upstream (completions, chat, embeddings, score, rerank, ...) have the OPENAI form.
+#: Keyed by the name of the endpoint function, because environment variables and --fastapi-root-path can change paths.
+#: SGLang's other endpoints (completions, chat, embeddings, score, rerank, ...) use the OPENAI format.
 FRAMING_OF_ENDPOINT = {
     "generate_request": Framing.NATIVE,
     "vertex_generate": Framing.NATIVE,
@@ -48,7 +48,7 @@ _FRAMING_OF_OTHERS = {
     "ollama_show": Framing.OLLAMA,
 }
 
-#: Generating endpoints with the OPENAI form. `middleware.install` checks at the start that they still exist.
+#: Generation endpoints with the OPENAI format. `middleware.install` checks at startup that they still exist.
 OPENAI_ENDPOINTS = ("openai_v1_completions", "openai_v1_chat_completions")
 
 
@@ -64,15 +64,15 @@ _ANTHROPIC_TYPES = {
 
 
 def framing_of(scope: Any) -> Framing:
-    """The form of errors for the endpoint in ``scope``. It is OPENAI before routing, and for unknown paths."""
+    """The error format of the endpoint in ``scope``: OPENAI before routing, and for unknown paths."""
     name = getattr(scope.get("endpoint"), "__name__", "")
     return FRAMING_OF_ENDPOINT.get(name) or _FRAMING_OF_OTHERS.get(name, Framing.OPENAI)
 
 
 def retry_header(failure: Failure) -> tuple[str, str]:
-    """The header that tells a client when to send the request again, or that it should not.
+    """The header that tells a client when to retry, or not to retry.
 
-    Without it, OpenAI's and Anthropic's client libraries send a request again after every 5xx, 408, 409 and 429.
+    Without it, OpenAI's and Anthropic's client libraries retry after every 5xx, 408, 409 and 429.
     """
     if failure.retry_after is None:
         return "x-should-retry", "false"
@@ -80,13 +80,13 @@ def retry_header(failure: Failure) -> tuple[str, str]:
 
 
 def refusal(scope: Any, failure: Failure) -> Response:
-    """An error response in the form that clients of the endpoint in ``scope`` read."""
+    """An error response in the format of the endpoint in ``scope``."""
     body = error_body(framing_of(scope), failure)
     return Response(body, failure.status, dict([retry_header(failure)]), "application/json")
 
 
 def own_refusal(failure: Failure) -> Response:
-    """An error response of an endpoint that upstream does not have. Its ``code`` is a number."""
+    """An error response of an endpoint that SGLang does not have. Its ``code`` is a number."""
     error = {**openai_error(failure), "code": int(failure.status)}
     return JSONResponse({"error": error}, failure.status, dict([retry_header(failure)]))
 
@@ -111,16 +111,16 @@ def openai_error(failure: Failure) -> dict[str, Any]:
 
 
 def with_openai_error(body: bytes) -> bytes:
-    """Add the member ``error`` to an error response of upstream that has its fields at the top level.
+    """Add the ``error`` object to an SGLang error response that has its fields at the top level.
 
-    Other responses stay as they are, but texts are cut that repeat a long request.
+    Other responses are unchanged, except that strings which echo a long request are truncated.
     """
     try:
         flat = json.loads(body)
     except ValueError:
         return body
-    if len(body) > _LONG:
-        flat = _cut(flat)
+    if len(body) > _MAX_TEXT_CHARS:
+        flat = _truncated(flat)
         body = _json(flat)
     if not isinstance(flat, dict) or flat.get("object") != "error" or "error" in flat:
         return body
@@ -128,12 +128,12 @@ def with_openai_error(body: bytes) -> bytes:
     return _json({**flat, "error": {**error, "code": str(flat.get("code"))}})
 
 
-def _cut(value: Any) -> Any:
+def _truncated(value: Any) -> Any:
     if isinstance(value, str):
-        return value if len(value) <= _LONG else f"{value[:_LONG]}…"
+        return value if len(value) <= _MAX_TEXT_CHARS else f"{value[:_MAX_TEXT_CHARS]}…"
     if isinstance(value, dict):
-        return {name: _cut(member) for name, member in value.items()}
-    return [_cut(member) for member in value] if isinstance(value, list) else value
+        return {name: _truncated(member) for name, member in value.items()}
+    return [_truncated(member) for member in value] if isinstance(value, list) else value
 
 
 def error_event(framing: Framing, failure: Failure, first: bytes, last: bytes) -> bytes:
@@ -178,7 +178,7 @@ def _responses_failed(failure: Failure, first: bytes, last: bytes) -> bytes:
 def _sse_data(chunk: bytes) -> dict[str, Any]:
     """The JSON object of the last event in ``chunk``; empty when there is none."""
     try:
-        data = json.loads(chunk.rpartition(b"\ndata: ")[2])  # a text in it may have "data: ", but no end of a line
+        data = json.loads(chunk.rpartition(b"\ndata: ")[2])  # its strings may contain "data: ", but no newline
     except ValueError:
         return {}
     return data if isinstance(data, dict) else {}

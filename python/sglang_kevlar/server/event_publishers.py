@@ -1,7 +1,7 @@
-"""Tells routers, which ask ``/server_info``, where all worker groups publish events of their KV caches and their load.
+"""Advertises in ``/server_info`` where all worker groups publish their KV cache events and load.
 
-Each group is a replica of its own to them (`worker.replicas`), or several with data-parallel attention. Upstream counts
-only those of one group.
+To a router, each group is one replica (`worker.replicas`), or several with data-parallel attention. SGLang counts only
+the replicas of one group.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Sends a control request to all groups, and collects one answer from each within a deadline.
+"""Sends a control request to all groups, and collects one reply from each within a deadline.
 
-If a group does not answer in time, the error names it.
+A timeout error names the groups that did not reply.
 """
 
 from __future__ import annotations
@@ -19,28 +19,31 @@ GroupEpoch = tuple[int, int]
 
 
 class DpRankReplies:
-    """Makes one answer of those of a group's parts (``--attn-dp-size``). It did only what all of them did."""
+    """Merges the replies of a group's DP ranks (``--attn-dp-size``). The group succeeded only if all ranks did."""
 
     def __init__(self, parts: int) -> None:
         self._parts = parts
-        self._answers: dict[tuple[GroupEpoch, object], list[Any]] = {}
+        self._replies: dict[tuple[GroupEpoch, object], list[Any]] = {}
 
-    def add(self, member: GroupEpoch, asked: object, answer: Any) -> Any | None:
-        """The group's answer to whoever ``asked``, once the last part has given its own. It is that of a part that
-        failed, if one did."""
-        answers = self._answers.setdefault((member, asked), [])
-        answers.append(answer)
-        if len(answers) < self._parts:
+    def add(self, member: GroupEpoch, asked: object, reply: Any) -> Any | None:
+        """Add one rank's reply to the caller ``asked``. Returns the group's reply once all ranks have replied, else
+        None.
+
+        If a rank failed, its reply is the group's.
+        """
+        replies = self._replies.setdefault((member, asked), [])
+        replies.append(reply)
+        if len(replies) < self._parts:
             return None
-        del self._answers[member, asked]
-        return next((each for each in answers if not messages_api.succeeded(each)), answers[0])
+        del self._replies[member, asked]
+        return next((each for each in replies if not messages_api.succeeded(each)), replies[0])
 
     def group_lost(self, member: GroupEpoch) -> None:
-        self._answers = {key: answers for key, answers in self._answers.items() if key[0] != member}
+        self._replies = {key: replies for key, replies in self._replies.items() if key[0] != member}
 
 
 class RefusedCallError(HTTPException):
-    """A control call that cannot be followed, and has changed nothing. Some of upstream's endpoints send its text."""
+    """A control call was rejected and has changed nothing. Some SGLang endpoints send the message to the client."""
 
     def __init__(self, name: str, reason: str) -> None:
         super().__init__(400, f"{name}: {reason}")
@@ -50,10 +53,13 @@ class RefusedCallError(HTTPException):
 
 
 class GroupLostError(HTTPException):
-    """The first group that got a request was lost before it answered. It may have been chance, or the request."""
+    """The canary group crashed before it replied. The request may or may not be the cause."""
 
     def __init__(self, name: str, groups: str) -> None:
-        super().__init__(500, f"{name}: worker group {groups} was lost while it did this; no other is asked")
+        super().__init__(
+            500,
+            f"{name}: worker group {groups} was lost while handling this request, which is not sent to the others",
+        )
 
 
 class Broadcaster(Protocol):
@@ -75,46 +81,45 @@ class Broadcaster(Protocol):
 
 
 class GroupCommunicator:
-    """Stands in for upstream's FanOutCommunicator, which counts anonymous answers and waits for ever.
+    """Replaces SGLang's FanOutCommunicator, which counts anonymous replies and has no timeout.
 
-    It expects one answer from every group that serves when the request is sent. It does not wait for a group that is
-    lost meanwhile, because `weights.update_log` brings that group up to date before it serves again.
+    Expects one reply from every group that is serving when the request is sent. It does not wait for a group that
+    crashes meanwhile, because `weights.update_log` brings that group up to date before it serves again.
 
-    The groups are asked in turns. If the request fails in one turn, or ends a group, the groups of later turns never
-    get it.
+    The request is sent in waves. If it fails in one wave, or crashes a group, the groups of later waves never get it.
     """
 
     def __init__(self, name: str, control: Broadcaster) -> None:
-        """``control`` says which groups to ask, sends to them, and deals with those that fail."""
+        """``name`` appears in errors. ``control`` selects the groups, sends to them, and handles those that fail."""
         self._name = name
         self._control = control
-        self._one_at_a_time = asyncio.Lock()
-        #: the request that was sent and that not all groups have answered yet
+        self._lock = asyncio.Lock()
+        #: the request whose replies are outstanding, or None
         self.under_way: Any = None
         self._expected: set[GroupEpoch] = set()
-        self._answers: dict[GroupEpoch, Any] = {}
-        #: How many late answers each group still owes to earlier requests. They must not count for the next request.
-        self._owed: Counter[GroupEpoch] = Counter()
+        self._replies: dict[GroupEpoch, Any] = {}
+        #: Each group's outstanding replies to requests that timed out. They must not count for the next request.
+        self._late_replies: Counter[GroupEpoch] = Counter()
         self._changed = asyncio.Event()
 
     def set_fan_out(self, fan_out: int) -> None:
-        """Does nothing. Upstream calls this with a number of schedulers; here all groups that serve are asked."""
+        """Does nothing. SGLang passes its number of schedulers; here the request goes to all serving groups."""
 
     async def __call__(self, request: Any) -> list[Any]:
-        """The groups' answers. Failures come first, because some of upstream's callers read only the first answer.
+        """Send the request and return the replies. Failures come first, because some SGLang callers read only the
+        first.
 
-        Raises HTTPException 503 when no group serves or all are lost, and 504 with the names of groups that did not
-        answer.
+        Raises HTTPException 503 if no group serves or all crash, and 504 with the ids of the groups that timed out.
         """
-        # Shielded: if the caller leaves, the answers still have to be compared.
-        asking = asyncio.ensure_future(self._ask(request))
-        asking.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(asking)
+        # Shielded: the replies must be compared even if the caller is cancelled.
+        task = asyncio.ensure_future(self._ask(request))
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return await asyncio.shield(task)
 
     async def _ask(self, request: Any) -> list[Any]:
-        async with self._one_at_a_time:
+        async with self._lock:
             await self._control.ready(self._name, request)
-            self._answers = {}
+            self._replies = {}
             turns = self._control.turns(request)
             if not turns:
                 self._control.nobody_did(request, self._name, {})
@@ -123,10 +128,10 @@ class GroupCommunicator:
             self.under_way = request
             try:
                 async with asyncio.timeout(self._control.timeout):
-                    while turns and not lost and all(map(messages_api.succeeded, self._answers.values())):
+                    while turns and not lost and all(map(messages_api.succeeded, self._replies.values())):
                         sent = self._control.broadcast(request, turns.pop(0))
                         self._expected |= sent
-                        while not self._expected <= self._answers.keys():
+                        while not self._expected <= self._replies.keys():
                             self._changed.clear()
                             await self._changed.wait()
                         lost = sent - self._expected
@@ -136,59 +141,61 @@ class GroupCommunicator:
                 # There is no await from here to the end of the method, so the result is settled before other tasks run.
                 self.under_way = None
                 expected, self._expected = self._expected, set()
-                silent = sorted(expected - self._answers.keys())
-                self._owed.update(silent)
+                timed_out = sorted(expected - self._replies.keys())
+                self._late_replies.update(timed_out)
                 self._control.ended(request)
-            answers = {member: self._answers[member] for member in sorted(expected) if member in self._answers}
+            replies = {member: self._replies[member] for member in sorted(expected) if member in self._replies}
         if lost and turns:
             self._control.nobody_did(request, self._name, {})
             raise GroupLostError(self._name, ", ".join(str(group) for group, _ in sorted(lost)))
-        return self._result(request, answers, silent)
+        return self._result(request, replies, timed_out)
 
-    def _result(self, request: Any, answers: dict[GroupEpoch, Any], silent: list[GroupEpoch]) -> list[Any]:
-        """Compare what the groups that are left answered. ``silent`` are those that did not answer in time."""
-        did = {member: answer for member, answer in answers.items() if messages_api.succeeded(answer)}
-        failed = [answer for member, answer in answers.items() if member not in did]
-        why = {member: messages_api.error_message(answer) for member, answer in answers.items() if member not in did}
+    def _result(self, request: Any, replies: dict[GroupEpoch, Any], timed_out: list[GroupEpoch]) -> list[Any]:
+        """Compare the replies of the surviving groups. ``timed_out``: those that did not reply in time."""
+        succeeded = {member: reply for member, reply in replies.items() if messages_api.succeeded(reply)}
+        failed = [reply for member, reply in replies.items() if member not in succeeded]
+        why = {
+            member: messages_api.error_message(reply) for member, reply in replies.items() if member not in succeeded
+        }
         within = f"within {self._control.timeout:g} s"
-        # A silent group counts as failed, because nobody will compare its late answer with the others.
-        why |= dict.fromkeys(silent, f"no answer {within}")
-        if not did:
+        # A group that timed out counts as failed, because its late reply is never compared with the others.
+        why |= dict.fromkeys(timed_out, f"no answer {within}")  # callers match `control_requests.NO_ANSWER`
+        if not succeeded:
             self._control.nobody_did(request, self._name, why)
         elif why and self._control.disagree(request, self._name, why):
-            said = "; ".join(
-                f"worker group {group} failed and starts again: {reason}" for (group, _), reason in why.items()
+            note = "; ".join(
+                f"worker group {group} failed and is restarting: {reason}" for (group, _), reason in why.items()
             )
-            return _noted([*did.values()], said)
-        if silent:
-            missing = ", ".join(str(group) for group, _ in silent)
+            return _with_note([*succeeded.values()], note)
+        if timed_out:
+            missing = ", ".join(str(group) for group, _ in timed_out)
             raise HTTPException(
-                504, f"{self._name}: worker group {missing} did not answer within {self._control.timeout:g} s"
+                504, f"{self._name}: worker group {missing} did not reply within {self._control.timeout:g} s"
             )
-        if not answers:
-            raise HTTPException(503, f"{self._name}: the worker groups were lost before they answered")
-        if refused := [messages_api.error_message(answer) for answer in failed if isinstance(answer, RefusedReqOutput)]:
-            # Upstream's callers cannot handle a `RefusedReqOutput`, so they get an exception.
+        if not replies:
+            raise HTTPException(503, f"{self._name}: the worker groups were lost before they replied")
+        if refused := [messages_api.error_message(reply) for reply in failed if isinstance(reply, RefusedReqOutput)]:
+            # SGLang's callers cannot handle a `RefusedReqOutput`, so they get an exception.
             raise RefusedCallError(self._name, refused[0])
-        return [*failed, *did.values()]
+        return [*failed, *succeeded.values()]
 
-    def on_answer(self, member: GroupEpoch, answer: Any) -> None:
-        if self._owed[member]:
-            self._owed[member] -= 1
+    def on_answer(self, member: GroupEpoch, reply: Any) -> None:
+        if self._late_replies[member]:
+            self._late_replies[member] -= 1
         elif member in self._expected:
-            self._answers[member] = answer
+            self._replies[member] = reply
             self._changed.set()
 
     def awaits(self, member: GroupEpoch) -> bool:
-        return self._owed[member] > 0 or (member in self._expected and member not in self._answers)
+        return self._late_replies[member] > 0 or (member in self._expected and member not in self._replies)
 
     def on_group_lost(self, member: GroupEpoch) -> None:
         self._expected.discard(member)
-        self._owed.pop(member, None)
+        self._late_replies.pop(member, None)
         self._changed.set()
 
 
-def _noted(answers: list[Any], note: str) -> list[Any]:
-    for answer in answers[:1]:
-        messages_api.append_note(answer, note)
-    return answers
+def _with_note(replies: list[Any], note: str) -> list[Any]:
+    for reply in replies[:1]:
+        messages_api.append_note(reply, note)
+    return replies

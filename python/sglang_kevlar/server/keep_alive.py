@@ -15,10 +15,10 @@ from starlette.types import Message, Send
 from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.server.request_ids import RID_HEADER
 
-#: An outage stalls all streams at the same moment. So many get a keep-alive in one iteration of the event loop.
-AT_ONCE = 64
+#: An outage stalls all streams at once, so the keep-alives of one event loop iteration are limited.
+MAX_PER_TICK = 64
 
-_gate = PerTickLimiter(AT_ONCE)
+_limiter = PerTickLimiter(MAX_PER_TICK)
 
 
 def filler_for(start: Message) -> tuple[bytes, bytes] | None:
@@ -48,10 +48,10 @@ class KeepAlive:
         self._filler = self._event_end = b""
         #: false while a message is being sent, and after a piece that ends within an event
         self._is_between_events = True
-        #: None unless a stream is under way
+        #: None unless a stream is in progress
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        #: monotonic time of the last write; whoever writes to the connection past `send` sets it
+        #: monotonic time of the last write; code that bypasses `send` to write to the connection must update it
         self.written_at = 0.0
 
     async def send(self, message: Message) -> None:
@@ -72,7 +72,7 @@ class KeepAlive:
         self._is_between_events, self.written_at = body.endswith(self._event_end), time.monotonic()
 
     def stop(self) -> None:
-        """To be called when the response has ended, in whatever way."""
+        """Call when the response has ended, for any reason."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -84,7 +84,7 @@ class KeepAlive:
         left_s = self.written_at + self._interval_s - time.monotonic()
         self._check_in(left_s if left_s > 0 else self._interval_s)
         if left_s <= 0:
-            _gate.enter(self._begin_filler)
+            _limiter.enter(self._begin_filler)
 
     def _begin_filler(self) -> None:
         if self._task is None or self._task.done():  # otherwise the client has not read the last one
@@ -92,5 +92,7 @@ class KeepAlive:
 
     async def _send_filler(self) -> None:
         if self._timer is not None and self._is_between_events:
-            with contextlib.suppress(OSError, RuntimeError):  # the client has left, which the endpoint will notice
+            with contextlib.suppress(
+                OSError, RuntimeError
+            ):  # the client has disconnected, which the endpoint will notice
                 await self._send({"type": "http.response.body", "body": self._filler, "more_body": True})

@@ -16,15 +16,15 @@ from sglang.srt.managers.io_struct import GenerateReqInput
 if TYPE_CHECKING:
     from sglang_kevlar.server.engine_launch import GroupsEngine
 
-#: fields of a program's `gen` that upstream expects beside the sampling parameters, not among them
+#: fields of a program's `gen` that SGLang expects beside the sampling parameters, not among them
 _RETURNED = ("return_logprob", "logprob_start_len", "top_logprobs_num", "return_text_in_logprobs")
 
 
 class EngineBackend(RuntimeEndpoint):  # type: ignore[misc]
-    """The backend for programs, which an Engine has as ``Engine.endpoint``. It asks the Engine, not a server.
+    """The backend at ``Engine.endpoint``, which sends a program's requests to the Engine instead of a server.
 
-    Programs run in threads. So from now on, another thread runs the Engine's event loop, and the Engine's own
-    synchronous methods cannot be called until `close`.
+    Programs run in threads. A background thread therefore runs the Engine's event loop from construction until `close`,
+    and the Engine's synchronous methods cannot be called meanwhile.
     """
 
     def __init__(self, engine: GroupsEngine) -> None:
@@ -34,7 +34,7 @@ class EngineBackend(RuntimeEndpoint):  # type: ignore[misc]
                 "this Engine is used inside a running event loop, which programs in the frontend language would wait "
                 "for: make the Engine outside of it, or use sglang_kevlar.launch_server and a RuntimeEndpoint"
             )
-        # The interpreter then appends texts itself. With True, it would ask for an endpoint that upstream does not
+        # The interpreter then concatenates texts itself. With True, it would call an endpoint that SGLang does not
         # have.
         self.support_concate_and_append = False
         self.model_info = {"model_path": engine.tokenizer_manager.model_path}
@@ -50,20 +50,20 @@ class EngineBackend(RuntimeEndpoint):  # type: ignore[misc]
         self._thread.join()
 
     def generate(self, s: Any, sampling_params: Any) -> tuple[str, dict[str, Any]]:
-        answer = self._generate_http_request(s, self._request(s, sampling_params))
-        return answer["text"], answer["meta_info"]
+        output = self._generate_http_request(s, self._request(s, sampling_params))
+        return output["text"], output["meta_info"]
 
     def generate_stream(self, s: Any, sampling_params: Any) -> Iterator[tuple[str, dict[str, Any]]]:
         request = self._request(s, sampling_params)
-        answers = self._engine.tokenizer_manager.generate_request(GenerateReqInput(**request, stream=True), None)
+        outputs = self._engine.tokenizer_manager.generate_request(GenerateReqInput(**request, stream=True), None)
         length = 0
         try:
-            while (answer := self._wait(anext(answers, None))) is not None:
-                text = answer["text"][length:]
+            while (output := self._wait(anext(outputs, None))) is not None:
+                text = output["text"][length:]
                 length += len(text)
-                yield text, answer["meta_info"]
+                yield text, output["meta_info"]
         finally:
-            self._wait(answers.aclose())
+            self._wait(outputs.aclose())
 
     def cache_prefix(self, prefix_str: str) -> None:
         self._wait(self._first({"text": prefix_str, "sampling_params": {"max_new_tokens": 0}}))

@@ -1,7 +1,7 @@
-"""Lets the event loop turn while a request with very many prompts, or answers to a prompt, is prepared and answered.
+"""Keeps the event loop responsive during a request with very many prompts, or a very large ``n``.
 
-Upstream prepares all parts of a batch in one turn of the event loop. With 100,000 parts that takes seconds, in which no
-other stream gets a token. The methods here call upstream's for a few parts at a time.
+SGLang prepares all sub-requests of a batch in one event loop iteration. With 100,000 sub-requests that takes seconds,
+in which no other stream gets a token. These methods call SGLang's for a few sub-requests at a time.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang_kevlar.core.loop_budget import PerTickLimiter
 from sglang_kevlar.upstream.adapter import frontend_api
 
-#: The most answers to one HTTP request: its prompts, times the answers to each (`n`). Each takes some 10 KB and 0.3 ms.
-MOST_ANSWERS = 100_000
-#: so many parts of a batch are prepared, begun or ended in one turn of the event loop
-PORTION = 128
-#: so many prompts of one batch are prepared at the same time, where upstream does not take them one by one
-AT_ONCE = 16
+#: Limit on the sub-requests of one HTTP request: prompts times `n`. Each takes about 10 KB and 0.3 ms.
+MAX_SUB_REQUESTS = 100_000
+#: how many sub-requests are prepared, started or ended in one event loop iteration
+CHUNK_SIZE = 128
+#: how many prompts of one batch are prepared concurrently, where SGLang does not process them sequentially
+MAX_CONCURRENT_PROMPTS = 16
 
-#: the way of the parts of a batch that end together
-endings = PerTickLimiter(PORTION)
-#: the way of all parts that are tokenized, sent or answered, at 0.3 ms each
-_parts = PerTickLimiter(16)
+#: paces the cleanup of sub-requests that end together
+endings = PerTickLimiter(CHUNK_SIZE)
+#: paces tokenizing, sending and output handling for all sub-requests, at 0.3 ms each
+_limiter = PerTickLimiter(16)
 
 #: attribute of a request whose states exist already
 _BEGUN = "_kevlar_begun"
@@ -38,72 +38,72 @@ _BEGUN = "_kevlar_begun"
 _preparing: contextvars.ContextVar[asyncio.Semaphore | None] = contextvars.ContextVar("preparing", default=None)
 
 
-def asked_for(request: Any) -> tuple[int, int]:
-    """How many prompts a request has, and how many answers it wants to each, before upstream has read it.
+def batch_shape(request: Any) -> tuple[int, int]:
+    """The number of prompts and ``n`` of a request that SGLang has not normalized yet.
 
-    What is malformed counts as one.
+    A malformed value counts as 1.
     """
     prompts = request.text or request.input_ids or request.input_embeds
     parameters = request.sampling_params
     if isinstance(parameters, list):
         parameters = parameters[0] if parameters else None
-    answers = parameters.get("n") if isinstance(parameters, dict) else None
+    samples = parameters.get("n") if isinstance(parameters, dict) else None
     return (
-        len(prompts) if isinstance(prompts, list) and not _is_one(prompts) else 1,
-        answers if isinstance(answers, int) and answers > 1 else 1,
+        len(prompts) if isinstance(prompts, list) and not _is_single_prompt(prompts) else 1,
+        samples if isinstance(samples, int) and samples > 1 else 1,
     )
 
 
-def _is_one(prompt: list[Any]) -> bool:
+def _is_single_prompt(prompt: list[Any]) -> bool:
     """Whether a list is one prompt, of token ids or embeddings, and not a list of prompts."""
     first = prompt[0]
     return isinstance(first, int) or (isinstance(first, list) and bool(first) and isinstance(first[0], float))
 
 
 def refuse_too_many_answers(request: Any) -> None:
-    """Raise ValueError when a request asks for too many answers. To be called before upstream reads the request."""
-    prompts, answers = asked_for(request)
-    if prompts * answers > MOST_ANSWERS:
+    """Raise ValueError if the request has too many sub-requests. Call before SGLang normalizes the request."""
+    prompts, samples = batch_shape(request)
+    if prompts * samples > MAX_SUB_REQUESTS:
         raise ValueError(
-            f"the request has {prompts} prompts and wants {answers} answers to each (n), which makes "
-            f"{prompts * answers}: the most for one request are {MOST_ANSWERS}"
+            f"the request has {prompts} prompts and asks for {samples} samples of each (n), which makes "
+            f"{prompts * samples}: the most for one request are {MAX_SUB_REQUESTS}"
         )
 
 
 class LargeBatches(frontend_api.TokenizerManager):
-    """Overrides what upstream does for all parts of a batch at once."""
+    """Overrides the SGLang methods that process all sub-requests of a batch at once."""
 
     def generate_request(self, obj: Any, request: Any = None) -> AsyncGenerator[Any]:
         _preparing.set(None)
         stream: AsyncGenerator[Any] = super().generate_request(obj, request)
-        prompts, answers = asked_for(obj)
-        return stream if prompts * answers <= PORTION else self._generate_many(stream, obj, request, prompts)
+        prompts, samples = batch_shape(obj)
+        return stream if prompts * samples <= CHUNK_SIZE else self._generate_many(stream, obj, request, prompts)
 
     async def _generate_many(
         self, stream: AsyncGenerator[Any], obj: Any, request: Any, prompts: int
     ) -> AsyncGenerator[Any]:
-        """``stream``: what upstream makes of the request."""
+        """``stream``: SGLang's output generator for the request."""
         if obj.rid is None:
-            # Upstream would make one for each answer, in ten times the time, and others again later.
+            # SGLang would generate an id for each sub-request, ten times slower, and replace them all later.
             ids = os.urandom(16 * prompts).hex()
             obj.rid = [ids[begin : begin + 32] for begin in range(0, len(ids), 32)]
         obj.normalize_batch_and_arguments()
-        obj.normalize_batch_and_arguments = _nothing  # upstream's second call would multiply the prompts by `n` again
+        obj.normalize_batch_and_arguments = _nothing  # SGLang's second call would multiply the prompts by `n` again
         self._set_default_priority(obj)
         begun = 0
         try:
-            for begin in range(0, len(obj.rid), PORTION):
-                super()._init_req_state(_Portion(obj, begin), request)
-                begun = begin + PORTION
+            for begin in range(0, len(obj.rid), CHUNK_SIZE):
+                super()._init_req_state(_Chunk(obj, begin), request)
+                begun = begin + CHUNK_SIZE
                 await asyncio.sleep(0)
             setattr(obj, _BEGUN, True)
-            _preparing.set(asyncio.Semaphore(AT_ONCE))
+            _preparing.set(asyncio.Semaphore(MAX_CONCURRENT_PROMPTS))
             async with contextlib.aclosing(stream):
                 async for output in stream:
                     yield output
         finally:
             if begun < len(obj.rid) or vars(obj).pop(_BEGUN, False):
-                for rid in obj.rid[:begun]:  # upstream does not know of these states
+                for rid in obj.rid[:begun]:  # SGLang does not know of these states
                     self.rid_to_state.pop(rid, None)
 
     def _init_req_state(self, obj: Any, request: Any = None) -> None:
@@ -112,15 +112,15 @@ class LargeBatches(frontend_api.TokenizerManager):
 
     async def _tokenize_one_request(self, obj: Any) -> Any:
         async with _preparing.get() or contextlib.nullcontext():
-            await _parts.passed()
+            await _limiter.passed()
             return await super()._tokenize_one_request(obj)
 
     def _should_use_batch_tokenization(self, batch_size: int, requests: Any) -> bool:
-        # Then upstream would send all prompts in one turn. Otherwise it takes one after the other.
-        return batch_size <= PORTION and bool(super()._should_use_batch_tokenization(batch_size, requests))
+        # With batch tokenization, SGLang sends all prompts in one loop iteration; without it, one at a time.
+        return batch_size <= CHUNK_SIZE and bool(super()._should_use_batch_tokenization(batch_size, requests))
 
     async def _send_one_request(self, tokenized_obj: Any) -> None:
-        await _parts.passed()
+        await _limiter.passed()
         await super()._send_one_request(tokenized_obj)
 
     async def _collect_batch_responses(self, generators: Sequence[AsyncGenerator[Any]]) -> list[Any]:
@@ -128,7 +128,7 @@ class LargeBatches(frontend_api.TokenizerManager):
         try:
             for generator in generators:
                 tasks.append(_next_of(generator))
-                if len(tasks) % PORTION == 0:
+                if len(tasks) % CHUNK_SIZE == 0:
                     await asyncio.sleep(0)
             return await asyncio.gather(*tasks)
         finally:
@@ -137,7 +137,7 @@ class LargeBatches(frontend_api.TokenizerManager):
     async def _stream_batch_responses(
         self, generators: Sequence[AsyncGenerator[Any]], rids: Sequence[str]
     ) -> AsyncGenerator[Any]:
-        """Upstream looks at all parts again for each output."""
+        """Take constant time for each output, where SGLang scans all sub-requests."""
         running: dict[int, asyncio.Task[Any]] = {}
         done: deque[int] = deque()
         some_done = asyncio.Event()
@@ -153,7 +153,7 @@ class LargeBatches(frontend_api.TokenizerManager):
         try:
             for part in range(len(rids)):
                 advance(part)
-                if part % PORTION == PORTION - 1:
+                if part % CHUNK_SIZE == CHUNK_SIZE - 1:
                     await asyncio.sleep(0)
             while running:
                 if not done:
@@ -167,16 +167,16 @@ class LargeBatches(frontend_api.TokenizerManager):
                 output["index"] = part
                 yield output
                 advance(part)
-                await _parts.passed()
+                await _limiter.passed()
         finally:
             await _end(list(running.values()), generators)
 
     def _release_req_states_on_failure(self, request_states: Any) -> None:
-        upstreams = super()._release_req_states_on_failure
+        release = super()._release_req_states_on_failure
         for rid in list(request_states):
             # SGLang 0.5.21 has only the ids.
             one = {rid: request_states[rid]} if isinstance(request_states, dict) else [rid]
-            endings.enter(partial(upstreams, one))
+            endings.enter(partial(release, one))
 
 
 def switch_off() -> None:
@@ -186,12 +186,12 @@ def switch_off() -> None:
             delattr(LargeBatches, name)
 
 
-class _Portion:
-    """Some parts of a batch. To upstream's methods it is a batch of its own."""
+class _Chunk:
+    """A slice of a batch, which SGLang's methods treat as a batch of its own."""
 
     def __init__(self, batch: Any, begin: int) -> None:
         def part(values: Any) -> Any:
-            return values[begin : begin + PORTION] if values else values
+            return values[begin : begin + CHUNK_SIZE] if values else values
 
         rooms = part(batch.bootstrap_room) if isinstance(batch, GenerateReqInput) else None
         vars(self).update(_batch=batch, _begin=begin, rid=part(batch.rid), bootstrap_room=rooms)
@@ -220,10 +220,10 @@ async def _end(tasks: Sequence[asyncio.Task[Any]], generators: Sequence[AsyncGen
     for task in tasks:
         if task.cancel():
             ending.append(task)
-        if len(ending) >= PORTION:
+        if len(ending) >= CHUNK_SIZE:
             await asyncio.gather(*ending, return_exceptions=True)
             ending.clear()
     await asyncio.gather(*ending, return_exceptions=True)
-    for begin in range(0, len(generators), PORTION):
-        closing = (generator.aclose() for generator in generators[begin : begin + PORTION])
+    for begin in range(0, len(generators), CHUNK_SIZE):
+        closing = (generator.aclose() for generator in generators[begin : begin + CHUNK_SIZE])
         await asyncio.gather(*closing, return_exceptions=True)

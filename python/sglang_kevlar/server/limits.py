@@ -1,7 +1,7 @@
-"""Limits of a frontend as a whole: how many requests it has at the same time, how long one may take, and whose pages
-may use it. They are those of sglang-router, with its status codes.
+"""Frontend-wide limits: concurrent requests, request timeout and allowed CORS origins.
 
-They hold for requests that generate and for those that pass through, so they go around both.
+The limits and their status codes are those of sglang-router. They apply to generated and relayed requests alike, so the
+middleware wraps both.
 """
 
 from __future__ import annotations
@@ -20,97 +20,96 @@ from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.midstream_errors import StartedResponse
 
-#: seconds after which a client may try again that found no room
-RETRY_AFTER = 1
-_LEFT: Message = {"type": "http.disconnect"}
+#: Retry-After for a request that the concurrency limit rejects
+RETRY_AFTER_S = 1
+_DISCONNECT: Message = {"type": "http.disconnect"}
 
 
 class Limits:
     """The ASGI middleware for --max-concurrent-requests and --request-timeout-secs."""
 
     def __init__(self, app: ASGIApp, args: KevlarArgs, operators: frozenset[str], metrics: NoMetrics) -> None:
-        """``operators``: paths of requests that always find room."""
+        """``operators``: admin paths, which are exempt from the limits."""
         self.app = app
         self._args = args
         self._operators = operators
         self._metrics = metrics
-        self._room = None if args.max_concurrent_requests < 0 else asyncio.Semaphore(args.max_concurrent_requests)
+        self._slots = None if args.max_concurrent_requests < 0 else asyncio.Semaphore(args.max_concurrent_requests)
         self._waiting = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or scope["method"] != "POST" or self._is_operators(scope):
+        if scope["type"] != "http" or scope["method"] != "POST" or self._is_admin(scope):
             await self.app(scope, receive, send)
-        elif self._room is None:
-            await self._within_time(scope, receive, send)
-        elif (full := await self._find_room(self._room)) is not None:
+        elif self._slots is None:
+            await self._run_with_timeout(scope, receive, send)
+        elif (full := await self._acquire_slot(self._slots)) is not None:
             self._metrics.refused(full.kind)
             await refusal(scope, full)(scope, receive, send)
         else:
             try:
-                await self._within_time(scope, receive, send)
+                await self._run_with_timeout(scope, receive, send)
             finally:
-                self._room.release()
+                self._slots.release()
 
-    def _is_operators(self, scope: Scope) -> bool:
+    def _is_admin(self, scope: Scope) -> bool:
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         return path in self._operators or path.startswith("/kevlar/")
 
-    async def _find_room(self, room: asyncio.Semaphore) -> Failure | None:
-        """Wait for it. Returns why there is none."""
+    async def _acquire_slot(self, slots: asyncio.Semaphore) -> Failure | None:
+        """Wait for a free slot. Returns the failure if the queue is full or the wait times out."""
         args = self._args
-        if room.locked() and self._waiting >= args.queue_size:
+        if slots.locked() and self._waiting >= args.queue_size:
             text = f"{args.max_concurrent_requests} requests run, and {self._waiting} wait: try again later"
-            return Failure(429, text, "queue_full", RETRY_AFTER)
+            return Failure(429, text, "queue_full", RETRY_AFTER_S)
         self._waiting += 1
         try:
             async with asyncio.timeout(args.queue_timeout_secs):
-                await room.acquire()
+                await slots.acquire()
         except TimeoutError:
             text = f"the request has waited {args.queue_timeout_secs:g} s for others to end: try again later"
-            return Failure(408, text, "queue_full", RETRY_AFTER)
+            return Failure(408, text, "queue_full", RETRY_AFTER_S)
         finally:
             self._waiting -= 1
         return None
 
-    async def _within_time(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _run_with_timeout(self, scope: Scope, receive: Receive, send: Send) -> None:
         if not self._args.request_timeout_secs:
             await self.app(scope, receive, send)
             return
         seconds = self._args.request_timeout_secs
-        answer = _TimedAnswer(seconds, scope, receive, send)
+        response = _TimedResponse(seconds, scope, receive, send)
         try:
-            await self.app(scope, answer.receive, answer.send)
+            await self.app(scope, response.receive, response.send)
         except Exception:
-            if not answer.is_late:
+            if not response.is_late:
                 raise
-        if answer.is_late and not answer.complete:
+        if response.is_late and not response.complete:
             self._metrics.refused("timeout")
-            await answer.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
+            await response.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
 
 
-class _TimedAnswer(StartedResponse):
-    """When the time is over, the endpoint hears that the client has left, and ends the request as it always does
-    then."""
+class _TimedResponse(StartedResponse):
+    """A response with a deadline. On expiry the endpoint sees a client disconnect, and aborts the request as usual."""
 
     def __init__(self, seconds: float, scope: Scope, receive: Receive, send: Send) -> None:
         super().__init__(scope, receive, send)
-        self._until = asyncio.get_running_loop().time() + seconds
-        #: whether the endpoint has heard that the time is over, for which a timer may go off a moment early
-        self._is_over = False
+        self._deadline = asyncio.get_running_loop().time() + seconds
+        #: whether the endpoint was told of the expiry; needed because a timer may fire slightly early
+        self._expired = False
 
     @property
     def is_late(self) -> bool:
-        return self._is_over or asyncio.get_running_loop().time() >= self._until
+        return self._expired or asyncio.get_running_loop().time() >= self._deadline
 
     async def receive(self) -> Message:
         if self.is_late:
-            return _LEFT
+            return _DISCONNECT
         try:
-            async with asyncio.timeout_at(self._until):
+            async with asyncio.timeout_at(self._deadline):
                 return await self._receive()
         except TimeoutError:
-            self._is_over = True
-            return _LEFT
+            self._expired = True
+            return _DISCONNECT
 
     async def send(self, message: Message) -> None:
         if not self.is_late:
@@ -118,7 +117,7 @@ class _TimedAnswer(StartedResponse):
 
 
 def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
-    """Add the middleware to upstream's application, when that has all its routes and other middleware."""
+    """Add the middleware to SGLang's application. Call once that has all its routes and other middleware."""
     from sglang.srt.utils.auth import AuthLevel
 
     from sglang_kevlar.upstream.adapter import http_api
@@ -131,5 +130,5 @@ def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
             middleware.kwargs["allow_origins"] = args.cors_allowed_origins
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         app.user_middleware.insert(0, Middleware(Limits, args=args, operators=operators, metrics=metrics))
-    # It says for all answers whose pages may read them: also for refusals, and those of plain servers.
+    # CORS goes outermost, so that rejections and responses of external workers get its headers too.
     app.user_middleware.sort(key=lambda each: each.cls is not CORSMiddleware)

@@ -1,7 +1,7 @@
-"""Sends long prompts to threads to be tokenized, since on the event loop they would hold up all streams.
+"""Tokenizes long prompts in threads, because on the event loop they would stall all streams.
 
-This module decides which texts are too long for the event loop or for the model. `server.tokenizer_threads` has the
-threads.
+This module decides which texts are too long for the event loop or for the model. The threads are in
+`server.tokenizer_threads`.
 """
 
 from __future__ import annotations
@@ -15,61 +15,60 @@ import fastapi
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.server.tokenizer_threads import LONG, TokenizerBusyError, TokenizerThreads
+from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerBusyError, TokenizerThreads
 from sglang_kevlar.upstream.adapter import frontend_api
 
-#: seconds after which a client that was refused may try again
-RETRY_AFTER = 5
+#: Retry-After for a request that is rejected because the threads are overloaded
+RETRY_AFTER_S = 5
 
 #: Whether the text that is tokenized now is a whole prompt. Otherwise its length cannot be checked: the processor of a
 #: multimodal model adds tokens to the text.
 _is_whole_prompt: contextvars.ContextVar[bool] = contextvars.ContextVar("is_whole_prompt", default=False)
-#: A prompt is taken for too long if each token of the context would have to stand for more characters than this. The
-#: longest tokens, of white space, have 128.
-MOST_CHARACTERS_OF_A_TOKEN = 256
+#: A prompt is rejected without tokenizing if it has more characters than this for each token of the context. The
+#: longest tokens, which are whitespace, have 128.
+MAX_CHARS_PER_TOKEN = 256
 
 
 class LongPrompts:
     """Tokenizes texts for the tokenizer manager, and refuses those that cannot fit into the model's context."""
 
     def __init__(self, manager: Any) -> None:
-        """``manager`` is the tokenizer manager, after upstream's ``__init__``."""
+        """``manager`` is the tokenizer manager, after SGLang's ``__init__``."""
         # The processor of a multimodal model uses the same tokenizer, and changes its padding.
         self.threads = TokenizerThreads(manager.tokenizer, settings_change=manager.processor is not None)
         self._manager = manager
 
     def begin(self, request: Any) -> None:
-        """To be called before the request is tokenized. Raises ValueError if its text is too long for the model.
+        """Call before tokenizing the request. Raises ValueError if its text is too long for the model.
 
-        Upstream raises the same error, but only after it has tokenized the whole text, which may take minutes and
-        gigabytes.
+        SGLang raises the same error, but only after tokenizing the whole text, which may take minutes and gigabytes.
         """
         whole = isinstance(request.text, str) and not request.contains_mm_input()
         _is_whole_prompt.set(whole)
         if whole and request.input_ids is None and request.input_embeds is None:
-            self.check_length(len(request.text) // MOST_CHARACTERS_OF_A_TOKEN, "at least ")
+            self.check_length(len(request.text) // MAX_CHARS_PER_TOKEN, "at least ")
 
     async def tokenize(
         self,
-        upstreams: Callable[..., Coroutine[Any, Any, Any]],
+        original: Callable[..., Coroutine[Any, Any, Any]],
         texts: Any,
         is_cross_encoder: bool,
         outcome: RequestOutcome | None,
     ) -> Any:
-        """Call ``upstreams``, upstream's `_tokenize_texts`, in a thread if the texts are long."""
+        """Call ``original``, SGLang's `_tokenize_texts`, in a thread if the texts are long."""
         characters = _characters(texts)
-        # Upstream's batching of single texts (--enable-dynamic-batch-tokenizer) uses a thread already.
+        # SGLang's batching of single texts (--enable-dynamic-batch-tokenizer) uses a thread already.
         batched = self._manager.async_dynamic_batch_tokenizer is not None and isinstance(texts, str)
-        if characters < LONG or batched or self._manager.tokenizer is None:
-            return await upstreams(texts, is_cross_encoder)
+        if characters < LONG_TEXT_CHARS or batched or self._manager.tokenizer is None:
+            return await original(texts, is_cross_encoder)
         check = self.check_length if _is_whole_prompt.get() else None
-        with refusals_told_to(outcome):
+        with busy_as_503(outcome):
             return await self.threads.finish(
-                upstreams, texts, is_cross_encoder, characters=characters, check_length=check
+                original, texts, is_cross_encoder, characters=characters, check_length=check
             )
 
     def check_length(self, tokens: int, at_least: str = "") -> None:
-        """Raise ValueError when a prompt is too long, with the message of upstream's `_validate_one_request`."""
+        """Raise ValueError when a prompt is too long, with the message of SGLang's `_validate_one_request`."""
         if self._manager.allow_auto_truncate:
             return
         if refusal := frontend_api.why_too_long(self._manager, tokens, at_least):
@@ -77,14 +76,14 @@ class LongPrompts:
 
 
 @contextlib.contextmanager
-def refusals_told_to(outcome: RequestOutcome | None) -> Iterator[None]:
-    """Turn TokenizerBusyError into an error response with status 503, even when upstream has begun a stream by then."""
+def busy_as_503(outcome: RequestOutcome | None) -> Iterator[None]:
+    """Turn TokenizerBusyError into an error response with status 503, even when SGLang has begun a stream by then."""
     try:
         yield
     except TokenizerBusyError as full:
         if outcome is not None:
-            outcome.fail(Failure(503, str(full), "queue_full", RETRY_AFTER))
-        raise fastapi.HTTPException(503, str(full), {"Retry-After": str(RETRY_AFTER)}) from full
+            outcome.fail(Failure(503, str(full), "queue_full", RETRY_AFTER_S))
+        raise fastapi.HTTPException(503, str(full), {"Retry-After": str(RETRY_AFTER_S)}) from full
 
 
 def _characters(texts: Any) -> int:

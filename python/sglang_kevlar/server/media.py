@@ -1,11 +1,11 @@
-"""Keeps the features of images, video and audio until their request ends.
+"""Retains multimodal features (images, video, audio) until their request ends, so that it can fail over.
 
-A worker group consumes the features that it gets. So the frontend keeps them in shared memory, and gives each attempt
-of a request new names for the same memory. That copies nothing. A group deletes its names when it has opened them. What
-is left is deleted here, with the last reference to a `SharedFile`.
+A worker group consumes the features that it receives. The frontend therefore holds them in shared memory, and gives
+each attempt of a request new hard links to the same memory, without a copy. A group unlinks its files once it has
+opened them. Any other file is unlinked here, with the last reference to its `SharedFile`.
 
-systemd deletes all names when their user logs out (RemoveIPC=). What is kept then stays mapped, and goes to groups by
-value.
+systemd deletes all of a user's shared memory files at logout (RemoveIPC=). The retained features then stay mapped, and
+are sent to groups by value.
 """
 
 from __future__ import annotations
@@ -35,24 +35,23 @@ from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.adapter import flags_api
 
 DIRECTORY = "/dev/shm"
-#: To hash and copy the features of a megapixel takes tens of milliseconds, in which streams would stand still.
+#: Hashing and copying the features of one megapixel takes tens of milliseconds, which would stall all streams.
 THREADS = 2
-#: seconds that a client is told to wait when there is no room for its features
-RETRY_AFTER = 5
+#: Retry-After for a request whose features do not fit into --media-memory at the moment
+RETRY_AFTER_S = 5
 MIB = 1 << 20
 
-#: upstream's `MultimodalProcessorOutput`, and one of its items
+#: SGLang's `MultimodalProcessorOutput`, and one of its items
 Inputs: TypeAlias = Any
 Item: TypeAlias = Any
 
 
 def identify(inputs: Any) -> None:
-    """Name each image, video and audio after all that its KV depends on.
+    """Give each multimodal item an identity that covers everything its KV depends on.
 
-    Upstream hashes only the bytes of an item's features. Two images of one colour have the same bytes if they have the
-    same number of pixels, whatever their shapes are, and the second one would get the KV of the first. Items that
-    upstream or the client has named keep their names. ``inputs`` is upstream's `MultimodalProcessorOutput`, whose
-    features have a ``digest``.
+    SGLang hashes only the bytes of an item's features. Two images of one colour with the same number of pixels have the
+    same bytes whatever their shapes, and the second would get the KV of the first. An identity set by SGLang or the
+    client is preserved. ``inputs`` is SGLang's `MultimodalProcessorOutput`, whose features have a ``digest``.
     """
     for item in inputs.mm_items:
         if item.pad_value is not None:
@@ -67,7 +66,7 @@ def identify(inputs: Any) -> None:
 
 
 def _positions(positions: torch.Tensor | None, offsets: list[tuple[int, int]] | None) -> list[torch.Tensor]:
-    """Where the item's tokens are, relative to its first one: the frames of a video may follow each other faster."""
+    """The positions of the item's tokens relative to its first token. They vary with the frame rate of a video."""
     if positions is None or not offsets:
         return []
     first = positions[:, offsets[0][0]].unsqueeze(1)
@@ -94,7 +93,7 @@ def _feed(digest: Any, value: Any) -> None:
         text = repr(value).encode("utf-8", "backslashreplace")
         digest.update(b"%d:%b" % (len(text), text))
     else:
-        # Its text may name an address in memory, and differ each time.
+        # The repr may contain a memory address, and so differ each time.
         _feed(digest, type(value).__qualname__)
 
 
@@ -110,8 +109,8 @@ class SharedFile:
             os.unlink(self.path)
 
 
-class KeptTensor:
-    """Stands for a tensor in the requests that the frontend keeps."""
+class RetainedTensor:
+    """Replaces a feature tensor in the frontend's retained copy of a request."""
 
     def __init__(self, memory: MediaMemory, tensor: torch.Tensor) -> None:
         self.shape, self.dtype, self.size = tensor.shape, tensor.dtype, tensor.nbytes
@@ -124,19 +123,20 @@ class KeptTensor:
         self._memory.returned.append(self.size)
 
     def store(self) -> None:
-        """Hash the tensor, and move it to shared memory. If there is little room, it stays where it is."""
+        """Hash the tensor and move it to shared memory. If shared memory is short, the tensor stays in private
+        memory."""
         data = self._tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data
         self.digest = blake2b(data, digest_size=32).digest()
         file = SharedFile(self._memory.new_name())
         with contextlib.suppress(OSError, RuntimeError):  # torch raises the second if it cannot map the file
-            # Groups need some shared memory, too, to start again. Many containers have 64 MB.
+            # Groups also need shared memory to restart. Many containers have only 64 MB.
             if 2 * self.size <= _free(DIRECTORY):
                 _write(file.path, data)
                 mapped = torch.from_file(file.path, size=self.shape.numel(), dtype=self.dtype)
                 self._tensor, self._file = mapped.reshape(self.shape), file
 
     def named(self, item_hash: int | None, files: list[SharedFile]) -> Any:
-        """What a group of this host gets. The file that it is given is added to ``files``."""
+        """The value to send to a local group. A file that is linked for the group is appended to ``files``."""
         if self._file is None:
             return self._tensor
         file = SharedFile(self._memory.new_name())
@@ -145,7 +145,7 @@ class KeptTensor:
         except OSError:
             return self._tensor
         files.append(file)
-        # Upstream's constructor would copy the tensor.
+        # SGLang's constructor would copy the tensor.
         pointer = ShmPointerMMData.__new__(ShmPointerMMData)
         pointer.shm_name, pointer.precomputed_hash = file.name, item_hash
         pointer.shape, pointer.dtype = self.shape, self.dtype
@@ -153,12 +153,12 @@ class KeptTensor:
         return pointer
 
     def value(self) -> torch.Tensor:
-        """What a group of another host gets."""
+        """The value to send to a remote group."""
         return self._tensor
 
 
 class MediaMemory:
-    """All features that this frontend keeps."""
+    """Accounts for all features that this frontend retains."""
 
     def __init__(
         self,
@@ -167,12 +167,12 @@ class MediaMemory:
         transport: str | None = None,
         owner: str = "",
     ) -> None:
-        """``limit``: bytes that all requests may have together. ``transport``: upstream's --mm-feature-transport.
-        ``owner``: which of several frontends this is."""
+        """``limit``: budget for all requests together, in bytes. ``transport``: SGLang's --mm-feature-transport.
+        ``owner``: distinguishes the frontends of one launch."""
         self._limit = limit
         self._transport = transport
         self._used = 0
-        #: Sizes of tensors that are gone. Objects end in any thread, and in the middle of anything.
+        #: Sizes of freed tensors, not yet subtracted. A queue, because finalizers run in any thread at any time.
         self.returned: deque[int] = deque()
         self._prefix = f"kevlar-{launch_id}-media{owner}"
         self._numbers = itertools.count()
@@ -192,52 +192,52 @@ class MediaMemory:
     async def keep(self, inputs: Inputs, outcome: RequestOutcome | None) -> None:
         """Move the features in ``inputs`` to shared memory, and give each item an identity.
 
-        Raises HTTPException if there is no room.
+        Raises HTTPException if they exceed the budget.
         """
         if not flags_api.SERVES_MEDIA:
-            said = "images, video and audio are served with SGLang 0.5.23 and later, and not with 0.5.21"
-            raise _refusal(outcome, Failure(400, said, "invalid"))
+            message = "images, video and audio are served with SGLang 0.5.23 and later, and not with 0.5.21"
+            raise _refusal(outcome, Failure(400, message, "invalid"))
         if self._transport not in (None, "cpu"):
-            said = f"images, video and audio are not served with --mm-feature-transport {self._transport}"
-            raise _refusal(outcome, Failure(400, f"{said}: its memory can be read only once", "invalid"))
-        tensors = {id(value): value for item in inputs.mm_items for value in _features(item) if _is_kept(value)}
+            message = f"images, video and audio are not served with --mm-feature-transport {self._transport}"
+            raise _refusal(outcome, Failure(400, f"{message}: its memory can be read only once", "invalid"))
+        tensors = {id(value): value for item in inputs.mm_items for value in _features(item) if _should_retain(value)}
         size = sum(tensor.nbytes for tensor in tensors.values())
-        # A batch is several requests to a group. It would fail each time, however long its client waits in between.
+        # Count the whole batch: if it exceeds the budget by itself, no retry can succeed.
         whole = size + (0 if outcome is None else outcome.media)
         what = f"the features of the request's images, video and audio take {_mib(whole)} MiB"
         if whole > self._limit:
-            most = f"all requests together may have {_mib(self._limit)} (--media-memory)"
-            raise _refusal(outcome, Failure(400, f"{what}, but {most}", "invalid"))
+            budget = f"all requests together may have {_mib(self._limit)} (--media-memory)"
+            raise _refusal(outcome, Failure(400, f"{what}, but {budget}", "invalid"))
         if self.used + size > self._limit:
             others = f"those of other requests have {_mib(self.used)} of {_mib(self._limit)} (--media-memory)"
-            raise _refusal(outcome, Failure(503, f"{what}, and {others}: try again later", "queue_full", RETRY_AFTER))
+            raise _refusal(outcome, Failure(503, f"{what}, and {others}: try again later", "queue_full", RETRY_AFTER_S))
         self._used += size
         if outcome is not None:
             outcome.media = whole
-        kept = {key: KeptTensor(self, tensor) for key, tensor in tensors.items()}
-        # A thread keeps its arguments a moment longer than its caller waits. So it gets a list, which it empties.
-        await asyncio.get_running_loop().run_in_executor(self._threads, _store, [(inputs, kept)])
+        retained = {key: RetainedTensor(self, tensor) for key, tensor in tensors.items()}
+        # A thread holds its arguments slightly longer than its caller waits, so it gets a list that it empties.
+        await asyncio.get_running_loop().run_in_executor(self._threads, _store, [(inputs, retained)])
 
 
 def _refusal(outcome: RequestOutcome | None, failure: Failure) -> fastapi.HTTPException:
-    """Upstream may have begun a stream by now. With this outcome, the middleware sends a real error response."""
+    """SGLang may have started a stream by now. Failing the outcome makes the middleware send a real error response."""
     if outcome is not None:
         outcome.fail(failure)
     headers = None if failure.retry_after is None else {"Retry-After": str(failure.retry_after)}
     return fastapi.HTTPException(failure.status, failure.message, headers)
 
 
-def _store(work: list[tuple[Inputs, dict[int, KeptTensor]]]) -> None:
-    inputs, kept = work.pop()
-    for tensor in kept.values():
+def _store(work: list[tuple[Inputs, dict[int, RetainedTensor]]]) -> None:
+    inputs, retained = work.pop()
+    for tensor in retained.values():
         tensor.store()
     for item in inputs.mm_items:
-        _exchange(item, lambda value: kept.get(id(value), value))
+        _exchange(item, lambda value: retained.get(id(value), value))
     identify(inputs)
 
 
 def for_attempt(inputs: Inputs, by_value: bool) -> tuple[Inputs, list[SharedFile]]:
-    """What the next group gets, and the files that it is given, which have to stay until it has opened them."""
+    """The inputs for the next attempt, and its files, which must exist until the group has opened them."""
     files: list[SharedFile] = []
     inputs = copy.copy(inputs)
     inputs.mm_items = [copy.copy(item) for item in inputs.mm_items]
@@ -247,13 +247,13 @@ def for_attempt(inputs: Inputs, by_value: bool) -> tuple[Inputs, list[SharedFile
 
 
 def _given(item_hash: int | None, by_value: bool, files: list[SharedFile], value: Any) -> Any:
-    if not isinstance(value, KeptTensor):
+    if not isinstance(value, RetainedTensor):
         return value
     return value.value() if by_value else value.named(item_hash, files)
 
 
 def with_identities(tokens: array[int], inputs: Inputs) -> array[int]:
-    """A prompt with the identities of its images in place of their tokens, which are the same for all images."""
+    """The prompt with each image's identity in place of its placeholder tokens, which are the same for all images."""
     named = inputs.build_padded_input_ids(tokens, inputs.mm_items)
     return tokens if named is None else array("q", named)
 
@@ -275,13 +275,13 @@ def _exchange(item: Item, exchange: Callable[[Any], Any]) -> None:
             setattr(item, name, exchange(value))
 
 
-def _is_kept(value: Any) -> bool:
+def _should_retain(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.is_cpu and value.nbytes > 0
 
 
 def _free(directory: str) -> int:
-    room = os.statvfs(directory)
-    return room.f_bavail * room.f_frsize
+    stats = os.statvfs(directory)
+    return stats.f_bavail * stats.f_frsize
 
 
 def _write(path: str, data: memoryview) -> None:

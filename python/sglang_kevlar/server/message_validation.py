@@ -1,9 +1,9 @@
-"""Refuses requests that a scheduler could not take in, before the journal knows of them.
+"""Rejects requests that would crash a scheduler on receipt, before they enter the journal.
 
-Upstream checks few of the values that a client sends: `regex: 5` and `top_k: 10**30` pass. A value that cannot be
-encoded would raise an error when the request is sent, perhaps in the middle of a failover. A value of a wrong type ends
-the scheduler that receives it, and after a failover the next one. That happens when the scheduler decodes the message
-(msgpack), or when it first uses the value (pickle, which upstream uses by default).
+SGLang validates few client values: `regex: 5` and `top_k: 10**30` pass. A value that cannot be encoded would raise when
+the request is sent, perhaps during a failover. A value of the wrong type crashes the scheduler that receives it, and
+after a failover the next one: either when the message is decoded (msgpack), or when the value is first used (pickle,
+SGLang's default).
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from sglang.srt.utils.msgpack_utils import dec_hook, enc_hook, ext_hook
 
 #: Schedulers put these sampling parameters into int32 tensors, and a number that does not fit raises an error there.
 _INT32 = ("top_k", "min_new_tokens")
-#: fields with positions in the prompt, which upstream uses as indices
+#: fields with positions in the prompt, which SGLang uses as indices
 _POSITIONS = ("multi_item_delimiter_indices", "token_indices_to_pool")
 #: errors that encoding or decoding a wrong message can raise
 _ERRORS = (msgspec.MsgspecError, pickle.PicklingError, TypeError, ValueError, OverflowError, RecursionError)
-#: A message holds a value so many levels deeper at most, and is sent from so much deeper in the program. Python limits
-#: the sum of both.
-_DEEPER = 100
-#: the most characters of an error's cause that a client is told
+#: Headroom for the recursion limit, which covers both the extra nesting of a value inside its message and the deeper
+#: call stack from which the message is sent.
+_RECURSION_HEADROOM = 100
+#: maximum length of the cause in an error response
 _CAUSE_LENGTH = 200
 
-#: These check the types of messages that will be pickled. They are lax: `16.0` passes for `16`, as it does upstream.
+#: These check the types of messages that will be pickled. They are lax: `16.0` passes for `16`, as it does SGLang.
 _encoder = msgspec.msgpack.Encoder(enc_hook=enc_hook)
 _lax_decoders = {
     kind: msgspec.msgpack.Decoder(kind, strict=False, dec_hook=dec_hook, ext_hook=ext_hook)
@@ -44,35 +44,35 @@ _lax_decoders = {
 
 
 class InvalidRequestError(ValueError):
-    """A scheduler could not take in this message.
+    """A scheduler could not accept this message.
 
-    The text goes to the client. Upstream answers every ValueError with status 400.
+    The error text goes to the client. SGLang maps every ValueError to status 400.
     """
 
 
 def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput) -> None:
-    """Raise Unsendable, with the request's name, if a scheduler could not take in the request.
+    """Raise InvalidRequestError, naming the request, if a scheduler could not accept it.
 
     This encodes and decodes the message once, which takes 5 to 10 us with 2,000 tokens.
     """
     try:
         if message.rid.startswith(HEALTH_CHECK_RID_PREFIX):
-            # Upstream never answers requests with such an id, so the client would wait for ever.
+            # SGLang never responds to a request with such an id, so the client would wait forever.
             raise InvalidRequestError(f"a request id must not start with {HEALTH_CHECK_RID_PREFIX}")
         if isinstance(message, TokenizedGenerateReqInput) and isinstance(message.return_logprob, list):
-            # Clients may send a list for a single prompt, too. Upstream then only looks whether it is empty.
+            # Clients may send a list for a single prompt too. SGLang then only checks whether it is empty.
             message.return_logprob = bool(message.return_logprob)
         if io_struct._USE_PICKLE_IPC:
             _check_types(message)
         else:
             bare = copy.copy(message)
-            bare.mm_inputs = None  # it holds what only this process knows (`server.media`)
+            bare.mm_inputs = None  # holds objects that are local to this process (`server.media`)
             check_message(bare)
         for name in _INT32:
             if not -(2**31) <= getattr(message.sampling_params, name) < 2**31:
                 raise InvalidRequestError(f"sampling_params.{name}: it is out of range")
         if isinstance(message, TokenizedGenerateReqInput) and message.return_logprob and message.logprob_start_len < -1:
-            # An assertion of upstream's scheduler would fail when the prompt is computed.
+            # This would fail an assertion in SGLang's scheduler during prefill.
             raise InvalidRequestError(f"logprob_start_len: it must be at least -1, got {message.logprob_start_len}")
         overrides = message.positional_embed_overrides
         if overrides is not None and not isinstance(overrides, PositionalEmbeds):
@@ -82,7 +82,7 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
         for name in _POSITIONS:
             if (positions := getattr(message, name)) is not None:
                 _check_positions(name, positions, message)
-        message.token_indices_to_pool = message.token_indices_to_pool or None  # upstream fails at an empty list
+        message.token_indices_to_pool = message.token_indices_to_pool or None  # SGLang fails on an empty list
         names, values = _NUMBERS[type(message)]
         for name, value in zip(names, values(message), strict=True):
             # A number of any size can be pickled, but the scheduler's tensors and sockets take 64 bits at most.
@@ -98,7 +98,8 @@ def _check_positions(name: str, positions: list[int], message: Any) -> None:
 
 
 def check_message(message: Any) -> None:
-    """Raise Unsendable if the message cannot be encoded and decoded, with the codec that both processes use."""
+    """Raise InvalidRequestError if the message cannot be encoded and decoded, with the codec that both processes
+    use."""
     try:
         if io_struct._USE_PICKLE_IPC:
             pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
@@ -121,7 +122,7 @@ def _check_types(message: Any) -> None:
     if sampling.custom_params is not None or sampling.logit_bias is not None:
         bare.sampling_params = sampling = copy.copy(sampling)
         nested = sampling.custom_params
-        for _ in range(_DEEPER):
+        for _ in range(_RECURSION_HEADROOM):
             nested = [nested]
         check_message(nested)
         sampling.custom_params = None
@@ -136,7 +137,7 @@ def _check_types(message: Any) -> None:
 
 
 def _take_types(given: Any, declared: Any) -> None:
-    """Convert numbers and truth values to the types that upstream declares, because tokenizers refuse 0 for false."""
+    """Convert numbers and booleans to the types that SGLang declares, because tokenizers reject 0 for False."""
     names, values = _NUMBERS[type(given)]
     mine, right = values(given), values(declared)
     if [*map(type, mine)] != [*map(type, right)]:
@@ -145,7 +146,7 @@ def _take_types(given: Any, declared: Any) -> None:
 
 
 def _numbers(kind: type) -> tuple[tuple[str, ...], Callable[[Any], tuple[Any, ...]]]:
-    """The names of a struct's fields that hold numbers, truth values or None, and a function that reads all of them."""
+    """The names of a struct's fields that hold numbers, booleans or None, and a function that reads all of them."""
     scalars = {bool, int, float, type(None)}
     names = tuple(
         field.name for field in msgspec.structs.fields(kind) if {*(get_args(field.type) or (field.type,))} <= scalars
@@ -158,8 +159,8 @@ _NUMBERS = {kind: _numbers(kind) for kind in (TokenizedGenerateReqInput, Tokeniz
 
 def _cause(message: Any, error: Exception) -> str:
     if isinstance(error, msgspec.ValidationError):
-        said, _, path = str(error).rpartition(" - at `$")
-        return f"{_field(type(message), path)}: {said or error}"[:_CAUSE_LENGTH]
+        text, _, path = str(error).rpartition(" - at `$")
+        return f"{_field(type(message), path)}: {text or error}"[:_CAUSE_LENGTH]
     if isinstance(error, UnicodeEncodeError):
         return "it contains text that is not valid Unicode (a lone surrogate)"
     if isinstance(error, OverflowError):
@@ -172,7 +173,7 @@ def _cause(message: Any, error: Exception) -> str:
 def _field(kind: Any, path: str) -> str:
     """The name of the field at ``path`` (``[8][0]...``).
 
-    Errors have indices, because upstream sends structs as arrays.
+    Errors have indices, because SGLang sends structs as arrays.
     """
     names = []
     # The first element of a tagged struct is its tag.

@@ -1,18 +1,17 @@
-"""Tells clients of every endpoint when their request has failed, in one place.
+"""Reports request failures to clients, in one place for all endpoints.
 
-Upstream's endpoints begin a stream before there is a token, and end it as usual whatever happened. So a client would
-get status 200, or what looks like a complete answer, for a request that failed. This middleware sits around the
-endpoints, inside all other middleware:
+SGLang's endpoints start a stream before the first token, and end it normally whatever happened. A failed request would
+thus get status 200, or a response that looks complete. This middleware wraps the endpoints, inside all other
+middleware:
 
-* It holds a stream back until ``RequestOutcome.first_token``, up to a limit. A failure before the first token is then a
-  real error response. So clients get the headers of a stream together with its first token.
-* An error that a value of the request has caused becomes a 400 (`server.client_errors`).
-* If a stream fails later, it sends one error event in place of the rest, and none of the usual ends (``[DONE]``,
+* It buffers a stream until ``RequestOutcome.first_token``, up to a limit, so that an earlier failure becomes a real
+  error response. Clients therefore get a stream's headers together with its first token.
+* It turns an error caused by a request value into a 400 (`server.client_errors`).
+* If a stream fails later, it sends one error event in place of the rest, and no normal terminator (``[DONE]``,
   ``message_stop``, ``done``).
-* It adds to every 5xx whether the client should send the request again, and to upstream's error responses the form that
-  OpenAI's clients read.
-* It ends an endpoint that generates when the client has left, or has got an error.
-* It passes on everything else unchanged.
+* It adds a retry header to every 5xx, and OpenAI's ``error`` object to SGLang's error responses.
+* It cancels a generation endpoint once the client has disconnected or received an error.
+* It passes everything else through unchanged.
 """
 
 from __future__ import annotations
@@ -45,26 +44,27 @@ from sglang_kevlar.server.plugin import ServerPlugin
 
 logger = logging.getLogger(__name__)
 
-#: The most that is held back of one response. The largest event before the first token is `response.created`, which
-#: repeats the request's instructions and tools.
+#: Buffer limits for one response. The largest event before the first token is `response.created`, which repeats the
+#: request's instructions and tools.
 HOLD_BYTES = 1 << 20
 HOLD_MESSAGES = 64
 
-#: When upstream refuses a request with 503, for example because its queue is full, clients are told to wait this many
-#: seconds before they try again.
+#: Retry-After for SGLang's own 503 responses, for example when its queue is full
 BUSY_RETRY_AFTER = 5
-#: status of an answer whose client has not waited for it, as nginx logs it
+#: nginx's status for a request whose client disconnected before the response
 CLIENT_LEFT = 499
 #: A browser lets a page of another origin read these headers only if the server names them.
 EXPOSED_HEADERS = ("retry-after", "x-should-retry", "x-kevlar-request-id")
 
-#: for each endpoint that runs
+#: the outcome of each running endpoint, by the timeout that can cancel it
 _running: dict[asyncio.Timeout, RequestOutcome] = {}
 
 
-def end_unanswered(failure: Failure) -> None:
-    """End the endpoints that have not begun to answer. To be called when groups do not answer this process any more: a
-    control call would wait for them."""
+def fail_unstarted_responses(failure: Failure) -> None:
+    """Fail the endpoints that have not started their response.
+
+    Call once the groups no longer reply to this process, because a control call would keep waiting for them.
+    """
     for limit, outcome in _running.items():
         if not outcome.delivered and outcome.kept is None and outcome.fail(failure):
             limit.reschedule(0.0)
@@ -80,10 +80,10 @@ class OutcomeMiddleware:
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
-        # For a kept request, `kept.run` has put the outcome there already.
+        # For a resumable stream, `streams.resumable.run` has already set the outcome.
         outcome = scope.setdefault(SCOPE_KEY, RequestOutcome())
         outcome.headers = scope["headers"]
-        # Starlette leaves it to this class, then, to notice that a client has left. It would need 0.2 ms for that.
+        # With this version Starlette leaves disconnect detection to this class. Its own costs 0.2 ms.
         scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.4"}
         response = _GuardedResponse(scope, outcome, receive, send)
         outcome.end_with_client = response.end_with_client
@@ -100,7 +100,7 @@ class OutcomeMiddleware:
             if outcome.failure is None and (mistake := client_errors.mistake(error, scope, outcome)) is not None:
                 outcome.fail(mistake)
             elif outcome.failure is None:
-                # What was held back is dropped. A client that has got nothing yet gets a 500 from `_internal_error`.
+                # Buffered messages are dropped. A client that has received nothing gets a 500 from `_internal_error`.
                 raise
             # The tokenizer manager recorded a failure, and then raised this error to leave the endpoint. `finish` sends
             # the failure to the client.
@@ -109,24 +109,24 @@ class OutcomeMiddleware:
             del _running[limit]
             outcome.has_ended = True
             response.stop_listening()
-            outcome.end_with_client = None  # or the two would keep each other, and all of the request
+            outcome.end_with_client = None  # break a reference cycle that retains the whole request
         await response.finish()
 
 
 class _GuardedResponse:
-    """Stands between an endpoint and its client: `send` gets the messages of the endpoint's response."""
+    """Sits between an endpoint and its client: `send` receives the messages of the endpoint's response."""
 
     __slots__ = (
-        "_answer",
         "_complete",
         "_endpoint",
         "_failed",
         "_held",
         "_held_bytes",
+        "_is_error",
         "_listener",
         "_outcome",
         "_receive",
-        "_refuses",
+        "_response",
         "_scope",
         "_streams",
     )
@@ -135,15 +135,15 @@ class _GuardedResponse:
         self._scope = scope
         self._outcome = outcome
         self._receive = receive
-        self._answer = StartedResponse(scope, receive, send)
+        self._response = StartedResponse(scope, receive, send)
         self._endpoint = asyncio.current_task()
-        #: ends the endpoint when nobody waits for its answer any more
+        #: cancels the endpoint when the client disconnects
         self._listener: asyncio.Task[None] | None = None
         self._held: list[Message] = []
         self._held_bytes = 0
         self._streams = False
-        #: The response is an error of upstream. It is held back until it is complete, so that its body can be changed.
-        self._refuses = False
+        #: The response is an SGLang error. It is buffered until complete, so that its body can be rewritten.
+        self._is_error = False
         self._complete = False
         self._failed = False
 
@@ -159,7 +159,7 @@ class _GuardedResponse:
             self._streams = is_stream(message)
             if self._streams:
                 self.end_with_client()
-            self._refuses = message["status"] >= 400 and not self._streams
+            self._is_error = message["status"] >= 400 and not self._streams
             message = _with_retry_header(message)
         elif kind == "http.response.body":
             self._complete = not message.get("more_body", False)
@@ -169,42 +169,42 @@ class _GuardedResponse:
                 # Noted now, because the message may be sent after further outputs have come.
                 message[OFFSET_KEY] = outcome.kept.offset
         if outcome.delivered:
-            await self._answer.send(message)
+            await self._response.send(message)
             return
         self._held.append(message)
         self._held_bytes += len(message.get("body", b""))
-        if self._refuses and self._complete:
+        if self._is_error and self._complete:
             self._held = in_openai_form(self._held)
-        may_go = outcome.first_token if self._streams else not self._refuses
-        if may_go or self._complete or self._hold_is_full():
+        may_send = outcome.first_token if self._streams else not self._is_error
+        if may_send or self._complete or self._hold_is_full():
             await self.release()
 
     async def release(self) -> None:
-        """Send what was held back. Later messages go to the client at once."""
+        """Send the buffered messages. Later messages go straight to the client."""
         held, self._held = self._held, []
         if held:
             self._outcome.delivered = True
         for message in held:
-            await self._answer.send(message)
+            await self._response.send(message)
 
     async def finish(self) -> None:
-        """To be called when the endpoint has returned."""
+        """Call when the endpoint has returned."""
         if self._can_fail():
             await self._fail()
         elif self._outcome.left and not self._outcome.delivered:
-            # Nobody reads this. Without it, SGLang's metrics would count an error of the server.
-            await self._answer.send({"type": "http.response.start", "status": CLIENT_LEFT, "headers": []})
-            await self._answer.send({"type": "http.response.body"})
+            # No client reads this response. Without it, SGLang's metrics would count a server error.
+            await self._response.send({"type": "http.response.start", "status": CLIENT_LEFT, "headers": []})
+            await self._response.send({"type": "http.response.body"})
         else:
             await self.release()
 
     def end_with_client(self) -> None:
         """See `RequestOutcome`."""
         if self._listener is None:
-            self._listener = asyncio.create_task(self._end_when_left())
+            self._listener = asyncio.create_task(self._cancel_on_disconnect())
 
-    async def _end_when_left(self) -> None:
-        """The server says that the client has left also when it has sent the end of a response, such as an error."""
+    async def _cancel_on_disconnect(self) -> None:
+        """Wait for a disconnect, which the server also reports once a response, such as an error, is complete."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
         self._outcome.left = True
@@ -216,7 +216,7 @@ class _GuardedResponse:
             self._listener.cancel()
 
     def ended_endpoint(self) -> bool:
-        """To be called when the endpoint was cancelled: whether that was done here, and by nobody else."""
+        """For a cancelled endpoint: whether this object alone cancelled it."""
         return self._outcome.left and self._endpoint is not None and self._endpoint.uncancel() == 0
 
     def _can_fail(self) -> bool:
@@ -235,15 +235,15 @@ class _GuardedResponse:
         self._failed = self._complete = True
         self._held = []
         self._outcome.delivered = True
-        await self._answer.fail(failure)
+        await self._response.fail(failure)
 
 
 def _with_retry_header(start: Message) -> Message:
-    """Add a header to every 5xx of upstream that says whether to send the request again."""
+    """Add a header to each 5xx from SGLang that says whether to retry."""
     status, headers = start["status"], start.get("headers", ())
     if status < 500 or any(name.lower() in (b"retry-after", b"x-should-retry") for name, _ in headers):
         return start
-    # Upstream answers with 503 while it is busy or starts. After any other 5xx, the request would fail again.
+    # SGLang returns 503 while busy or starting. After any other 5xx, a retry would fail again.
     failure = Failure(status, "", "invalid", BUSY_RETRY_AFTER if status == 503 else None)
     name, value = retry_header(failure)
     return {**start, "headers": [*headers, (name.encode(), value.encode())]}
@@ -262,18 +262,17 @@ def in_openai_form(response: list[Message]) -> list[Message]:
 
 
 async def _internal_error(request: Request, error: Exception) -> Response:
-    """The response to a request whose endpoint raised ``error`` before it answered. Starlette then raises it again."""
+    """The response to a request whose endpoint raised ``error`` before responding. Starlette then raises it again."""
     return refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
 
 
 def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
-    """Add the middleware to upstream's app. To be called before the app serves.
+    """Add the middleware to SGLang's app. Call before the app serves.
 
-    `OutcomeMiddleware` is inside upstream's middleware, so that CORS headers, key check and metrics apply to its
-    responses, too. The plugins' middleware goes around it, and so sees errors in their final
-    form. `BodyLimit` is inside both.
+    `OutcomeMiddleware` is inside SGLang's middleware, so that CORS headers, the key check and metrics apply to its
+    responses too. The plugins' middleware wraps it, and so sees errors in their final form. `BodyLimit` is inside both.
 
-    Raises RuntimeError when the app lacks an endpoint whose error form we know.
+    Raises RuntimeError if the app lacks an endpoint whose error format we know.
     """
     from sglang_kevlar.upstream.adapter import frontend_api, http_api
 
@@ -281,15 +280,15 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     routes = [route for route in app.router.routes if getattr(route, "name", "") in generating]
     missing = sorted(generating - {route.name for route in routes})
     if missing:
-        raise RuntimeError(f"upstream's HTTP app has no endpoint {', '.join(missing)}")
-    # Starlette looks at one route after the other, at 0.5 us each, and SGLang has 150.
+        raise RuntimeError(f"SGLang's HTTP app has no endpoint {', '.join(missing)}")
+    # Put the generation routes first: Starlette tries routes in order, at 0.5 us each, and SGLang has 150.
     app.router.routes.sort(key=lambda route: route not in routes)
     if app.middleware_stack is not None:
-        raise RuntimeError("the HTTP app serves already: no middleware can be added")
+        raise RuntimeError("the HTTP app is already serving: no middleware can be added")
     app.add_exception_handler(Exception, _internal_error)
     misread = app.exception_handlers[RequestValidationError]
-    app.add_exception_handler(RequestValidationError, client_errors.in_few_words(misread))
-    client_errors.note_causes()
+    app.add_exception_handler(RequestValidationError, client_errors.with_short_errors(misread))
+    client_errors.record_500_causes()
     frontend_api.guard_endpoints()
     for middleware in app.user_middleware:
         if middleware.cls is CORSMiddleware:

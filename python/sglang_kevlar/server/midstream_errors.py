@@ -1,4 +1,4 @@
-"""Ends an answer with an error, however much of it the client has got."""
+"""Ends a response with an error, however much of it the client has received."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def is_stream(start: Message) -> bool:
 
 
 class StartedResponse:
-    """Stands between whoever answers and the client, and remembers what an error event has to repeat."""
+    """Forwards a response to the client, and records the chunks that an error event needs."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._scope = scope
         self._receive = receive
         self._send = send
-        #: None before the client has got anything
+        #: None until the response has started
         self.start: Message | None = None
         self._first = self._last = b""
         self.complete = False
@@ -45,25 +45,25 @@ class StartedResponse:
         await self._send(message)
 
     async def fail(self, failure: Failure, before: bytes = b"") -> None:
-        """``before``: further lines of the event in a stream."""
+        """End the response with ``failure``. ``before``: extra lines of the error event in a stream."""
         if self.complete:
             return
         if self.start is None:
             await refusal(self._scope, failure)(self._scope, self._receive, self._send)
         elif is_stream(self.start):
             if self._last and not self._last.endswith(b"\n"):
-                before = b"\n\n" + before  # the client has got half an event
+                before = b"\n\n" + before  # the client has received a partial event
             event = error_event(framing_of(self._scope), failure, self._first, self._last)
             await self._send({"type": "http.response.body", "body": before + event, "more_body": False})
-        # Else our HTTP server closes the connection, and the client misses the rest.
+        # Otherwise the HTTP server closes the connection, and the client sees a truncated response.
 
 
 class RelayedResponses:
-    """Answers that other processes make, and that pass through this one. At the end of this one they are cut."""
+    """Responses that this process relays from other processes. They are cut off when it shuts down."""
 
     def __init__(self) -> None:
         self._open: dict[asyncio.Timeout, None] = {}
-        #: what new ones are told; None while this process takes them
+        #: the failure for new requests; None while they are accepted
         self._refused: Failure | None = None
         self._why: Failure | None = None
 
@@ -73,25 +73,25 @@ class RelayedResponses:
     async def run(
         self, scope: Scope, receive: Receive, send: Send, pass_on: Callable[[StartedResponse], Awaitable[None]]
     ) -> None:
-        """Let ``pass_on`` send the answer, until `cut` is called."""
-        answer = StartedResponse(scope, receive, send)
+        """Let ``pass_on`` relay the response, until `cut` is called."""
+        response = StartedResponse(scope, receive, send)
         if self._refused is not None and connections.is_late():
-            await answer.fail(self._refused)
+            await response.fail(self._refused)
             return
         limit = asyncio.timeout(None)
         self._open[limit] = None
         try:
             async with limit:
-                await pass_on(answer)
+                await pass_on(response)
         except TimeoutError:
             if self._why is None or not limit.expired():
                 raise
-            await answer.fail(self._why)
+            await response.fail(self._why)
         finally:
             del self._open[limit]
 
     def refuse(self, why: Failure) -> None:
-        """Take no further ones."""
+        """Reject new requests with ``why``."""
         self._refused = why
 
     def cut(self, why: Failure) -> None:

@@ -1,6 +1,6 @@
-"""How the tokenizer manager tells the HTTP middleware what became of a request.
+"""Carries the outcome of a request from the tokenizer manager to the HTTP middleware.
 
-Upstream's endpoint code is between the two, and would lose the reason of a failure.
+SGLang's endpoint code sits between the two, and would lose the reason for a failure.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 #: key of the `RequestOutcome` in the ASGI scope
 SCOPE_KEY = "kevlar"
 
-#: Key in the ASGI messages of a kept request's stream. The value is `StreamProgress.offset` at the time of the message.
+#: Key in the ASGI messages of a resumable stream. The value is `StreamProgress.offset` at the time of the message.
 OFFSET_KEY = "kevlar.offset"
 
 
 class StreamProgress(Protocol):
     """The progress of a request that outlives its connection (`streams.resumable.progress`)."""
 
-    #: how many tokens the endpoint has got, in all choices together
+    #: tokens that the endpoint has received, summed over all choices
     offset: int
 
     @property
@@ -40,29 +40,30 @@ class StreamProgress(Protocol):
 
 @dataclass(slots=True)
 class RequestOutcome:
-    """What became of one HTTP request. All its sub-requests share it, if it is a batch or has n > 1.
+    """The outcome of one HTTP request, shared by all its sub-requests if it is a batch or has n > 1.
 
-    `core.output_processor` sets ``first_token`` just before it gives the first output of any sub-request to the
-    endpoint. Whoever ends a sub-request with an error calls ``fail`` first. `server.middleware` then tells the client.
+    `server.output_processor` sets ``first_token`` just before it gives the first output of any sub-request to the
+    endpoint. Code that ends a sub-request with an error calls ``fail`` first. `server.middleware` then tells the
+    client.
     """
 
     failure: Failure | None = None
     first_token: bool = False
-    #: lets the endpoint end as soon as its client leaves; to be called when the whole request was read
+    #: cancels the endpoint when its client disconnects; call once the whole request is read
     end_with_client: Callable[[], None] | None = None
     #: the headers of the HTTP request
     headers: Sequence[tuple[bytes, bytes]] = ()
     #: whether the endpoint has returned or raised
     has_ended: bool = False
-    #: whether the client has left
+    #: whether the client has disconnected
     left: bool = False
-    #: True when the client has got the beginning of the response, so that the status code is fixed
+    #: whether the response has started, so that the status code is fixed
     delivered: bool = False
     #: whether a sub-request was given to `Failover`
     submitted: bool = False
-    #: whether the request was refused because it could harm a worker, so that it must not pass through to one
+    #: whether the request was rejected as harmful to workers, so that it must not be relayed to one either
     is_unsafe: bool = False
-    #: the error that upstream's code was handling when it made a response with status 500
+    #: the error that SGLang's code was handling when it made a response with status 500
     cause: BaseException | None = None
     #: ids of the sub-requests in flight, in order (`core.dispatcher` keeps them)
     rids: dict[str, None] = field(default_factory=dict)
@@ -70,13 +71,13 @@ class RequestOutcome:
     media: int = 0
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
-    #: the way of its tokens past the endpoint, if the endpoint has nothing to do with them
+    #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them
     direct: FastPathStream | None = None
 
     def fail(self, failure: Failure) -> bool:
-        """Note a failure. Only the first one counts.
+        """Record a failure, unless there already is one.
 
-        Returns True if this was the first one. The caller then aborts the other sub-requests.
+        Returns True if this is the first failure. The caller then aborts the other sub-requests.
         """
         if self.failure is not None:
             return False

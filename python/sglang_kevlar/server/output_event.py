@@ -1,4 +1,4 @@
-"""Tells a request's endpoint that there is output."""
+"""Wakes a request's endpoint when there is output."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import functools
 
 from sglang_kevlar.core.loop_budget import PerTickLimiter
 
-#: So many endpoints get output in one turn of the event loop, at 0.1 ms each. Ten thousand streams may get a token, or
-#: be aborted, at the same moment.
-AT_ONCE = 64
+#: How many endpoints are woken in one event loop iteration, at 0.1 ms each. Ten thousand streams may get a token, or be
+#: aborted, at the same moment.
+MAX_PER_TICK = 64
 
-_gate = PerTickLimiter(AT_ONCE)
+_limiter = PerTickLimiter(MAX_PER_TICK)
 
 
 class OutputEvent:
-    """Does what SGLang needs of an `asyncio.Event`. Nobody but the endpoint waits for it."""
+    """The subset of `asyncio.Event` that SGLang uses. The endpoint is the only waiter."""
 
     __slots__ = ("_is_set", "_waiter")
 
@@ -29,7 +29,7 @@ class OutputEvent:
     def set(self) -> None:
         self._is_set = True
         if self._waiter is not None:
-            _gate.enter(functools.partial(_wake, self._waiter))
+            _limiter.enter(functools.partial(_wake, self._waiter))
             self._waiter = None
 
     def clear(self) -> None:

@@ -1,4 +1,4 @@
-"""Gives the outputs of worker groups to upstream's code, which makes answers of them, and adds how requests moved."""
+"""Passes worker outputs to SGLang's code, which builds the responses, and adds failover metadata to them."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ LOG_INTERVAL_S = 10.0
 
 
 @dataclass
-class _GoesOn:
-    """What upstream's metrics read of an output that is not the last one."""
+class _UnfinishedOutput:
+    """What SGLang's metrics read of an output that is not the last one."""
 
     completion_tokens: list[int]
     finished_reasons: tuple[None] = (None,)
@@ -66,7 +66,8 @@ def _log_skipped(step: str, error: Exception) -> None:
 
 
 class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
-    """The part of `KevlarTokenizerManager` that `core.output_processor` and `core.dispatcher` call for each request."""
+    """The part of `KevlarTokenizerManager` that `server.output_processor` and `core.dispatcher` call for each
+    request."""
 
     failover: SglangFailover
     rolling: Rollout
@@ -83,7 +84,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         """An exception at one row of the batch ends that request alone."""
         marked = self.failover.dispatcher.redirected or self.rolling.under_way or self.has_worker_meta
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
-            # Upstream calls `update_request_meta_info`, where we add to the answers, only if there is such a value.
+            # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
             batch.customized_info = {}
         rids = batch.rids
         states = list(map(self.rid_to_state.get, rids))
@@ -138,7 +139,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     def _count_tokens(self, state: ReqState, tokens: int) -> None:
         if state.obj.log_metrics:
-            self.collect_token_metrics(state, _GoesOn([tokens]))
+            self.collect_token_metrics(state, _UnfinishedOutput([tokens]))
 
     def finish_aborted(self, abort: AbortReq) -> None:
         state, request = self.rid_to_state.get(abort.rid), self.failover.dispatcher.in_flight.get(abort.rid)
@@ -155,11 +156,11 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             return
         entry = self.failover.journal.get(abort.rid)
         if entry is not None and entry.delivered:
-            # Upstream expects such an abort only before the first token, and reports no token counts.
+            # SGLang expects such an abort only before the first token, and reports no token counts.
             meta_info = state.out_list[-1]["meta_info"]
             meta_info.update(prompt_tokens=entry.prompt_tokens, cached_tokens=entry.cached_tokens)
         if isinstance(state.obj, GenerateReqInput) and state.obj.stream and self.incremental_streaming_output:
-            # Upstream repeats the whole text and the last token here. A client that gets increments would append both.
+            # SGLang repeats the whole text and the last token here. An incremental stream's client would append both.
             state.out_list[-1].update(text="", output_ids=[])
 
     def _finish_empty(self, abort: AbortReq, state: ReqState) -> None:
@@ -188,7 +189,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         super().update_request_meta_info(meta_info, state, customized_info, index, finish_reason)
         entry = self.failover.journal.get(meta_info["id"])
         if entry is not None and (version := self.rolling.version_of(entry.weights)) is not None:
-            # Upstream has put in the version that new requests begin with. This request may have begun with another.
+            # SGLang has filled in the version for new requests. This request may have started on another version.
             meta_info["weight_version"] = version
         request = self.failover.dispatcher.in_flight.get(meta_info["id"])
         if request is not None and request.worker_meta is not None:

@@ -1,6 +1,6 @@
-"""The paths at which sglang-router answers whether it lives and serves, for probes that were made for it.
+"""sglang-router's liveness and readiness paths, for probes that were configured for it.
 
-They stand for paths of ours that upstream's key check lets through, so the change is made in front of that check.
+They are aliases of paths that are exempt from SGLang's key check, so they are rewritten ahead of that check.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-#: This path says whether this frontend takes requests, even when no group serves. It begins with /ready, so upstream's
+#: This path says whether this frontend takes requests, even when no group serves. It begins with /ready, so SGLang's
 #: key check lets it through, and --admin-port leaves it on the clients' port.
 FRONTEND_READY = "/ready/frontend"
 
 _SAME = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}
-#: Who restarts a router for its servers' sake ends the requests that wait for one. Upstream's servers say at this path
-#: whether they generate.
-_AT_ROUTERS = {**_SAME, "/health": FRONTEND_READY}
+#: On a router, /health ignores the workers: restarting the router because they are down would drop the requests that
+#: wait for a worker. On an SGLang server, /health reports whether it generates.
+_ROUTER_ALIASES = {**_SAME, "/health": FRONTEND_READY}
 
 
 class ProbePaths:
@@ -33,6 +33,6 @@ class ProbePaths:
 
 
 def install(app: Any, only_routes: bool) -> None:
-    """``only_routes``: the frontend is a router, and has no worker groups but plain servers."""
-    build, paths = app.build_middleware_stack, _AT_ROUTERS if only_routes else _SAME
+    """``only_routes``: the frontend is a router, with external workers only."""
+    build, paths = app.build_middleware_stack, _ROUTER_ALIASES if only_routes else _SAME
     app.build_middleware_stack = lambda: ProbePaths(build(), paths)

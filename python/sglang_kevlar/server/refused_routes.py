@@ -1,4 +1,4 @@
-"""Answers 501 on the admin routes of SGLang that would leave worker groups different from each other.
+"""Returns 501 on the admin routes of SGLang that would leave worker groups different from each other.
 
 These are the routes that `upstream.state` lists as refused, and the admin routes of a newer release that it does not
 list at all.

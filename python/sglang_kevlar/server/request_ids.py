@@ -1,7 +1,7 @@
-"""Lets a request be followed by its id through several programs, as sglang-router does.
+"""Propagates a request id for tracing across services, as sglang-router does.
 
-The id comes from a header of the request, or is made here. The answer has it, and so has what a plain server gets that
-answers alone.
+The id comes from a request header, or is generated here. It is added to the response, and to a request that is relayed
+to an external worker.
 """
 
 from __future__ import annotations
@@ -19,39 +19,39 @@ from sglang_kevlar.config.plan import KevlarArgs
 RID_HEADER = b"x-kevlar-request-id"
 
 HEADER = b"x-request-id"
-#: where ids are looked for if no header is named
-USUAL = ("x-request-id", "x-correlation-id", "x-trace-id", "request-id")
+#: the headers that are searched for an id by default
+DEFAULT_HEADERS = ("x-request-id", "x-correlation-id", "x-trace-id", "request-id")
 
 
 class RequestIds:
     """An ASGI middleware."""
 
     def __init__(self, app: ASGIApp, headers: Sequence[str] = ()) -> None:
-        """``headers``: names in which clients send ids, the first choice first. Empty: the usual ones."""
+        """``headers``: the headers that may carry an id, in order of preference. If empty, the default headers."""
         self.app = app
-        self._headers = [name.lower().encode("latin-1", "replace") for name in headers or USUAL]
+        self._headers = [name.lower().encode("latin-1", "replace") for name in headers or DEFAULT_HEADERS]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
         sent = dict(scope["headers"])
-        number = next((sent[name] for name in self._headers if sent.get(name)), None) or uuid.uuid4().hex.encode()
-        scope["headers"] = _with_id(scope["headers"], number)
+        request_id = next((sent[name] for name in self._headers if sent.get(name)), None) or uuid.uuid4().hex.encode()
+        scope["headers"] = _with_id(scope["headers"], request_id)
 
         async def send_with_id(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {**message, "headers": _with_id(message.get("headers", ()), number)}
+                message = {**message, "headers": _with_id(message.get("headers", ()), request_id)}
             await send(message)
 
         await self.app(scope, receive, send_with_id)
 
 
-def _with_id(headers: Iterable[tuple[bytes, bytes]], number: bytes) -> list[tuple[bytes, bytes]]:
-    return [*(each for each in headers if each[0].lower() != HEADER), (HEADER, number)]
+def _with_id(headers: Iterable[tuple[bytes, bytes]], request_id: bytes) -> list[tuple[bytes, bytes]]:
+    return [*(each for each in headers if each[0].lower() != HEADER), (HEADER, request_id)]
 
 
 def install(app: Any, args: KevlarArgs) -> None:
-    """Add the middleware around all others, at routers and where an operator names headers."""
+    """Add the middleware outermost, on a router or if --request-id-headers is set."""
     if args.only_routes or args.request_id_headers:
         app.user_middleware.insert(0, Middleware(RequestIds, headers=args.request_id_headers))

@@ -1,11 +1,11 @@
-"""Refuses calls that a worker group cannot serve as a whole, before any part of them is sent.
+"""Rejects calls that a worker group cannot serve in full, before any sub-request is sent.
 
-Upstream sends the parts of a call one after the other. So a group could have begun with the first when it comes to the
-one that it refuses, or that ends it.
+SGLang sends the sub-requests of a call one by one, so a group could have started the first when it reaches one that it
+rejects or crashes on.
 
-It also uses some tokens as indices without a check. A number beyond the end of a table then raises an exception in the
-forward pass, or fails an assertion on the device. Each of these ends the scheduler with all its requests. So does an
-embedding of another size than the model's, and a text for a model that makes embeddings.
+SGLang also uses some token ids as indices without a check. An id out of range then raises in the forward pass, or fails
+a device-side assertion, which crashes the scheduler with all its requests. So does an embedding of the wrong size, and
+a generation request to an embedding model.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from sglang.srt.lora.lora_registry import LoRARegistry
 from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
 from sglang_kevlar.server.client_sessions import ClientSessions
-from sglang_kevlar.server.large_batches import asked_for
+from sglang_kevlar.server.large_batches import batch_shape
 from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
 
 def check_call(call: Any, sessions: ClientSessions, adapters: LoRARegistry | None) -> None:
-    """Raise ValueError if no group could serve this call. To be called before upstream reads it.
+    """Raise ValueError if no group could serve this call. To be called before SGLang reads it.
 
     ``adapters``: None if this server has no LoRA.
     """
@@ -34,10 +34,10 @@ def check_call(call: Any, sessions: ClientSessions, adapters: LoRARegistry | Non
     if isinstance(params, dict):
         if call.input_embeds is not None:
             raise ValueError("a request of a session cannot have input_embeds")
-        if sessions.is_streaming(params.get("id")) and math.prod(asked_for(call)) > 1:
-            raise ValueError("a streaming session takes one prompt at a time, and makes one answer to it")
+        if sessions.is_streaming(params.get("id")) and math.prod(batch_shape(call)) > 1:
+            raise ValueError("a streaming session takes one prompt at a time, and generates one response to it")
     ids = call.lora_id
-    if adapters is not None and ids and not call.lora_path:  # else upstream replaces these ids by those of the names
+    if adapters is not None and ids and not call.lora_path:  # else SGLang replaces these ids by those of the names
         known = {None, *(adapter.lora_id for adapter in adapters.get_all_adapters().values())}
         unknown = {str(each) for each in (ids if isinstance(ids, list) else [ids]) if each not in known}
         if unknown:
@@ -45,9 +45,9 @@ def check_call(call: Any, sessions: ClientSessions, adapters: LoRARegistry | Non
 
 
 def check_generates(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, is_generation: bool) -> None:
-    """Raise Unsendable, with the request's name, when the model cannot make the tokens that are asked for.
+    """Raise InvalidRequestError, naming the request, if the model cannot generate the requested tokens.
 
-    A model that only makes embeddings or scores answers a request for at most one token.
+    An embedding or scoring model accepts a request for at most one token.
     """
     if is_generation or not isinstance(message, TokenizedGenerateReqInput):
         return
@@ -57,7 +57,7 @@ def check_generates(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqIn
 
 
 def check_embeddings(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, size: int) -> None:
-    """Raise Unsendable, with the request's name, when embeddings in the prompt have not the ``size`` of the model's."""
+    """Raise InvalidRequestError, naming the request, if the prompt's embeddings differ from the model's ``size``."""
     rows = message.input_embeds if isinstance(message, TokenizedGenerateReqInput) else None
     overrides = message.positional_embed_overrides
     if rows is not None:
@@ -74,10 +74,10 @@ def check_embeddings(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqI
 
 
 def check_vocabulary(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput, vocab_size: int) -> None:
-    """Raise Unsendable, with the request's name, for a token that is not in the vocabulary.
+    """Raise InvalidRequestError, naming the request, for a token that is not in the vocabulary.
 
-    Stop tokens that are not in the vocabulary are removed from the request, because the model cannot make them. A
-    negative number of likeliest tokens counts as 0, as upstream has it.
+    Stop tokens outside the vocabulary are removed from the request, because the model cannot generate them. A negative
+    ``top_logprobs_num`` counts as 0, as in SGLang.
     """
     if isinstance(message, TokenizedGenerateReqInput):
         message.top_logprobs_num = max(message.top_logprobs_num, 0)
@@ -86,7 +86,7 @@ def check_vocabulary(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqI
     sampling = message.sampling_params
     stops = sampling.stop_token_ids
     if stops and not all(0 <= token < vocab_size for token in stops):
-        # If any request of a batch has min_new_tokens, upstream uses the stop tokens of all requests as indices.
+        # If any request of a batch has min_new_tokens, SGLang uses the stop tokens of all requests as indices.
         message.sampling_params = sampling = copy.copy(sampling)
         sampling.stop_token_ids = {token for token in stops if 0 <= token < vocab_size}
 

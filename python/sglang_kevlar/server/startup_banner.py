@@ -1,4 +1,4 @@
-"""Logs a request to copy into a shell, and the address of the page, when the server is ready."""
+"""Logs an example curl command and the dashboard's URL when the server is ready."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from sglang_kevlar.observability import dashboard
 logger = logging.getLogger(__name__)
 
 
-def first_steps(url: str, page_url: str, path: str, body: dict[str, object], key_needed: bool) -> str:
-    """The text of the log line. ``path`` and ``body`` are those of a request that this model answers."""
+def banner_text(url: str, page_url: str, path: str, body: dict[str, object], key_needed: bool) -> str:
+    """The text of the log line. ``path`` and ``body`` are those of a request that this model supports."""
     command = ["curl", f"{url}{path}", "-H", "Content-Type: application/json"]
     if key_needed:
         command += ["-H", "Authorization: Bearer YOUR_API_KEY"]
@@ -23,14 +23,14 @@ def first_steps(url: str, page_url: str, path: str, body: dict[str, object], key
 
 
 def log_startup_banner(server_args: Any, kevlar: KevlarArgs, manager: Any, templates: Any) -> None:
-    """``server_args``, ``manager`` and ``templates`` are those of upstream's server."""
+    """``server_args``, ``manager`` and ``templates`` are those of SGLang's server."""
     scheme = "https" if server_args.ssl_certfile else "http"
-    url = url_to_type(scheme, server_args.host, server_args.port)
-    operators = url_to_type(scheme, kevlar.admin_host, kevlar.admin_port) if kevlar.admin_port else url
-    logger.info(first_steps(url, operators + dashboard.PATH, *_request(manager, templates), bool(server_args.api_key)))
+    url = local_url(scheme, server_args.host, server_args.port)
+    operators = local_url(scheme, kevlar.admin_host, kevlar.admin_port) if kevlar.admin_port else url
+    logger.info(banner_text(url, operators + dashboard.PATH, *_request(manager, templates), bool(server_args.api_key)))
 
 
-def url_to_type(scheme: str, host: str, port: int) -> str:
+def local_url(scheme: str, host: str, port: int) -> str:
     """The URL of a server on this host that listens at ``host``, which may stand for all addresses."""
     host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"

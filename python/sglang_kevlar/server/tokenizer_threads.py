@@ -1,8 +1,7 @@
-"""Threads that tokenize long texts, so that the event loop can go on sending tokens to clients.
+"""Threads that tokenize long texts, so that the event loop keeps streaming tokens to clients.
 
-A fast tokenizer (written in Rust) releases the interpreter's lock while it works. A slow one (written in Python) does
-not: then the event loop gets the lock only every 5 ms (`sys.getswitchinterval()`), and streams become slower, but do
-not stop.
+A fast (Rust) tokenizer releases the GIL while it works. A slow (Python) tokenizer does not: the event loop then gets
+the GIL only every 5 ms (`sys.getswitchinterval()`), and streams slow down but do not stall.
 """
 
 from __future__ import annotations
@@ -21,23 +20,23 @@ from transformers import PreTrainedTokenizerFast
 Result = TypeVar("Result")
 
 #: Texts with at least this many characters go to a thread. Shorter ones take up to 5 ms on the event loop, at 0.6 us a
-#: character. Using a thread costs 0.1 to 0.2 ms, and up to 5 ms of waiting for the interpreter's lock while the loop is
-#: busy.
-LONG = 8192
+#: character. A thread costs 0.1 to 0.2 ms, plus up to 5 ms of waiting for the GIL while the loop is busy.
+LONG_TEXT_CHARS = 8192
 
 #: How many long texts are tokenized at once. With several threads, a text need not wait for one very long text.
 THREADS = 4
 
-#: The most characters that may be in the threads or wait for them. When there are none, a text of any length is taken.
-MOST_CHARACTERS = 64 << 20
+#: Limit on the characters that are queued or being tokenized. While the threads are idle, a text of any length is
+#: accepted.
+MAX_PENDING_CHARS = 64 << 20
 
 
 class TokenizerBusyError(Exception):
-    """The threads have too much text to take more. The message goes to the client."""
+    """The tokenizer threads are overloaded. The message goes to the client."""
 
 
 class _InThread(threading.local):
-    """Values that only upstream's code in one of our threads gets to see."""
+    """Thread-local values for SGLang's code that runs in a tokenizer thread."""
 
     tokenizer: Any = None
     #: Called with the number of tokens, before a list of them is made. It raises ValueError when there are too many.
@@ -48,10 +47,8 @@ _in_thread = _InThread()
 
 
 class TokenizerOfThread:
-    """The attribute ``tokenizer`` of the tokenizer manager.
-
-    Code in our threads gets the tokenizer for threads from it.
-    """
+    """Descriptor for the tokenizer manager's ``tokenizer``. In a tokenizer thread it returns the thread-safe
+    tokenizer."""
 
     def __get__(self, manager: Any, owner: type | None = None) -> Any:
         if manager is None:
@@ -64,10 +61,10 @@ class TokenizerOfThread:
 
 
 class _IdsOnly:
-    """Wraps the Rust object of a fast tokenizer, so that it returns token ids without their places in the text.
+    """Wraps the Rust object of a fast tokenizer, so that it returns token ids without character offsets.
 
-    Nobody needs the places here. With them, tokenizing takes twice the time, and freeing them holds the interpreter's
-    lock for a third of a second after a text of 4 MB.
+    The offsets are unused here. They double the time to tokenize, and freeing them holds the GIL for a third of a
+    second after a text of 4 MB.
     """
 
     def __init__(self, backend: Any) -> None:
@@ -88,7 +85,7 @@ class _IdsOnly:
 
 
 class TokenizerThreads:
-    """Runs functions of upstream in threads, each of which sees a tokenizer that threads can share."""
+    """Runs SGLang functions in threads, where they see a thread-safe tokenizer."""
 
     def __init__(self, tokenizer: Any, *, settings_change: bool = False) -> None:
         """``settings_change`` says that other code uses the same tokenizer, and changes its padding or truncation."""
@@ -121,7 +118,7 @@ class TokenizerThreads:
         If the caller is cancelled, a thread that has begun still finishes its work.
         """
         with self._lock:
-            if self._characters and self._characters + characters > MOST_CHARACTERS:
+            if self._characters and self._characters + characters > MAX_PENDING_CHARS:
                 raise TokenizerBusyError("the server is busy with long texts: try again later")
             self._characters += characters
         call = functools.partial(contextvars.copy_context().run, self._call, check_length, function, *args)
@@ -132,14 +129,14 @@ class TokenizerThreads:
     async def finish(
         self, function: Callable[..., Coroutine[Any, Any, Result]], *args: Any, characters: int, **options: Any
     ) -> Result:
-        """Like `run`, for an async function that never really waits. Many functions of upstream are like that."""
+        """Like `run`, for an async function that never suspends, as is true of many in SGLang."""
         return await self.run(finished, function, *args, characters=characters, **options)
 
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _call(self, check_length: Callable[[int], None] | None, function: Callable[..., Result], *args: Any) -> Result:
-        # Upstream changes attributes of its tokenizer after the start (the chat template), so they are copied each
+        # SGLang changes attributes of its tokenizer after the start (the chat template), so they are copied each
         # time.
         if self._own:
             vars(self._tokenizer).update({**vars(self._original), **self._own})
@@ -155,7 +152,7 @@ class TokenizerThreads:
 
 
 def finished(function: Callable[..., Coroutine[Any, Any, Result]], *args: Any) -> Result:
-    """The result of an async function, computed without an event loop. Raises RuntimeError if the function waits."""
+    """Run an async function without an event loop, and return its result. Raises RuntimeError if it suspends."""
     coroutine = function(*args)
     try:
         coroutine.send(None)
@@ -163,4 +160,4 @@ def finished(function: Callable[..., Coroutine[Any, Any, Result]], *args: Any) -
         result: Result = end.value
         return result
     coroutine.close()
-    raise RuntimeError(f"{function} waits for something: no thread can finish it")
+    raise RuntimeError(f"{function} suspended, so it cannot run in a thread without an event loop")

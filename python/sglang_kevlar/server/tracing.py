@@ -1,6 +1,6 @@
-"""Adds a span to a request's trace for each time that the request moved to another group (`--enable-trace`).
+"""Adds a span to a request's trace for each migration to another group (`--enable-trace`).
 
-The span is made with upstream's functions, so nothing of OpenTelemetry is imported here.
+The span is created through SGLang's functions, so this module does not import OpenTelemetry.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LEVEL = 1
 
 
 def redirect_span(context: Any, redirect: Redirect) -> None:
-    """Add the span to ``context``, upstream's trace context of the request.
+    """Add the span to ``context``, SGLang's trace context of the request.
 
     The span begins when the old group was lost, and ends now, with the first token of the new group.
     """
@@ -26,7 +26,7 @@ def redirect_span(context: Any, redirect: Redirect) -> None:
         return
     end = time.time_ns()
     start = end - int(redirect.stall_s * 1e9)
-    # Upstream ended the frontend's part of the trace when it sent the request. Without this call, the span would have
+    # SGLang ended the frontend's part of the trace when it sent the request. Without this call, the span would have
     # no parent.
     context.rebuild_thread_context(start)
     context.trace_slice(

@@ -34,7 +34,7 @@ def test_when_admin_routes_need_a_key(host, flags, required):
     assert admin_key.is_required(host, KevlarArgs(**flags)) is required
 
 
-def test_middleware_that_answers_by_itself_runs_behind_the_key_check():
+def test_middleware_that_responds_directly_runs_after_the_key_check():
     """As the router's pass-through does. SGLang 1.0 adds its check before our middleware, and 0.5 after it."""
     app = FastAPI()
     if not IS_0_5:

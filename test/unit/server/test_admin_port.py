@@ -21,7 +21,7 @@ from sglang.srt.environ import envs  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.observability import dashboard  # noqa: E402
-from sglang_kevlar.server.admin_port import AdminPort, is_operators  # noqa: E402
+from sglang_kevlar.server.admin_port import AdminPort, is_admin_path  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 ARGS = SimpleNamespace(
@@ -48,16 +48,16 @@ def free() -> int:
 @pytest.mark.parametrize(
     "path", ["/kevlar", "/kevlar/", "/kevlar/status", "/kevlar/groups/0/drain", "/metrics", "/metrics/x"]
 )
-def test_operators_paths(path: str) -> None:
-    assert is_operators(path) and is_operators(f"/root{path}", "/root")
+def test_admin_paths_are_recognized(path: str) -> None:
+    assert is_admin_path(path) and is_admin_path(f"/root{path}", "/root")
 
 
 @pytest.mark.parametrize("path", ["/", "/generate", "/kevlar/requests/r", "/kevlar/requests/r/stream", "/health"])
-def test_clients_paths(path: str) -> None:
-    assert not is_operators(path)
+def test_client_paths_are_not_admin_paths(path: str) -> None:
+    assert not is_admin_path(path)
 
 
-def test_two_ports() -> None:
+def test_admin_paths_are_served_only_on_the_admin_port() -> None:
     async def run() -> None:
         port = free()
         app, admin = made(port)
@@ -81,7 +81,7 @@ def test_two_ports() -> None:
     asyncio.run(asyncio.wait_for(run(), 30))
 
 
-def test_idle_connections_close_when_they_do_at_the_clients_port() -> None:
+def test_admin_port_has_the_keep_alive_timeout_of_the_client_port() -> None:
     async def closed_after(seconds: int) -> float:
         port = free()
         with envs.SGLANG_TIMEOUT_KEEP_ALIVE.override(seconds):
@@ -101,7 +101,7 @@ def test_idle_connections_close_when_they_do_at_the_clients_port() -> None:
     assert 0.9 < asyncio.run(asyncio.wait_for(closed_after(1), 30)) < 4, "the default is 5 s"
 
 
-def test_a_port_that_is_taken_is_named() -> None:
+def test_a_port_in_use_is_named_in_the_error() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from test_long_prompts import Client, manager_of, run, until
 
-from sglang_kevlar.server.client_sessions import _Home
+from sglang_kevlar.server.client_sessions import _Session
 from sglang_kevlar.streams.resumable.progress import Progress
 
 from sglang.srt.managers.io_struct import OpenSessionReqInput, OpenSessionReqOutput  # isort: skip
@@ -34,7 +34,9 @@ CALLS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("early", [True, False])
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_an_abort_ends_all_answers_of_a_call_and_no_other_call(manager: Any, call: dict[str, Any], early: bool) -> None:
+def test_an_abort_ends_all_sub_requests_of_a_call_and_no_other_call(
+    manager: Any, call: dict[str, Any], early: bool
+) -> None:
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         other = Client(manager, text=["a", "b"], rid="other")
@@ -53,7 +55,9 @@ def test_an_abort_ends_all_answers_of_a_call_and_no_other_call(manager: Any, cal
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_a_kept_request_can_be_aborted_by_the_id_that_its_client_was_told(manager: Any, call: dict[str, Any]) -> None:
+def test_a_resumable_stream_can_be_aborted_by_the_id_that_its_client_received(
+    manager: Any, call: dict[str, Any]
+) -> None:
     async def test() -> None:
         client = Client(manager, **call)
         client.outcome.kept = Progress("told")
@@ -73,7 +77,7 @@ def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypat
         asked.append(request.session_id)
         if len(asked) == 1:
             raise ConnectionError("no group")
-        sessions._homes["mine"] = _Home(0, len(asked), False)
+        sessions._sessions["mine"] = _Session(0, len(asked), False)
         if len(asked) == 3:
             manager._handle_open_session_req_output(OpenSessionReqOutput(session_id="mine", success=True))
 
@@ -93,7 +97,7 @@ def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypat
     run(manager, test)
 
 
-def test_an_abort_by_the_id_of_a_text_leaves_the_other_texts_alone(manager: Any) -> None:
+def test_an_abort_by_the_id_of_one_prompt_leaves_the_other_prompts_running(manager: Any) -> None:
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         client = Client(manager, text=["a", "b"], rid=["first", "second"])

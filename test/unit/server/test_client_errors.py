@@ -56,13 +56,13 @@ def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON
         ),
     ],
 )
-def test_a_value_that_upstream_cannot_use_is_named(served: Any, path: str, body: Any, named: str) -> None:
+def test_a_value_that_sglang_cannot_use_is_named_in_the_error(served: Any, path: str, body: Any, named: str) -> None:
     answer = post(served, path, body)
     assert answer.status_code == 400 and named in answer.json()["error"]["message"]
 
 
 @only_on("v0_5", "later releases validate this body themselves")
-def test_a_body_that_is_not_read_as_json_is_answered_with_the_reason(served: Any) -> None:
+def test_a_body_that_is_not_parsed_as_json_gets_an_error_with_the_reason(served: Any) -> None:
     answer = post(served, "/invocations", CHAT, kind="text/plain")
     assert answer.status_code == 400 and "Content-Type: application/json" in answer.json()["error"]["message"]
 
@@ -72,7 +72,7 @@ def test_the_smallest_limit_is_served(served: Any) -> None:
         assert post(served, "/v1/responses", {"model": "m", "input": "hi", "max_output_tokens": limit}).is_success
 
 
-def test_errors_have_the_form_of_their_api(served: Any) -> None:
+def test_errors_have_the_format_of_their_api(served: Any) -> None:
     _, manager = served
     manager.failure, manager.fail_after = TypeError("no number"), 0
     try:
@@ -86,7 +86,7 @@ def test_errors_have_the_form_of_their_api(served: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [RuntimeError("broken"), OSError("broken")])
-def test_an_error_of_the_server_is_not_the_client_s(served: Any, error: Exception) -> None:
+def test_a_server_error_is_not_reported_as_a_client_error(served: Any, error: Exception) -> None:
     _, manager = served
     manager.failure, manager.fail_after = error, 0
     try:
@@ -105,7 +105,7 @@ def test_media_for_which_a_library_is_missing_are_refused(served: Any, monkeypat
         assert answer.status_code == 400 and "VIDEO data at index 0: No module" in answer.json()["error"]["message"]
 
 
-def test_what_fails_behind_a_group_is_not_the_client_s_mistake(served: Any, monkeypatch: Any) -> None:
+def test_a_failure_after_submission_is_not_a_client_error(served: Any, monkeypatch: Any) -> None:
     _, manager = served
     plain = manager.outputs
 
@@ -120,7 +120,7 @@ def test_what_fails_behind_a_group_is_not_the_client_s_mistake(served: Any, monk
     assert post(served, "/v1/chat/completions", CHAT).status_code == 500
 
 
-def test_many_wrong_values_are_answered_in_few_words(served: Any) -> None:
+def test_many_invalid_values_get_a_short_error(served: Any) -> None:
     for wrong in ([5] * 600, [{"type": "message", "content": "a" * 10_000}] * 600):
         answer = post(served, "/v1/responses", {"model": "m", "input": wrong})
         assert answer.status_code == 400 and len(answer.content) < 50_000

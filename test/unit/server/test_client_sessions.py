@@ -26,7 +26,7 @@ def turn(world: World, rid: str, earlier: str | None = None, session: str = "s")
     world.submit(rid, session_params=SessionParams(id=session, rid=earlier))
 
 
-def test_turns_go_to_the_group_that_has_the_session_and_name_earlier_ones_as_it_does() -> None:
+def test_session_requests_go_to_the_sessions_group_with_its_ids_for_earlier_requests() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         group = opened(world)
@@ -40,7 +40,7 @@ def test_turns_go_to_the_group_that_has_the_session_and_name_earlier_ones_as_it_
     play(script)
 
 
-def test_it_ends_with_its_group() -> None:
+def test_a_session_is_lost_with_its_group() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         group = opened(world)
@@ -60,7 +60,7 @@ def test_it_ends_with_its_group() -> None:
     play(script)
 
 
-def test_a_session_that_is_open_is_opened_nowhere_else() -> None:
+def test_an_open_session_is_not_reopened_on_another_group() -> None:
     """Its group refuses a second one of that name. Another group would open it, and know nothing of its turns."""
 
     async def script(world: World) -> None:
@@ -80,7 +80,7 @@ def test_a_session_that_is_open_is_opened_nowhere_else() -> None:
     play(script)
 
 
-def test_a_drained_group_keeps_the_turns_it_has_and_gets_no_more() -> None:
+def test_a_drained_group_finishes_its_session_requests_and_gets_no_more() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         group = opened(world)
@@ -94,7 +94,7 @@ def test_a_drained_group_keeps_the_turns_it_has_and_gets_no_more() -> None:
     play(script)
 
 
-def test_a_session_that_is_closed_or_was_never_opened() -> None:
+def test_a_closed_or_unknown_session_is_rejected() -> None:
     async def script(world: World) -> None:
         sessions = world.actor.sessions
         with pytest.raises(ConnectionError, match="no worker group of this host serves"):
@@ -110,8 +110,8 @@ def test_a_session_that_is_closed_or_was_never_opened() -> None:
     play(script)
 
 
-def test_of_too_many_sessions_the_one_that_was_not_used_for_longest_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_sessions, "MOST", 2)
+def test_the_least_recently_used_session_is_closed_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_sessions, "MAX_SESSIONS", 2)
 
     async def script(world: World) -> None:
         await world.ready(0)
@@ -134,19 +134,21 @@ def test_a_session_costs_the_same_however_many_are_open(monkeypatch: pytest.Monk
     async def script(world: World) -> None:
         await world.ready(0)
         sessions = world.actor.sessions
-        requests = [OpenSessionReqInput(capacity_of_str_len=1, session_id=str(i)) for i in range(client_sessions.MOST)]
+        requests = [
+            OpenSessionReqInput(capacity_of_str_len=1, session_id=str(i)) for i in range(client_sessions.MAX_SESSIONS)
+        ]
         for request in requests:
             sessions.open(request)
         one_more = OpenSessionReqInput(capacity_of_str_len=1, session_id="one more")
-        costs[client_sessions.MOST] = steps(lambda: sessions.open(one_more))
+        costs[client_sessions.MAX_SESSIONS] = steps(lambda: sessions.open(one_more))
 
     for number in (100, 10_000):
-        monkeypatch.setattr(client_sessions, "MOST", number)
+        monkeypatch.setattr(client_sessions, "MAX_SESSIONS", number)
         play(script)
     assert growth(costs) < 0.1
 
 
-def test_where_no_request_can_go_on_each_ends_behind_its_first_token() -> None:
+def test_non_resumable_requests_fail_once_they_have_a_first_token() -> None:
     async def script(world: World) -> None:
         world.actor.model = ModelFacts(is_diffusion=True)
         await world.ready(0, 1)

@@ -46,7 +46,7 @@ async def answer(reader) -> bytes:
 
 
 @pytest.mark.parametrize("new_event_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_each_request_is_read_and_few_in_one_turn(new_event_loop) -> None:
+def test_a_burst_of_requests_is_read_over_several_loop_iterations(new_event_loop) -> None:
     begun, turns = [], []
 
     async def app(scope, receive, send) -> None:
@@ -64,7 +64,7 @@ def test_each_request_is_read_and_few_in_one_turn(new_event_loop) -> None:
             for number, (_, writer) in enumerate(clients):
                 writer.write(REQUEST + b"%04d" % number)
             assert [await answer(reader) for reader, _ in clients] == [b"%04d" % number for number in range(300)]
-            assert max(map(begun.count, begun)) <= connections.AT_ONCE
+            assert max(map(begun.count, begun)) <= connections.MAX_PER_TICK
             for _, writer in clients:
                 writer.close()
 
@@ -72,14 +72,14 @@ def test_each_request_is_read_and_few_in_one_turn(new_event_loop) -> None:
         runner.run(script())
 
 
-def test_a_request_that_waits_is_read_whole_and_its_connection_stays(monkeypatch) -> None:
+def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(monkeypatch) -> None:
     async def script() -> None:
         async with serving(echo, timeout_keep_alive=0.05) as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(REQUEST + b"1234")
             assert await answer(reader) == b"1234"
             waiting = []
-            monkeypatch.setattr(connections._gate, "enter", waiting.append)
+            monkeypatch.setattr(connections._limiter, "enter", waiting.append)
             writer.write(REQUEST + b"56")
             while not waiting:
                 await asyncio.sleep(0.001)
@@ -93,10 +93,10 @@ def test_a_request_that_waits_is_read_whole_and_its_connection_stays(monkeypatch
     asyncio.run(script())
 
 
-def test_nothing_is_written_to_clients_that_have_left_all_at_once(monkeypatch) -> None:
+def test_nothing_is_written_to_clients_that_disconnect_all_at_once(monkeypatch) -> None:
     """uvloop raises an error at that. A token's way past the endpoint would take it to the frontend, and end that."""
     waiting, wrote = [], []
-    monkeypatch.setattr(connections._gate, "enter", waiting.append)  # as behind other clients that leave
+    monkeypatch.setattr(connections._limiter, "enter", waiting.append)  # as behind other clients that leave
 
     async def app(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -121,9 +121,9 @@ def test_nothing_is_written_to_clients_that_have_left_all_at_once(monkeypatch) -
         runner.run(script())
 
 
-def test_at_the_end_each_connection_gets_one_more_answer(monkeypatch) -> None:
+def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None:
     late = []
-    monkeypatch.setattr(connections, "_ending", False)
+    monkeypatch.setattr(connections, "_shutting_down", False)
 
     async def app(scope, receive, send) -> None:
         if not late:

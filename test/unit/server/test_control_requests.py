@@ -175,7 +175,9 @@ def test_request_that_crashes_a_group_is_neither_forwarded_nor_replayed() -> Non
         call = await begin(w.lora(load()))
         assert len(w.changes.replay()) == 1
         w.lose(0)
-        with pytest.raises(HTTPException, match="worker group 0 was lost while it did this; no other is asked"):
+        with pytest.raises(
+            HTTPException, match="worker group 0 was lost while handling this request, which is not sent"
+        ):
             await call
         assert [group for group, _ in w.sent] == [0]
         assert w.changes.replay() == [] and await w.control.prepare(w.channel(0, 2, up_to_date=False)) is None
@@ -604,7 +606,7 @@ def test_an_update_for_which_a_rank_is_missing_is_refused_and_not_left_to_hang()
     play(script)
 
 
-def test_every_group_joins_a_process_group_with_ranks_of_its_own_when_it_is_back() -> None:
+def test_every_group_joins_a_process_group_with_its_own_ranks_once_it_is_back() -> None:
     """A trainer would wait for those of a lost one."""
 
     async def script(w: World) -> None:
@@ -756,7 +758,7 @@ def test_least_busy_group_goes_first_and_only_collective_requests_go_to_all_at_o
     play(script)
 
 
-def test_a_request_that_raises_an_exception_in_a_scheduler_is_refused_by_its_cause() -> None:
+def test_a_request_that_raises_in_a_scheduler_is_refused_with_the_cause() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.lora(load()))

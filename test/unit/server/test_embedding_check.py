@@ -15,18 +15,18 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 
 
 @pytest.mark.parametrize("wanted", [None, 2, 128])
-def test_text_of_an_embedding_model_is_refused(wanted: int | None) -> None:
+def test_generation_on_an_embedding_model_is_refused(wanted: int | None) -> None:
     request = tokenized("mine", [5], sampling_params=SamplingParams(max_new_tokens=wanted))
     check_generates(request, is_generation=True)
     with pytest.raises(InvalidRequestError, match="request mine: this model makes embeddings"):
         check_generates(request, is_generation=False)
 
 
-def test_what_the_scheduler_answers_is_let_through() -> None:
+def test_requests_that_the_scheduler_supports_are_accepted() -> None:
     check_generates(tokenized("mine", [5], sampling_params=SamplingParams(max_new_tokens=1)), is_generation=False)
 
 
-def test_embeddings_must_have_the_size_of_the_model_s() -> None:
+def test_embeddings_must_match_the_models_size() -> None:
     check_embeddings(tokenized("a", [5]), 3)
     check_embeddings(tokenized("a", [5], input_embeds=[[0.5] * 3] * 2), 3)
     overrides = PositionalEmbeds(embeds=torch.zeros(1, 3), positions=[0])

@@ -102,7 +102,7 @@ def post(served: tuple[Any, Manager], path: str, body: Any, *, threads: bool) ->
 
 
 @pytest.mark.parametrize("path", ASKED)
-def test_long_questions_about_tokens_are_answered_in_a_thread(served: Any, path: str) -> None:
+def test_long_tokenize_requests_run_in_a_thread(served: Any, path: str) -> None:
     manager = served[1]
     upstreams = post(served, path, ASKED[path], threads=False)
     assert manager.threads == {threading.main_thread()}
@@ -128,7 +128,7 @@ def test_long_conversations_are_rendered_in_a_thread(served: Any, path: str, str
         assert ends[0] in ours.text
 
 
-def test_a_conversation_that_does_not_fit_is_refused_in_upstreams_words(served: Any) -> None:
+def test_a_conversation_that_does_not_fit_gets_sglangs_error_message(served: Any) -> None:
     manager = served[1]
     manager.model_config.context_len = manager.max_req_input_len = 1000
     try:
@@ -141,7 +141,7 @@ def test_a_conversation_that_does_not_fit_is_refused_in_upstreams_words(served: 
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages"])
-def test_a_long_request_that_is_wrong_gets_upstreams_error(served: Any, path: str) -> None:
+def test_an_invalid_long_request_gets_sglangs_error(served: Any, path: str) -> None:
     for wrong in (
         {"messages": [{"role": "user", "content": LONG}], "tool_choice": "required", "tools": []},
         {"messages": [{"role": "user", "content": LONG}], "max_tokens": -1},
@@ -153,8 +153,8 @@ def test_a_long_request_that_is_wrong_gets_upstreams_error(served: Any, path: st
 
 
 @pytest.mark.parametrize("path", [*ASKED, *GENERATED])
-def test_more_text_than_there_is_room_for_is_refused(served: Any, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokenizer_threads, "MOST_CHARACTERS", 1)
+def test_text_beyond_the_threads_capacity_is_refused(served: Any, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tokenizer_threads, "MAX_PENDING_CHARS", 1)
     run = tokenizer_threads.TokenizerThreads.run
 
     async def full(threads: Any, *args: Any, **options: Any) -> Any:
@@ -210,7 +210,7 @@ def test_a_wrong_schema_is_refused_each_time(served: Any) -> None:
         ),
     ],
 )
-def test_many_answers_become_a_response_in_a_thread(served: Any, path: str, body: Any, fails: bool) -> None:
+def test_a_response_with_many_choices_is_built_in_a_thread(served: Any, path: str, body: Any, fails: bool) -> None:
     app, manager = served
     built: list[threading.Thread] = []
 

@@ -18,8 +18,8 @@ from fastapi import FastAPI, HTTPException  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
-from sglang_kevlar.server.admin_port import is_operators  # noqa: E402
-from sglang_kevlar.server.endpoints import FRONTEND_READY, first_answer, install, remove_routes, tell_of_server  # noqa: E402
+from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
+from sglang_kevlar.server.endpoints import FRONTEND_READY, first_success, install, remove_routes, tell_of_server  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 from sglang_kevlar.weights import trainer_routes  # noqa: E402
 
@@ -118,7 +118,7 @@ def status(app: FastAPI, path: str) -> int:
     return call(app, ("GET", path))[0].status_code
 
 
-def test_history_is_asked_for_by_instance_and_second() -> None:
+def test_history_is_queried_by_instance_and_second() -> None:
     [known, new, wrong] = call(
         serve(Source()),
         ("GET", "/kevlar/history?instance=abc&after=12"),
@@ -145,14 +145,14 @@ HEALTH = ("/ready", "/health", "/health_generate")
         (("draining", "suspect"), 503),
     ],
 )
-def test_health_is_whether_a_group_is_ready(path: str, states: tuple[str, ...], expected: int) -> None:
+def test_health_reports_whether_a_group_is_ready(path: str, states: tuple[str, ...], expected: int) -> None:
     assert status(serve(Source(*states)), path) == expected
 
 
 def test_a_frontend_takes_requests_while_no_group_serves() -> None:
     app = serve(Source("down", "starting"), api_key="user", admin_api_key="admin")
     assert (status(app, "/ready"), status(app, FRONTEND_READY)) == (503, 200), "without a key, as probes ask"
-    assert not is_operators(FRONTEND_READY), "with --admin-port it is on the clients' port, too"
+    assert not is_admin_path(FRONTEND_READY), "with --admin-port it is on the clients' port, too"
 
 
 @pytest.mark.parametrize("path", [*HEALTH, FRONTEND_READY])
@@ -167,7 +167,7 @@ def test_health_while_starting_and_shutting_down(path: str) -> None:
 
 
 @pytest.mark.parametrize("answers", [{0: False, 1: False}, {}, RuntimeError("probe"), None])
-def test_groups_that_hang_do_not_make_it_green(answers: Any) -> None:
+def test_hung_groups_do_not_pass_the_health_check(answers: Any) -> None:
     source = Source()
     source.answers = answers
     app = serve(source)
@@ -189,14 +189,14 @@ def test_health_generates_unless_told_not_to() -> None:
         assert status(app, "/health_generate") == 200
 
 
-def test_checks_at_the_same_time_share_one_probe() -> None:
+def test_concurrent_checks_share_one_probe() -> None:
     source = Source()
     responses = call(serve(source), *[("GET", "/health_generate")] * 50)
     assert {response.status_code for response in responses} == {200}
     assert source.probes == 1
 
 
-def test_first_answer_does_not_wait_for_a_hung_group() -> None:
+def test_first_success_does_not_wait_for_a_hung_group() -> None:
     cancelled = []
 
     async def probe(delay: float, answer: Any) -> bool:
@@ -210,7 +210,7 @@ def test_first_answer_does_not_wait_for_a_hung_group() -> None:
         return bool(answer)
 
     async def run(timeout: float, **probes: Any) -> dict[str, bool]:
-        return await first_answer({name: probe(*args) for name, args in probes.items()}, timeout)  # type: ignore
+        return await first_success({name: probe(*args) for name, args in probes.items()}, timeout)  # type: ignore
 
     before = time.monotonic()
     assert asyncio.run(run(600, hung=(500, True), failed=(0, OSError()), no=(0.01, False), yes=(0.02, True))) == {
@@ -225,7 +225,7 @@ def test_first_answer_does_not_wait_for_a_hung_group() -> None:
     assert cancelled == [500, 400]
 
 
-def test_status_is_the_sources() -> None:
+def test_status_route_returns_the_managers_status() -> None:
     source = Source("ready", "down")
     assert call(serve(source), ("GET", "/kevlar/status"))[0].json() == source.kevlar_status()
 
@@ -244,7 +244,7 @@ def test_drain_and_restart() -> None:
     assert "7" in unknown.json()["error"]["message"] and "'x'" in malformed.json()["error"]["message"]
 
 
-def test_the_grace_of_a_drain_and_its_end() -> None:
+def test_a_drain_takes_a_grace_period_and_can_be_undone() -> None:
     source = Source()
     app = serve(source)
     assert call(app, ("POST", "/kevlar/groups/0/drain"))[0].status_code == 202
@@ -270,7 +270,7 @@ def roll(source: Source, body: bytes, key: str = "", **keys: str) -> httpx.Respo
     return asyncio.run(run())
 
 
-def test_weights_for_all_groups_one_after_the_other() -> None:
+def test_weights_route_starts_a_rolling_update() -> None:
     source = Source()
     answer = roll(source, b'{"model_path": "/new", "weight_version": "two", "grace": 5}')
     assert answer.status_code == 202 and answer.json() == {"action": "weights", "model_path": "/new"}
@@ -302,7 +302,7 @@ def test_weights_for_all_groups_one_after_the_other() -> None:
         (b'\xff{"model_path": "/x"}', "not JSON"),
     ],
 )
-def test_a_weight_update_that_is_none(body: bytes, said: str) -> None:
+def test_an_invalid_weight_update_is_rejected(body: bytes, said: str) -> None:
     source = Source()
     answer = roll(source, body)
     assert answer.status_code == 400 and said in answer.json()["error"]["message"]
@@ -310,7 +310,7 @@ def test_a_weight_update_that_is_none(body: bytes, said: str) -> None:
 
 
 @pytest.mark.parametrize("group", ["-1", "9" * 5000, "%C2%B2", "0%0a"])
-def test_group_ids_that_are_none(group: str) -> None:
+def test_invalid_group_ids_are_rejected(group: str) -> None:
     source = Source()
     response = call(serve(source), ("POST", f"/kevlar/groups/{group}/restart"))[0]
     assert response.status_code == 404 and len(response.content) < 500
@@ -338,7 +338,7 @@ def test_keys_of_the_other_endpoints() -> None:
     assert call(app, ("GET", "/kevlar/status"), key="user")[0].status_code == 200
 
 
-def test_nobody_is_told_the_servers_keys() -> None:
+def test_server_info_redacts_the_servers_keys() -> None:
     app = FastAPI()
     flags = {"api_key": "one", "admin_api_key": "two", "ssl_keyfile_password": None, "model_path": "/models/one"}
     info = {**flags, "port": 1, "launch_command": "serve --admin-api-key two --x"}
@@ -364,7 +364,7 @@ def test_nobody_is_told_the_servers_keys() -> None:
         }
 
 
-def test_routes_that_moved_stop_the_start_and_nothing_is_removed() -> None:
+def test_changed_routes_fail_startup_and_nothing_is_removed() -> None:
     app = upstream_app()
     routes = list(app.router.routes)
     for endpoints in ({"/health": "health"}, {"/ready": "ready", "/healthz": "health_generate"}):
@@ -376,7 +376,7 @@ def test_routes_that_moved_stop_the_start_and_nothing_is_removed() -> None:
         install(app, Source(), TIMEOUT)
 
 
-def test_upstreams_own_app_has_the_routes_we_replace() -> None:
+def test_sglangs_app_has_the_routes_we_replace() -> None:
     from sglang.srt.entrypoints import http_server
 
     copy = SimpleNamespace(router=SimpleNamespace(routes=list(http_server.app.router.routes)))

@@ -64,7 +64,7 @@ class Groups:
         return await call
 
 
-def test_one_answer_from_each_group_in_order_of_the_groups():
+def test_one_reply_from_each_group_in_group_order():
     async def main() -> None:
         groups = Groups(B, A)
         answers = await groups.call("x", (B, Answer(who="b")), (A, Answer(who="a")))
@@ -74,7 +74,7 @@ def test_one_answer_from_each_group_in_order_of_the_groups():
     asyncio.run(main())
 
 
-def test_no_group_serves():
+def test_a_call_fails_when_no_group_serves():
     async def main() -> None:
         groups = Groups()
         with pytest.raises(HTTPException) as raised:
@@ -85,20 +85,20 @@ def test_no_group_serves():
     asyncio.run(main())
 
 
-def test_a_group_that_does_not_answer_is_named():
+def test_a_group_that_does_not_reply_is_named():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         with pytest.raises(HTTPException) as raised:
             await groups.call("x", (A, Answer()))
         assert raised.value.status_code == 504
-        assert "group 1 did not answer" in raised.value.detail and groups.over == ["x"]
+        assert "group 1 did not reply" in raised.value.detail and groups.over == ["x"]
         # Another did it: what the silent one serves from now on is not known.
         assert groups.disagreed == [("do_it", {B})]
 
     asyncio.run(main())
 
 
-def test_a_late_answer_is_not_taken_for_the_next_request_s():
+def test_a_late_reply_does_not_count_for_the_next_request():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         with pytest.raises(HTTPException):
@@ -110,7 +110,7 @@ def test_a_late_answer_is_not_taken_for_the_next_request_s():
     asyncio.run(main())
 
 
-def test_what_the_groups_did_is_compared_also_when_the_caller_leaves():
+def test_replies_are_compared_even_if_the_caller_is_cancelled():
     async def main() -> None:
         groups = Groups(A, B)
         call = asyncio.ensure_future(groups.ask("x"))
@@ -127,7 +127,7 @@ def test_what_the_groups_did_is_compared_also_when_the_caller_leaves():
     asyncio.run(main())
 
 
-def test_an_answer_of_a_group_that_was_lost_afterwards_does_not_count():
+def test_the_reply_of_a_group_that_is_lost_afterwards_does_not_count():
     async def main() -> None:
         groups = Groups(A, B)
         call = asyncio.ensure_future(groups.ask("x"))
@@ -142,7 +142,7 @@ def test_an_answer_of_a_group_that_was_lost_afterwards_does_not_count():
     asyncio.run(main())
 
 
-def test_all_groups_lost():
+def test_a_call_fails_when_all_groups_are_lost():
     async def main() -> None:
         groups = Groups(A)
         call = asyncio.ensure_future(groups.ask("x"))
@@ -157,7 +157,7 @@ def test_all_groups_lost():
     asyncio.run(main())
 
 
-def test_strangers_do_not_count():
+def test_replies_from_unexpected_groups_are_ignored():
     async def main() -> None:
         groups = Groups(A)
         groups.ask.on_answer(A, Answer(who="early"))
@@ -172,20 +172,20 @@ class Said(Answer):
     message: str = "fine"
 
 
-def test_where_those_that_failed_start_again_the_others_answer_for_all():
+def test_the_call_succeeds_if_the_failed_groups_are_restarted():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         groups.disagreement_ends_them = True
         (answer,) = await groups.call("x", (A, Said()), (B, Said(success=False, message="no disk")))
-        assert answer.success and answer.message == "fine (worker group 1 failed and starts again: no disk)"
+        assert answer.success and answer.message == "fine (worker group 1 failed and is restarting: no disk)"
         (answer,) = await groups.call("y", (B, Said()))
-        assert answer.success and "worker group 0 failed and starts again: no answer within" in answer.message
+        assert answer.success and "worker group 0 failed and is restarting: no answer within" in answer.message
         assert groups.disagreed == [("do_it", {B}), ("do_it", {A})] and not groups.undone
 
     asyncio.run(main())
 
 
-def test_a_failure_and_a_silence_are_nobody_s_doing():
+def test_a_failure_and_a_timeout_count_as_no_group_succeeding():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         with pytest.raises(HTTPException) as raised:
@@ -196,7 +196,7 @@ def test_a_failure_and_a_silence_are_nobody_s_doing():
     asyncio.run(main())
 
 
-def test_callers_are_served_one_after_the_other():
+def test_concurrent_calls_are_serialized():
     async def main() -> None:
         groups = Groups(A)
         first, second = asyncio.ensure_future(groups.ask("1")), asyncio.ensure_future(groups.ask("2"))

@@ -30,7 +30,7 @@ class Port:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit ends a thread quietly
-def test_it_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(StubManager(), ResumableStreams(60, 1 << 20)) as app, socket.socket() as nobody_listens:
         from sglang.srt.entrypoints import http_server
         from sglang.srt.server_args import ServerArgs

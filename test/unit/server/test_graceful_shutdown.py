@@ -24,7 +24,7 @@ from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
 
 
-def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_that_exceeds_the_drain_timeout_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(w: World) -> None:
         monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         await w.ready(0)
@@ -42,7 +42,7 @@ def test_what_takes_too_long_ends_with_an_error(monkeypatch: pytest.MonkeyPatch)
     play_actor(script)
 
 
-def test_a_new_request_gets_503_and_is_told_to_come_again() -> None:
+def test_a_new_request_gets_503_with_retry_after() -> None:
     outcome = RequestOutcome()
     graceful_shutdown.refuse_while_ending(False, outcome)
     assert outcome.failure is None
@@ -71,7 +71,7 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
     play_actor(script)
 
 
-def test_a_request_of_a_frontend_that_has_ended_is_not_new() -> None:
+def test_a_request_taken_over_from_another_frontend_is_not_refused() -> None:
     outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
     graceful_shutdown.refuse_while_ending(True, outcome)
     assert outcome.failure is None
@@ -113,7 +113,7 @@ async def end(node: Node, seconds: float, groups: Any) -> None:
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_another_frontend_goes_on_with_a_kept_request(stream: bool) -> None:
+def test_another_frontend_resumes_a_resumable_stream(stream: bool) -> None:
     async def script(c: Any) -> None:
         groups = Groups(c["a"])
         body = {"stream": stream}
@@ -141,7 +141,7 @@ def test_another_frontend_goes_on_with_a_kept_request(stream: bool) -> None:
     play(script)
 
 
-def test_nobody_waits_for_a_kept_request_that_no_client_reads() -> None:
+def test_shutdown_does_not_wait_for_a_resumable_stream_without_a_reader() -> None:
     async def script(c: Any) -> None:
         c["a"].say["p"].put_nowait("one")
         async with c.post("a") as response:
@@ -156,7 +156,7 @@ def test_nobody_waits_for_a_kept_request_that_no_client_reads() -> None:
     play(script)
 
 
-def test_what_passes_through_from_a_plain_server() -> None:
+def test_shutdown_drains_responses_relayed_from_an_external_worker() -> None:
     async def main() -> None:
         async def endless(asked: Any, write: Any) -> None:
             if b"silent" not in asked.body:

@@ -130,5 +130,5 @@ def test_a_body_and_a_response_may_take_longer_than_a_head():
     assert exchange(request[:-2], request[-2:], app=slow, pause_s=0.8).count(b"[body]") == 2
 
 
-def test_what_is_not_http_gets_400():
+def test_invalid_http_gets_400():
     assert exchange(b"\x16\x03\x01 a TLS handshake").startswith(b"HTTP/1.1 400 ")

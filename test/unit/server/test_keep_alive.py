@@ -65,7 +65,7 @@ def test_no_keep_alive_lands_inside_an_event(written):
 @pytest.mark.parametrize(
     "headers", [[(b"content-type", b"application/json")], [*SSE, (b"content-encoding", b"gzip")], []]
 )
-def test_other_responses_get_none(written, headers):
+def test_non_streaming_responses_get_no_keep_alive(written, headers):
     assert written(headers, EVENT, 100) == [(0, EVENT)]
 
 

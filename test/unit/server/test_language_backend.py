@@ -60,7 +60,7 @@ def program(s: Any) -> None:
     s += "a " + sgl.gen("b", max_tokens=5, regex="[a-z]+", return_logprob=True)
 
 
-def test_a_program_asks_the_engine(backend: Any) -> None:
+def test_a_program_sends_its_requests_to_the_engine(backend: Any) -> None:
     manager = Manager()
     state = program.run(backend=backend(manager), temperature=0)
     assert state.text() == "a word" and state["b"] == "word"
@@ -70,7 +70,7 @@ def test_a_program_asks_the_engine(backend: Any) -> None:
     assert (sampling["max_new_tokens"], sampling["regex"], sampling["temperature"]) == (5, "[a-z]+", 0)
 
 
-def test_a_streaming_program_gets_pieces(backend: Any) -> None:
+def test_a_streaming_program_gets_text_increments(backend: Any) -> None:
     manager = Manager()
     state = program.run(backend=backend(manager), temperature=0, stream=True)
     pieces = [piece for piece in state.text_iter() if piece]
@@ -79,7 +79,7 @@ def test_a_streaming_program_gets_pieces(backend: Any) -> None:
     assert manager.closed == 1
 
 
-def test_the_error_of_a_request_is_the_programs(backend: Any) -> None:
+def test_a_request_error_is_raised_in_the_program(backend: Any) -> None:
     with pytest.warns(UserWarning, match="not served"):
         state = program.run(backend=backend(Manager(fails=True)), temperature=0)
         state.sync()

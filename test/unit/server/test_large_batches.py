@@ -12,11 +12,11 @@ from steps import growth, steps
 
 from sglang_kevlar.server import large_batches  # isort: skip
 
-PORTION = large_batches.PORTION
+CHUNK_SIZE = large_batches.CHUNK_SIZE
 
 
 @pytest.mark.parametrize("fields", [{"text": ["short"]}, {"input_ids": [[5]]}])
-def test_no_turn_begins_or_ends_more_than_a_portion(manager, fields) -> None:  # noqa: F811
+def test_no_loop_iteration_starts_or_ends_more_than_a_chunk(manager, fields) -> None:  # noqa: F811
     many = {name: prompt * 1000 for name, prompt in fields.items()}
 
     async def test() -> None:
@@ -24,21 +24,21 @@ def test_no_turn_begins_or_ends_more_than_a_portion(manager, fields) -> None:  #
         before, held = 0, manager.failover.dispatcher.in_flight
         while len(held) < 1000:
             assert not client.task.done(), client.task
-            assert len(manager.rid_to_state) - before <= PORTION
+            assert len(manager.rid_to_state) - before <= CHUNK_SIZE
             before = len(manager.rid_to_state)
             await asyncio.sleep(0)
         client.task.cancel()
         before = len(held)
         while held:
             await asyncio.sleep(0)
-            assert before - len(held) <= PORTION
+            assert before - len(held) <= CHUNK_SIZE
             before = len(held)
         assert not manager.rid_to_state
 
     run(manager, test)
 
 
-def test_a_request_that_is_refused_while_it_is_prepared_leaves_nothing(manager) -> None:  # noqa: F811
+def test_a_request_refused_during_preparation_leaves_no_state(manager) -> None:  # noqa: F811
     async def test() -> None:
         with pytest.raises(ValueError, match="max_thinking_tokens"):
             await Client(manager, text=["a"] * 1000, max_thinking_tokens=5).task
@@ -64,7 +64,7 @@ def parts(number: int, outputs: int = 1):
 SERVING = SimpleNamespace()
 
 
-def test_each_output_of_a_stream_names_its_part() -> None:
+def test_each_streamed_output_has_the_index_of_its_sub_request() -> None:
     async def collect():
         stream = large_batches.LargeBatches._stream_batch_responses(SERVING, parts(300, 3), list(map(str, range(300))))
         return [output async for output in stream]
@@ -75,7 +75,7 @@ def test_each_output_of_a_stream_names_its_part() -> None:
     assert sorted(output["index"] for output in got) == [0, 0, *range(300)]
 
 
-def test_an_output_costs_the_same_however_many_parts_there_are() -> None:
+def test_the_cost_of_an_output_is_independent_of_the_batch_size() -> None:
     def read(number: int, outputs: int) -> int:
         async def stream() -> None:
             generators = [*parts(1, outputs), *(waiting() for _ in range(number))]
@@ -93,7 +93,7 @@ def test_an_output_costs_the_same_however_many_parts_there_are() -> None:
     assert growth({number: read(number, 80) - read(number, 40) for number in (20, 1000)}) < 0.2
 
 
-def test_answers_that_come_whole_are_in_the_order_of_their_prompts() -> None:
+def test_non_streaming_responses_are_in_prompt_order() -> None:
     async def collect(generators):
         return await large_batches.LargeBatches._collect_batch_responses(SERVING, generators)
 

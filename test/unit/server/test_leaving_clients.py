@@ -49,7 +49,7 @@ class Asking:
 
 
 @pytest.mark.parametrize("fields", [{"text": "a"}, {"text": ["a"] * 3}, {"text": "a", "stream": True}])
-def test_what_a_client_asked_for_ends_when_it_leaves(manager, fields) -> None:  # noqa: F811
+def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:  # noqa: F811
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         stays = Client(manager, text="a", rid="stays")
@@ -63,7 +63,7 @@ def test_what_a_client_asked_for_ends_when_it_leaves(manager, fields) -> None:  
     run(manager, test)
 
 
-def test_a_client_may_leave_while_generation_is_paused(manager) -> None:  # noqa: F811
+def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:  # noqa: F811
     async def test() -> None:
         manager.is_pause = True
         leaves = Asking(manager, text="a")
@@ -74,7 +74,7 @@ def test_a_client_may_leave_while_generation_is_paused(manager) -> None:  # noqa
     run(manager, test)
 
 
-def test_a_request_in_the_background_goes_on_without_its_client(manager) -> None:  # noqa: F811
+def test_a_background_request_continues_without_its_client(manager) -> None:  # noqa: F811
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         leaves = Asking(manager, text="a", background=True)
@@ -107,7 +107,7 @@ def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noq
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_nothing_is_kept_of_a_request_when_its_client_leaves(manager, stream) -> None:  # noqa: F811
+def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  # noqa: F811
     """Its images would take the room of others until the garbage collector looks."""
 
     async def test() -> None:
@@ -145,7 +145,7 @@ def test_the_endpoint_of_a_stream_ends_with_its_client(kind, ends) -> None:
     asyncio.run(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
 
 
-def test_who_cancels_an_endpoint_from_outside_is_told() -> None:
+def test_an_outside_cancellation_of_an_endpoint_propagates() -> None:
     async def endpoint(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
         await asyncio.sleep(10)

@@ -70,7 +70,7 @@ def test_a_request_that_takes_too_long_ends_with_an_error(stream: bool, begins: 
     asyncio.run(main())
 
 
-def test_a_timer_that_goes_off_early_ends_the_request_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timer_that_fires_early_still_ends_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of an event loop do, by less than its clock can tell."""
     plain = asyncio.timeout_at
     monkeypatch.setattr(asyncio, "timeout_at", lambda when: plain(when - 0.05))
@@ -83,7 +83,7 @@ def test_a_timer_that_goes_off_early_ends_the_request_all_the_same(monkeypatch: 
     asyncio.run(main())
 
 
-def test_places_become_free_however_requests_end() -> None:
+def test_slots_are_released_however_requests_end() -> None:
     async def main() -> None:
         free = asyncio.Event()
 
@@ -105,12 +105,12 @@ def test_places_become_free_however_requests_end() -> None:
         for exchange in running:
             with pytest.raises(RuntimeError):
                 await exchange.end()
-        assert limits._room is not None and limits._room._value == 2
+        assert limits._slots is not None and limits._slots._value == 2
 
     asyncio.run(main())
 
 
-def test_a_page_of_another_origin_can_read_that_it_is_refused() -> None:
+def test_a_rejection_has_cors_headers() -> None:
     async def main() -> None:
         async def waits(request: Request) -> Response:
             while not await request.is_disconnected():
@@ -127,7 +127,7 @@ def test_a_page_of_another_origin_can_read_that_it_is_refused() -> None:
 
 
 @pytest.mark.parametrize("root", ["", "/api"])
-def test_probes_for_sglang_router_are_answered(root: str) -> None:
+def test_sglang_router_probe_paths_are_served(root: str) -> None:
     asked = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -142,7 +142,7 @@ def test_probes_for_sglang_router_are_answered(root: str) -> None:
     assert asked == [(f"{root}{path}",) * 2 for path in ("/ready", "/other")]
 
 
-def test_a_server_gets_the_id_that_the_client_gets() -> None:
+def test_an_external_worker_gets_the_same_request_id_as_the_client() -> None:
     async def main() -> None:
         async def app(scope: Any, receive: Any, send: Any) -> None:
             number = dict(scope["headers"])[b"x-request-id"]

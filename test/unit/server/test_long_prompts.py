@@ -16,8 +16,8 @@ from frontend_fakes import plan
 from release_lines import IS_0_5
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.server import tokenizer_threads
-from sglang_kevlar.server.large_batches import MOST_ANSWERS
-from sglang_kevlar.server.long_prompts import MOST_CHARACTERS_OF_A_TOKEN
+from sglang_kevlar.server.large_batches import MAX_SUB_REQUESTS
+from sglang_kevlar.server.long_prompts import MAX_CHARS_PER_TOKEN
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 
 WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "1984", "and", "some", "ünicode."]
@@ -121,7 +121,7 @@ class Gate:
         monkeypatch.setattr(tokenizer_threads._IdsOnly, "encode_batch", encode_batch)
 
 
-def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
+def test_the_event_loop_stays_responsive_while_4_mb_are_tokenized(manager: Any) -> None:
     set_context_length(manager, 300_000)  # so that it might fit, by its length
 
     async def test() -> None:
@@ -138,7 +138,7 @@ def test_the_loop_turns_while_4_mb_are_tokenized(manager: Any) -> None:
     run(manager, test)
 
 
-def test_a_long_text_has_the_tokens_it_has_on_the_loop(manager: Any) -> None:
+def test_a_long_text_gets_the_same_tokens_in_a_thread_as_on_the_loop(manager: Any) -> None:
     text = text_of(50_000)
 
     async def test() -> None:
@@ -155,7 +155,7 @@ def test_a_short_text_needs_no_thread(manager: Any, monkeypatch: pytest.MonkeyPa
     gate = Gate(monkeypatch)
 
     async def test() -> None:
-        client = Client(manager, text=text_of(tokenizer_threads.LONG - 1), rid="short")
+        client = Client(manager, text=text_of(tokenizer_threads.LONG_TEXT_CHARS - 1), rid="short")
         await until(lambda: "short" in manager.failover.dispatcher.in_flight)
         await client.leave()
 
@@ -164,11 +164,11 @@ def test_a_short_text_needs_no_thread(manager: Any, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("fields", [{}, {"sampling_params": {"n": 2}}, {"batch": True}])
-def test_a_text_that_cannot_fit_is_refused_untouched(
+def test_a_text_that_cannot_fit_is_refused_without_tokenizing(
     manager: Any, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
 ) -> None:
     gate = Gate(monkeypatch)
-    text: Any = "x" * (MOST_CHARACTERS_OF_A_TOKEN * manager.model_config.context_len)
+    text: Any = "x" * (MAX_CHARS_PER_TOKEN * manager.model_config.context_len)
     if fields.pop("batch", False):
         text = [text, "short"]
 
@@ -183,7 +183,7 @@ def test_a_text_that_cannot_fit_is_refused_untouched(
     assert not gate.entered.is_set()
 
 
-def test_a_text_that_turns_out_too_long_gets_upstreams_words(manager: Any) -> None:
+def test_a_text_that_turns_out_too_long_gets_sglangs_error_message(manager: Any) -> None:
     text = text_of(200_000)
     tokens = len(manager.tokenizer([text])["input_ids"][0])
     set_context_length(manager, tokens)
@@ -198,7 +198,7 @@ def test_a_text_that_turns_out_too_long_gets_upstreams_words(manager: Any) -> No
     run(manager, test)
 
 
-def test_a_text_that_cannot_fit_is_cut_when_that_was_asked_for(manager: Any) -> None:
+def test_a_text_that_cannot_fit_is_truncated_with_auto_truncate(manager: Any) -> None:
     manager.allow_auto_truncate = True
     set_context_length(manager, 100)
 
@@ -219,7 +219,7 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
     gate = Gate(monkeypatch)
 
     async def test() -> None:
-        text = text_of(tokenizer_threads.LONG)
+        text = text_of(tokenizer_threads.LONG_TEXT_CHARS)
         if batch:
             client = Client(manager, text=[text, "short"], rid=["long", "other"])
         else:
@@ -243,10 +243,10 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
     run(manager, test)
 
 
-def test_more_text_than_there_is_room_for_is_refused(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_beyond_the_threads_capacity_is_refused(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = Gate(monkeypatch)
-    text = text_of(tokenizer_threads.LONG)
-    monkeypatch.setattr(tokenizer_threads, "MOST_CHARACTERS", 2 * len(text))
+    text = text_of(tokenizer_threads.LONG_TEXT_CHARS)
+    monkeypatch.setattr(tokenizer_threads, "MAX_PENDING_CHARS", 2 * len(text))
 
     async def test() -> None:
         taken = [Client(manager, text=text, rid=f"taken {i}") for i in range(2)]
@@ -268,7 +268,7 @@ def test_more_text_than_there_is_room_for_is_refused(manager: Any, monkeypatch: 
 
 
 @pytest.mark.parametrize("fields", [{"input_ids": [[5]] * 100}, {"text": ["short"] * 100}])
-def test_the_loop_turns_within_a_batch(manager: Any, fields: dict[str, Any]) -> None:
+def test_the_event_loop_stays_responsive_within_a_batch(manager: Any, fields: dict[str, Any]) -> None:
     async def test() -> None:
         client = Client(manager, **fields)
         await asyncio.sleep(0)
@@ -286,15 +286,13 @@ def test_the_loop_turns_within_a_batch(manager: Any, fields: dict[str, Any]) -> 
 @pytest.mark.parametrize(
     "fields",
     [
-        {"text": "a", "sampling_params": {"n": MOST_ANSWERS + 1}},
+        {"text": "a", "sampling_params": {"n": MAX_SUB_REQUESTS + 1}},
         {"text": ["a"] * 12, "sampling_params": [{"n": 10_000}] * 12},
-        {"text": ["a"] * (MOST_ANSWERS + 1)},
-        {"input_ids": [[5]] * (MOST_ANSWERS + 1)},
+        {"text": ["a"] * (MAX_SUB_REQUESTS + 1)},
+        {"input_ids": [[5]] * (MAX_SUB_REQUESTS + 1)},
     ],
 )
-def test_more_answers_than_anybody_wants_are_refused_before_they_are_prepared(
-    manager: Any, fields: dict[str, Any]
-) -> None:
+def test_too_many_sub_requests_are_refused_before_they_are_prepared(manager: Any, fields: dict[str, Any]) -> None:
     async def test() -> None:
         with pytest.raises(ValueError, match=r"makes \d{6}: the most for one request are 100000"):
             await Client(manager, **fields).task

@@ -90,7 +90,7 @@ def test_each_attempt_gets_the_same_features(launch: str) -> None:
     assert files(launch) == [] and memory.used == 0
 
 
-def test_what_a_killed_group_leaves_goes_with_the_next_attempt(launch: str) -> None:
+def test_files_left_by_a_killed_group_are_deleted_at_the_next_attempt(launch: str) -> None:
     memory = MediaMemory(launch, MIB)
     kept = keep(memory, image())
     _, given = for_attempt(kept, by_value=False)
@@ -134,7 +134,7 @@ def test_the_next_frontend_deletes_what_a_killed_one_has_left(launch: str) -> No
 
 
 @pytest.mark.parametrize(("name", "value"), [("DIRECTORY", "/dev/shm/missing"), ("_free", lambda _: 400_000)])
-def test_without_room_in_shared_memory_features_travel_by_value(
+def test_features_are_sent_by_value_when_shared_memory_is_short(
     launch: str, monkeypatch: pytest.MonkeyPatch, name: str, value: Any
 ) -> None:
     monkeypatch.setattr(media, name, value)
@@ -170,7 +170,7 @@ def test_a_batch_beyond_the_budget_is_not_told_to_try_again(launch: str) -> None
     del held  # or the traceback in `refused` keeps its features
 
 
-def test_the_budget(launch: str) -> None:
+def test_the_media_memory_budget_is_enforced(launch: str) -> None:
     row = 1176 * 4
     memory = MediaMemory(launch, 100 * row)
     first = keep(memory, image(60))
@@ -189,7 +189,7 @@ def test_the_budget(launch: str) -> None:
     del first, third
 
 
-def test_a_client_that_leaves_leaves_nothing(launch: str) -> None:
+def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
     memory = MediaMemory(launch, 64 * MIB)
 
     async def leave() -> None:
@@ -205,7 +205,7 @@ def test_a_client_that_leaves_leaves_nothing(launch: str) -> None:
     assert files(launch) == [] and memory.used == 0
 
 
-def test_identities(launch: str) -> None:
+def test_identities_distinguish_items_with_different_kv(launch: str) -> None:
     memory = MediaMemory(launch, 64 * MIB)
 
     def pads(item: MultimodalDataItem, **fields: Any) -> tuple[int, ...]:
@@ -242,7 +242,7 @@ def test_the_router_tells_images_apart(launch: str) -> None:
     assert named == media.with_identities(tokens, one) != media.with_identities(tokens, other)
 
 
-def test_a_name_that_the_client_gave_stays(launch: str) -> None:
+def test_an_identity_given_by_the_client_is_preserved(launch: str) -> None:
     item = image()
     item.set_hash(42)
     pad = item.pad_value
@@ -255,7 +255,7 @@ def test_features_that_can_be_read_once_are_refused(launch: str) -> None:
         keep(MediaMemory(launch, MIB, "cuda_ipc"), image())
 
 
-def test_features_in_lists(launch: str) -> None:
+def test_features_in_lists_are_retained_too(launch: str) -> None:
     """Some models have several tensors for an image, and some put them into lists of lists."""
     parts = [torch.rand(3, 4), torch.rand(5, 4)]
     for feature in (parts, [parts]):

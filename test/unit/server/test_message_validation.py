@@ -47,13 +47,15 @@ def deep(levels: int) -> Any:
         ({"stop": "\ud800"}, "surrogate"),
     ],
 )
-def test_what_a_scheduler_could_not_take_is_refused_by_name(sampling: dict[str, Any], said: str) -> None:
+def test_a_value_that_a_scheduler_could_not_accept_is_refused_by_field_name(
+    sampling: dict[str, Any], said: str
+) -> None:
     with pytest.raises(InvalidRequestError) as refused:
         check_request(tokenized("mine", [1], sampling_params=SamplingParams(**sampling)))
     assert str(refused.value).startswith("request mine: ") and said in str(refused.value)
 
 
-def test_what_passes_can_be_sent_from_deeper_in_the_program(codec: str) -> None:
+def test_an_accepted_request_can_be_sent_from_a_deeper_call_stack(codec: str) -> None:
     def send(deeper: int) -> None:
         send(deeper - 1) if deeper else pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
 
@@ -81,13 +83,13 @@ def test_what_passes_can_be_sent_from_deeper_in_the_program(codec: str) -> None:
         ({"multi_item_delimiter_indices": [-1]}, "multi_item_delimiter_indices: a position is outside the prompt"),
     ],
 )
-def test_other_fields_too(fields: dict[str, Any], said: str) -> None:
+def test_fields_outside_sampling_params_are_checked_too(fields: dict[str, Any], said: str) -> None:
     with pytest.raises(InvalidRequestError, match=said):
         check_request(tokenized("mine", [1], **fields))
 
 
 @pytest.mark.parametrize("given", [[True], [False], []])
-def test_a_list_for_one_prompt_asks_for_log_probs_as_upstream_has_it(given: list[bool]) -> None:
+def test_a_return_logprob_list_for_one_prompt_is_read_as_in_sglang(given: list[bool]) -> None:
     message = tokenized("mine", [1], return_logprob=given)
     check_request(message)
     assert message.return_logprob is bool(given)
@@ -99,12 +101,12 @@ def test_the_refusal_itself_can_be_sent() -> None:
     str(refused.value).encode()
 
 
-def test_ids_that_upstream_takes_for_health_checks_are_refused() -> None:
+def test_sglangs_health_check_ids_are_refused() -> None:
     with pytest.raises(InvalidRequestError, match="HEALTH_CHECK"):
         check_request(tokenized("HEALTH_CHECK_mine", [1]))
 
 
-def test_good_ones_pass() -> None:
+def test_valid_requests_pass() -> None:
     check_request(tokenized("mine", [1], sampling_params=SamplingParams(stop=["é"], top_k=-1, stop_token_ids=[2, 3])))
     check_request(tokenized("mine", []))
     # Without log-probs, upstream does not read where they begin.
@@ -113,7 +115,7 @@ def test_good_ones_pass() -> None:
 
 
 @pytest.mark.parametrize("sampling", [{"max_new_tokens": 16.0}, {"custom_params": deep(3)}])
-def test_what_only_pickle_carries_is_refused_only_without_it(codec: str, sampling: dict[str, Any]) -> None:
+def test_values_that_need_pickle_are_refused_only_with_msgpack(codec: str, sampling: dict[str, Any]) -> None:
     request = tokenized("mine", [1], sampling_params=SamplingParams(**sampling))
     if codec == "pickle":
         check_request(request)
@@ -122,7 +124,7 @@ def test_what_only_pickle_carries_is_refused_only_without_it(codec: str, samplin
             check_request(request)
 
 
-def test_values_get_the_type_that_upstream_declares(codec: str) -> None:
+def test_values_get_the_type_that_sglang_declares(codec: str) -> None:
     request = tokenized("mine", [1], sampling_params=SamplingParams(skip_special_tokens=0, max_new_tokens=16.0))
     if codec == "pickle":
         check_request(request)

@@ -10,7 +10,13 @@ import pytest
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.error_formats import Framing, error_body
-from sglang_kevlar.server.middleware import HOLD_BYTES, HOLD_MESSAGES, OutcomeMiddleware, end_unanswered, install
+from sglang_kevlar.server.middleware import (
+    HOLD_BYTES,
+    HOLD_MESSAGES,
+    OutcomeMiddleware,
+    fail_unstarted_responses,
+    install,
+)
 from sglang_kevlar.server.outcome import outcome_of
 
 NO_GROUP = Failure(503, "request r1: no worker group became ready within 60 s", "no_group", retry_after=5)
@@ -152,7 +158,7 @@ def test_failure_before_the_first_token_is_an_error_response(name: str, expected
     assert exchange.complete and len(exchange.sent) == 2
 
 
-def test_a_token_that_has_not_left_yet_still_allows_an_error_response() -> None:
+def test_an_unsent_token_still_allows_an_error_response() -> None:
     exchange = run(stream("token", NO_GROUP, b"data: error chunk of the endpoint\n\n"))
     assert exchange.status == 503
     assert b"endpoint" not in exchange.body
@@ -209,7 +215,7 @@ def test_responses_stream_of_an_unknown_shape_ends_with_an_error_event() -> None
 
 
 @pytest.mark.parametrize("delivered", [False, True])
-def test_exception_with_a_failure_is_the_failure(delivered: bool) -> None:
+def test_an_exception_after_a_recorded_failure_reports_the_failure(delivered: bool) -> None:
     steps = ["token", b"data: a\n\n"] if delivered else [b"role"]
     exchange = run(stream(*steps, NO_GROUP, RuntimeError("response already started")))
     assert exchange.status == (200 if delivered else 503)
@@ -236,9 +242,9 @@ def test_cancellation_passes_through() -> None:
         run(stream(b"role", NO_GROUP, asyncio.CancelledError()))
 
 
-def test_who_has_not_begun_to_answer_can_be_ended_with_a_reason() -> None:
+def test_an_endpoint_that_has_not_responded_can_be_failed_with_a_reason() -> None:
     async def waits(scope: Any, receive: Any, send: Any) -> None:
-        asyncio.get_running_loop().call_soon(end_unanswered, NO_GROUP)
+        asyncio.get_running_loop().call_soon(fail_unstarted_responses, NO_GROUP)
         await asyncio.sleep(60)
 
     exchange = run(waits)
@@ -246,7 +252,7 @@ def test_who_has_not_begun_to_answer_can_be_ended_with_a_reason() -> None:
 
 
 @pytest.mark.parametrize("upstream_status", [200, 400, 500, 503])
-def test_non_streaming_failure_replaces_whatever_the_endpoint_made_of_it(upstream_status: int) -> None:
+def test_non_streaming_failure_replaces_the_endpoints_response(upstream_status: int) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         scope["kevlar"].fail(Failure(503, "too many requests wait", "queue_full", retry_after=2))
         scope["kevlar"].fail(NO_GROUP)
@@ -271,7 +277,7 @@ def test_non_streaming_failure_replaces_whatever_the_endpoint_made_of_it(upstrea
         (500, [(b"X-Should-Retry", b"true")], []),
     ],
 )
-def test_every_5xx_of_upstream_says_whether_to_send_the_request_again(status: int, own: Any, expected: Any) -> None:
+def test_every_5xx_of_sglang_says_whether_to_retry(status: int, own: Any, expected: Any) -> None:
     response = start(b"application/json", status)
     response["headers"] += own
 
@@ -297,7 +303,7 @@ def test_every_5xx_of_upstream_says_whether_to_send_the_request_again(status: in
         b"x" * HOLD_BYTES,
     ],
 )
-def test_an_error_of_another_form_is_passed_on_as_it_is(body: bytes) -> None:
+def test_an_error_in_another_format_is_unchanged(body: bytes) -> None:
     half = len(body) // 2
     messages = [start(b"application/json", 400), chunk(body[:half]), chunk(body[half:]), chunk(b"", more=False)]
 
@@ -320,7 +326,7 @@ def test_an_error_of_another_form_is_passed_on_as_it_is(body: bytes) -> None:
         (503, "overloaded_error"),
     ],
 )
-def test_anthropics_names_of_errors(status: int, kind: str) -> None:
+def test_anthropic_errors_use_anthropics_error_types(status: int, kind: str) -> None:
     body = json.loads(error_body(Framing.ANTHROPIC, Failure(status, "why", "invalid")))
     assert body == {"type": "error", "error": {"type": kind, "message": "why"}}
 
@@ -356,7 +362,7 @@ def test_endpoint_that_returns_without_a_response_after_a_failure() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 300_000])
-def test_what_is_held_back_is_bounded(size: int) -> None:
+def test_the_response_buffer_is_bounded(size: int) -> None:
     exchange = Exchange()
     held = []
 
@@ -404,7 +410,7 @@ def test_other_protocols_pass(kind: str) -> None:
     assert exchange.sent == [{"type": f"{kind}.x"}]
 
 
-def test_install_names_the_endpoint_that_moved() -> None:
+def test_install_names_a_missing_endpoint() -> None:
     from fastapi import FastAPI
 
     with pytest.raises(RuntimeError, match="anthropic_v1_messages"):

@@ -76,7 +76,7 @@ def served() -> Iterator[tuple[str, Endpoint]]:
 
 
 @pytest.mark.parametrize("fail_after", [0, 3])
-def test_the_endpoint_of_a_failed_request_is_ended_and_the_connection_goes_on(served: Any, fail_after: int) -> None:
+def test_a_failed_requests_endpoint_is_cancelled_and_the_connection_stays_usable(served: Any, fail_after: int) -> None:
     url, endpoint = served
     endpoint.fail_after = fail_after
     with httpx.Client() as client:
@@ -92,14 +92,14 @@ def test_the_endpoint_of_a_failed_request_is_ended_and_the_connection_goes_on(se
         assert response.json()["message"] == response.json()["error"]["message"] == "no worker group"
 
 
-def test_a_client_that_leaves_is_noticed(served: Any) -> None:
+def test_a_disconnect_during_a_stream_is_noticed(served: Any) -> None:
     url, endpoint = served
     with httpx.Client() as client, client.stream("GET", url) as response:
         assert next(response.iter_bytes()) == b"data: 0\n\n"
     assert endpoint.ended.wait(30)
 
 
-def test_a_client_that_waits_for_a_whole_answer_is_noticed_too(served: Any) -> None:
+def test_a_disconnect_before_a_non_streaming_response_is_noticed(served: Any) -> None:
     url, endpoint = served
     with pytest.raises(httpx.ReadTimeout):
         httpx.post(url + "whole", content=b"x" * 100_000, timeout=0.5)

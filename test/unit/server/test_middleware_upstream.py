@@ -118,7 +118,7 @@ def test_failure_in_the_middle_of_a_stream(served: Any, path: str) -> None:
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}])
-def test_every_endpoint_says_that_a_500_is_not_to_be_repeated(
+def test_every_endpoint_says_not_to_retry_a_500(
     poison: tuple[Any, StubManager], path: str, stream: bool, key: dict[str, str]
 ) -> None:
     response = post(poison, path, stream, fail_after=0, headers=key)
@@ -129,7 +129,7 @@ def test_every_endpoint_says_that_a_500_is_not_to_be_repeated(
 
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}])
 @pytest.mark.parametrize("path", ["/generate", "/api/chat"])
-def test_an_endpoint_that_raises_is_a_500_that_is_not_to_be_repeated(
+def test_an_endpoint_that_raises_returns_a_non_retryable_500(
     poison: tuple[Any, StubManager], path: str, key: dict[str, str]
 ) -> None:
     poison[1].failure = RuntimeError("a bug")
@@ -181,7 +181,7 @@ def test_anthropics_client_sends_a_poison_request_once_and_shows_the_reason(pois
     assert raised.value.type == "api_error"
 
 
-def test_a_page_of_another_origin_may_read_the_headers_that_clients_need(served: Any) -> None:
+def test_cors_exposes_the_headers_that_clients_need(served: Any) -> None:
     response = post(served, "/generate", stream=True, fail_after=0, headers={"origin": "http://site"})
     exposed = response.headers["access-control-expose-headers"].split(", ")
     assert exposed == ["retry-after", "x-should-retry", "x-kevlar-request-id"]
@@ -200,7 +200,7 @@ def test_error_response_has_cors_headers(served: Any) -> None:
     assert response.headers["access-control-allow-origin"]
 
 
-def test_errors_of_upstream_keep_their_fields_and_say_in_openais_form_what_happened(served: Any) -> None:
+def test_sglang_errors_keep_their_fields_and_gain_openais_error_object(served: Any) -> None:
     app, _ = served
 
     async def request() -> tuple[httpx.Response, httpx.Response]:
@@ -219,7 +219,7 @@ def test_errors_of_upstream_keep_their_fields_and_say_in_openais_form_what_happe
 @pytest.mark.parametrize("chunked", [False, True])
 @pytest.mark.parametrize("path", REQUESTS)
 def test_a_body_that_is_too_large_is_refused_unread(served: Any, path: str, chunked: bool, monkeypatch: Any) -> None:
-    monkeypatch.setattr(body_limit, "LARGE", 1 << 10)
+    monkeypatch.setattr(body_limit, "LARGE_BODY_BYTES", 1 << 10)
     limit = served[0].middleware_stack = served[0].middleware_stack or served[0].build_middleware_stack()
     while not isinstance(limit, body_limit.BodyLimit):
         limit = limit.app
@@ -247,13 +247,13 @@ def test_a_body_that_is_too_large_is_refused_unread(served: Any, path: str, chun
     if not chunked:
         served[1].fail_after = None
         assert ask(1 << 19).status_code == 200
-        monkeypatch.setattr(body_limit, "MOST_TOGETHER", 1)
+        monkeypatch.setattr(body_limit, "LARGE_BODIES_BUDGET_BYTES", 1)
         assert ask(1 << 19).status_code == 200, "one alone always finds room"
 
 
-def test_large_bodies_share_their_room(monkeypatch: Any) -> None:
-    monkeypatch.setattr(body_limit, "LARGE", 10)
-    monkeypatch.setattr(body_limit, "MOST_TOGETHER", 100)
+def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
+    monkeypatch.setattr(body_limit, "LARGE_BODY_BYTES", 10)
+    monkeypatch.setattr(body_limit, "LARGE_BODIES_BUDGET_BYTES", 100)
     answers: list[Any] = []
 
     async def endpoint(scope: Any, receive: Any, send: Any) -> None:

@@ -24,7 +24,7 @@ def test_a_waiter_wakes_up_for_each_output() -> None:
     asyncio.run(script())
 
 
-def test_few_of_very_many_waiters_wake_up_in_one_turn() -> None:
+def test_a_burst_of_waiters_is_woken_over_several_loop_iterations() -> None:
     async def script() -> None:
         woken = 0
 
@@ -43,6 +43,6 @@ def test_few_of_very_many_waiters_wake_up_in_one_turn() -> None:
         while woken < 800:
             before = woken
             await asyncio.sleep(0)
-            assert woken - before <= output_event.AT_ONCE
+            assert woken - before <= output_event.MAX_PER_TICK
 
     asyncio.run(script())

@@ -52,7 +52,7 @@ def test_later_stages_get_the_result_of_the_first() -> None:
     assert placed.input_embeds is placed.positional_embed_overrides is None and len(placed.input_ids) == 3
 
 
-def test_what_a_model_cannot_compute_is_refused() -> None:
+def test_embeddings_that_the_model_cannot_compute_are_refused() -> None:
     with pytest.raises(ValueError, match="WithoutEmbeddings takes no input_embeds"):
         place_embeddings(message(), WithoutEmbeddings(), first_stage=True)
     wrong = message()

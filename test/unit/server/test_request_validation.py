@@ -30,7 +30,7 @@ from sglang.srt.managers.io_struct import EmbeddingReqInput, GenerateReqInput
         ({"text": "a", "sampling_params": [{"n": 2}]}, False),
     ],
 )
-def test_a_streaming_session_makes_one_answer_at_a_time(call: dict[str, Any], passes: bool) -> None:
+def test_a_streaming_session_generates_one_response_at_a_time(call: dict[str, Any], passes: bool) -> None:
     async def script(world: World) -> None:
         await world.ready(0)
         opened(world, "streaming", streaming=True)

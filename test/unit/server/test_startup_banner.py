@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.server.startup_banner import first_steps, log_startup_banner, url_to_type
+from sglang_kevlar.server.startup_banner import banner_text, local_url, log_startup_banner
 
 
 def command_in(text: str) -> list[str]:
     return shlex.split(next(line for line in text.splitlines() if line.startswith("  curl ")))
 
 
-def test_the_command_is_one_that_a_shell_understands() -> None:
-    text = first_steps("http://127.0.0.1:1", "http://127.0.0.1:2/kevlar/", "/generate", {"text": "it's 你好"}, True)
+def test_the_example_command_is_valid_shell() -> None:
+    text = banner_text("http://127.0.0.1:1", "http://127.0.0.1:2/kevlar/", "/generate", {"text": "it's 你好"}, True)
     command = command_in(text)
     assert command[1] == "http://127.0.0.1:1/generate" and "Authorization: Bearer YOUR_API_KEY" in command
     assert json.loads(command[-1]) == {"text": "it's 你好"}
@@ -34,8 +34,8 @@ def test_the_command_is_one_that_a_shell_understands() -> None:
         ("gpu1", "http://gpu1:5"),
     ],
 )
-def test_an_address_that_can_be_typed(host: str, url: str) -> None:
-    assert url_to_type("http", host, 5) == url
+def test_the_url_is_usable_for_any_listen_address(host: str, url: str) -> None:
+    assert local_url("http", host, 5) == url
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any
     run(threads, test)
 
 
-def test_a_thread_sees_what_upstream_changed_of_the_tokenizer(tokenizer: Any) -> None:
+def test_a_thread_sees_sglangs_later_changes_to_the_tokenizer(tokenizer: Any) -> None:
     threads = TokenizerThreads(tokenizer)
     manager = Manager(tokenizer)
     tokenizer.chat_template = "{{ messages[0].content }}!"
@@ -86,7 +86,7 @@ def test_a_thread_sees_what_upstream_changed_of_the_tokenizer(tokenizer: Any) ->
     run(threads, test)
 
 
-def test_a_slow_tokenizer_leaves_the_loop_its_turns() -> None:
+def test_a_slow_tokenizer_does_not_block_the_event_loop() -> None:
     """It is Python, and holds the interpreter's lock: the loop gets it all the same."""
     turned = threading.Event()
 
@@ -110,7 +110,7 @@ def test_a_slow_tokenizer_leaves_the_loop_its_turns() -> None:
     run(threads, test)
 
 
-def test_contexts_and_errors_travel() -> None:
+def test_context_variables_and_errors_cross_the_thread_boundary() -> None:
     variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable")
     threads = TokenizerThreads(None)
 
@@ -124,14 +124,14 @@ def test_contexts_and_errors_travel() -> None:
         variable.set("of the caller")
         with pytest.raises(ValueError, match="of the caller"):
             await threads.run(fail, characters=1)
-        with pytest.raises(RuntimeError, match="waits for something"):
+        with pytest.raises(RuntimeError, match="suspended, so it cannot run in a thread"):
             await threads.finish(waits, characters=1)
 
     run(threads, test)
 
 
-def test_a_caller_that_left_makes_room_when_its_text_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.server.tokenizer_threads.MOST_CHARACTERS", 10)
+def test_a_cancelled_callers_capacity_is_freed_when_its_text_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sglang_kevlar.server.tokenizer_threads.MAX_PENDING_CHARS", 10)
     threads = TokenizerThreads(None)
     begun, end = threading.Event(), threading.Event()
 

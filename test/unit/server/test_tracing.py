@@ -73,7 +73,7 @@ def exported(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     provider.shutdown()
 
 
-def test_it_is_in_the_requests_own_trace(exported: Any) -> None:
+def test_the_span_is_in_the_requests_own_trace(exported: Any) -> None:
     stats = APIServerReqTimeStats()
     caller = f"{0xABC:032x}"
     stats.init_trace_ctx("request-1", None, {"traceparent": f"00-{caller}-{0xDEF:016x}-01"})

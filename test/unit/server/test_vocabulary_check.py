@@ -27,17 +27,19 @@ VOCABULARY = 2048
         ([5], {"sampling_params": SamplingParams(stop_token_ids=[-3], min_new_tokens=1)}, "a token -3, which"),
     ],
 )
-def test_it_is_refused_by_name(tokens: list[int], fields: dict[str, Any], said: str) -> None:
+def test_a_token_outside_the_vocabulary_is_refused_by_name(
+    tokens: list[int], fields: dict[str, Any], said: str
+) -> None:
     with pytest.raises(InvalidRequestError) as refused:
         check_vocabulary(tokenized("mine", tokens, **fields), VOCABULARY)
     assert str(refused.value).startswith("request mine: ") and said in str(refused.value)
 
 
-def test_the_last_token_and_all_log_probs_are_in_it() -> None:
+def test_the_last_token_and_log_probs_of_all_tokens_are_accepted() -> None:
     check_vocabulary(tokenized("mine", [0, VOCABULARY - 1], top_logprobs_num=VOCABULARY), VOCABULARY)
 
 
-def test_a_negative_number_of_log_probs_is_none() -> None:
+def test_a_negative_number_of_log_probs_counts_as_zero() -> None:
     message = tokenized("mine", [5], top_logprobs_num=-1)
     check_vocabulary(message, VOCABULARY)
     assert message.top_logprobs_num == 0
