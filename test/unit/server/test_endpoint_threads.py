@@ -76,6 +76,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
     from sglang_kevlar.server import endpoint_threads
 
     endpoint_threads.install()
+    schema_cache.install()
     manager = Manager(AutoTokenizer.from_pretrained(models / "llama-f32"))
     with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         app.state.openai_serving_tokenize = OpenAIServingTokenize(manager, None)
