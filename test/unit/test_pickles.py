@@ -8,7 +8,6 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2] / "python"
 READERS = {
     "sglang_kevlar/weights/update_log.py",  # changes.pickle and changes.pickle.corpora, written by the frontend before
-    "sglang_kevlar/streams/shared_port/calls.py",  # calls between the frontends of one launch
     "sglang_kevlar/rollouts/verl_replica.py",  # weights, as verl's own ranks have given them to each other
     "sglang_kevlar/upstream/saved_args.py",  # server_args.pickle, written by the launcher
 }

@@ -215,23 +215,23 @@ def test_calls_between_frontends() -> None:
         return one + other
 
     @asynccontextmanager
-    async def hold() -> AsyncIterator[None]:
+    async def hold(abort: bool) -> AsyncIterator[None]:
         held.append(True)
         yield
         held.append(False)
 
     async def main(path: str) -> None:
         with pytest.raises(FrontendGoneError):
-            await call(path, "add", 1, 2)
-        server = CallServer(path, {"add": add, "hold": hold, "at_once": lambda: 7}.__getitem__)
+            await call(path, "suspects", 1, 2)
+        server = CallServer(path, {"suspects": add, "hold": hold, "drained": lambda: {0: 7.0}}.__getitem__)
         await server.start()
-        assert await call(path, "add", 1, 2) == 3 and await call(path, "at_once") == 7
+        assert await call(path, "suspects", 1, 2) == 3 and await call(path, "drained") == {0: 7.0}
         with pytest.raises(HTTPException, match="not now"):
-            await call(path, "add", 1, 0)
-        async with during(path, "hold"):
+            await call(path, "suspects", 1, 0)
+        async with during(path, "hold", False):
             assert held == [True]
         assert held == [True, False]
-        holding = during(path, "hold")
+        holding = during(path, "hold", False)
         await holding.__aenter__()
         _, writer = await asyncio.open_unix_connection(path)
         writer.close()  # another caller that ends before it has called anything

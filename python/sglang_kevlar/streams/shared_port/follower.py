@@ -12,7 +12,7 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
-from sglang_kevlar.streams.shared_port.calls import is_there
+from sglang_kevlar.streams.shared_port.calls import is_listening
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 from sglang_kevlar.weights.rolling_state import RollingState
 
@@ -86,7 +86,7 @@ class Follower(RollingState):
             return changes.content, False
         # Without changes groups are as the command line says, and need no frontend that brings them up to date.
         as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.are_none
-        as_started = as_started and (channel.lifecycle.is_up_to_date or not is_there(self._first))
+        as_started = as_started and (channel.lifecycle.is_up_to_date or not is_listening(self._first))
         return (changes.content, False) if as_started else None
 
     async def prepare(self, channel: Channel) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Literal, TypeAlias
@@ -269,7 +270,9 @@ def _after(scope: Scope, answer: Mapping[str, Any]) -> int:
     """The last second that the page has. It counts only if the page has it from this process."""
     query = dict(piece.partition("=")[::2] for piece in scope["query_string"].decode("latin-1").split("&"))
     after = query.get("after", "")
-    return int(after) if query.get("instance") == answer["instance"] and after.isdigit() else -1
+    if query.get("instance") != answer["instance"] or not after.isdigit():
+        return -1
+    return min(int(after), sys.maxsize)  # msgpack's integers have 64 bits
 
 
 def install(app: Any, others: SiblingFrontends, sessions: str, stores_responses: bool, most: int) -> None:

@@ -20,6 +20,7 @@ from starlette.types import Scope
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import Forwarder, UnreachableError
+from sglang_kevlar.streams.shared_port.call_table import CALLS
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.ports import address_of
 from sglang_kevlar.upstream.adapter import messages_api
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: calls that another frontend answers when its running requests have ended
-_WAIT_FOR_REQUESTS = ("forget_adapter", "abort_all")
 #: seconds that another frontend has to answer any other call, and to answer a client's request that all of them get
 PATIENCE = 5.0
 ANSWER_TIME = 30.0
@@ -72,12 +71,12 @@ class SiblingFrontends:
         # A new request with an Idempotency-Key would be refused if it seemed to come from another frontend.
         self.forwarder = Forwarder(None)
         self._changing = asyncio.Lock()
-        self._server = CallServer(paths.calls, self._method)
+        self._server = CallServer(paths.calls, self._handler_of)
 
-    def _method(self, name: str) -> Any:
-        """What other frontends call: methods of this class, of `Follower`, and of the tokenizer manager."""
-        parts = (self, self._weights.rolling, self._manager)
-        return next(getattr(part, name) for part in parts if hasattr(part, name))
+    def _handler_of(self, name: str) -> Any:
+        """The method for a name in `CALLS`. Resolved at each call, because plugins replace methods and owners later."""
+        owners = {"siblings": self, "follower": self._weights.rolling, "manager": self._manager}
+        return getattr(owners[CALLS[name].owner], name)
 
     async def start(self) -> None:
         """To be called on the event loop."""
@@ -96,7 +95,7 @@ class SiblingFrontends:
 
     async def _ask_all(self, name: str, *arguments: Any) -> dict[int, Any]:
         """Call a method of all others. The result has their answers, or why there is none."""
-        patience = None if name in _WAIT_FOR_REQUESTS else PATIENCE
+        patience = None if CALLS[name].waits_for_requests else PATIENCE
         calls = [asyncio.wait_for(call(other.calls, name, *arguments), patience) for other in self._others.values()]
         answers = dict(zip(self._others, await asyncio.gather(*calls, return_exceptions=True), strict=True))
         for number, answer in answers.items():
