@@ -1,4 +1,4 @@
-"""Several frontends of one launch: whose output it is, who answers what, and how their answers become one."""
+"""Several frontends of one launch: routing of outputs, forwarding of requests, and merging of responses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.streams.peers.startup import start_beside
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port import forwarding
-from sglang_kevlar.streams.shared_port import siblings as others_module
+from sglang_kevlar.streams.shared_port import siblings as siblings_module
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
@@ -57,7 +57,7 @@ def test_a_wire_id_names_its_frontend_whatever_the_client_chose(rid: str, number
     assert frontend_of(rid if number else None) == (1 if rid == "~1~" and number else 0)
 
 
-def test_a_request_is_to_blame_when_no_other_frontend_has_a_suspect() -> None:
+def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
     journal = Journal(KevlarArgs(), "i", mark_of(1))
     entry = journal.open("r", 1, 9)
     for epoch in (1, 2, 3):
@@ -87,8 +87,8 @@ def test_a_request_is_to_blame_when_no_other_frontend_has_a_suspect() -> None:
 def test_frontends_ask_each_other_for_suspects(
     here: int, there: tuple[int, int] | None, to_blame: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``there``: the epoch whose end the other one noticed last, and how many suspects it had."""
-    monkeypatch.setattr(others_module, "LOOK", 0.0)
+    """``there``: the last epoch whose loss the other frontend noticed, and how many suspects it had."""
+    monkeypatch.setattr(siblings_module, "LOSS_POLL_INTERVAL_S", 0.0)
 
     def frontend(number: int, epoch: int, suspects: int) -> SiblingFrontends:
         journal = Journal(KevlarArgs(), "i", mark_of(number))
@@ -101,7 +101,7 @@ def test_frontends_ask_each_other_for_suspects(
         return {1: await getattr(asked, name)(*arguments)}
 
     monkeypatch.setattr(asking, "tell", tell)
-    asyncio.run(asking.judge(0, 3))
+    asyncio.run(asking.check_only_suspect(0, 3))
     suspects = asking._journal.blamed[0][1]
     assert [one.only_suspect for one in suspects] == [to_blame] * here == [one.alone for one in suspects]
 
@@ -127,7 +127,7 @@ def test_each_frontend_gets_its_rows(whole: bool) -> None:
 
 
 @only_on("v0_5", "later releases send timings only with the last output")
-def test_times_that_say_nothing_are_not_sent() -> None:
+def test_empty_time_stats_are_not_sent() -> None:
     sent: list[Any] = []
     sender = ToDetokenizer(SimpleNamespace(send_pyobj=lambda batch, **_: sent.append(batch)))
     empty, measured = (SimpleNamespace(enable_metrics=on, has_timing_data=False) for on in (False, True))
@@ -138,7 +138,7 @@ def test_times_that_say_nothing_are_not_sent() -> None:
         assert sent.pop().time_stats == expected
 
 
-def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_table_assigns_each_path_to_its_frontend(monkeypatch: pytest.MonkeyPatch) -> None:
     levels: dict[str, AuthLevel] = {}
 
     def route(path: str, level: AuthLevel = AuthLevel.NORMAL) -> Any:
@@ -150,7 +150,7 @@ def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     operators = ("/flush_cache", "/abort_request", "/kevlar/groups/{group}/drain")
     routes = [route("/generate"), *(route(path, AuthLevel.ADMIN_OPTIONAL) for path in operators)]
-    ways = RouteTable(routes, stores_responses=False)
+    table = RouteTable(routes, stores_responses=False)
     expected = {
         "/generate": "here",
         "/flush_cache": "first",
@@ -161,7 +161,7 @@ def test_who_answers(monkeypatch: pytest.MonkeyPatch) -> None:
         "/kevlar/status": "status",
         "/v1/responses": "here",
     }
-    assert {path: ways.of(path) for path in expected} == expected
+    assert {path: table.of(path) for path in expected} == expected
     assert RouteTable(routes, stores_responses=True).of("/v1/responses/r/cancel") == "first"
 
 
@@ -178,11 +178,11 @@ def _failover(at: str, cause: str = "exited", redirected: int = 1, stall: float 
     return {**record, "stall_ms": stalls, **counts, **changes}
 
 
-def test_one_status_of_all() -> None:
+def test_statuses_of_all_frontends_are_merged() -> None:
     drain = {"kind": "operator", "cause": "drained"}
     own = _status(2, failovers=[_failover("1", **drain), _failover("4", "rank0 exited", 2, 5.0)])
     other = _status(3, "starting", uptime_s=1.0, failovers=[_failover("3", "reported down", 1, 7.0)])
-    whole = forwarding.status_of_all(own, [other])
+    whole = forwarding.merge_status(own, [other])
     assert whole["groups"] == [{"id": 0, "state": "starting", "running": 5}]
     assert (whole["held"], whole["kept"], whole["uptime_s"]) == (2, {"bytes": 4}, 1.0)
     assert whole["unprotected"] == {"requests": 6}
@@ -190,7 +190,7 @@ def test_one_status_of_all() -> None:
     assert seen == [("drained", 1, None), ("reported down", 3, {"p50": 7.0, "max": 7.0})]
 
 
-def test_one_history_of_all() -> None:
+def test_histories_of_all_frontends_are_merged() -> None:
     def said(rate: float, longest: float | None, *seconds: list[Any]) -> dict[str, Any]:
         waits = {"p50": longest, "max": longest}
         return {
@@ -198,15 +198,15 @@ def test_one_history_of_all() -> None:
             "seconds": [*seconds],
         }
 
-    whole = forwarding.history_of_all(
+    whole = forwarding.merge_history(
         said(1.5, 3.0, [5, 10, 1.0, None]), [said(2.0, None, [4, 1, 2.0, 2.0], [5, 1, 7.0, 9.0])]
     )
     assert whole["seconds"] == [[4, 1, 2.0, 2.0], [5, 11, 7.0, 9.0]]
     assert whole["rolling"]["tokens_per_s"] == 3.5 and whole["rolling"]["first_token_ms"]["max"] == 3.0
 
 
-def test_calls_between_frontends() -> None:
-    """Also: what one frontend holds for another ends when that one is gone."""
+def test_calls_return_results_raise_errors_and_release_contexts() -> None:
+    """A held context is released on exit, and a caller that disconnects without a request does no harm."""
     held: list[bool] = []
 
     async def add(one: int, other: int) -> int:
@@ -244,13 +244,13 @@ def test_calls_between_frontends() -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_frontend_that_takes_no_more_connections_is_not_gone(run: Callable[..., None], tmp_path: Path) -> None:
+def test_a_frontend_with_a_full_backlog_is_not_reported_as_gone(run: Callable[..., None], tmp_path: Path) -> None:
     path = str(tmp_path / "calls")
 
     async def main() -> None:
-        with socket.socket(socket.AF_UNIX) as still:
-            still.bind(path)
-            still.listen(0)
+        with socket.socket(socket.AF_UNIX) as stalled:
+            stalled.bind(path)
+            stalled.listen(0)
             calling = [asyncio.create_task(call(path, "drained")) for _ in range(4)]
             done, _ = await asyncio.wait(calling, timeout=0.5)
             assert not done
@@ -260,16 +260,16 @@ def test_a_frontend_that_takes_no_more_connections_is_not_gone(run: Callable[...
     run(main())
 
 
-def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests() -> None:
-    """It may do so before weights change, or at the end of the change. The launcher ends it at some time."""
+def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> None:
+    """A frontend may stall before the weights change, or at the end of the change. The launcher eventually kills it."""
     holding: list[int] = []
 
-    def frontend(number: int, paths: Paths, stands_still_at_the_end: bool = False) -> CallServer:
+    def frontend(number: int, paths: Paths, stalls_on_release: bool = False) -> CallServer:
         @asynccontextmanager
         async def hold(abort: bool) -> AsyncIterator[None]:
             holding.append(number)
             yield
-            if stands_still_at_the_end:
+            if stalls_on_release:
                 await asyncio.sleep(1000)
             holding.remove(number)
 
@@ -291,18 +291,18 @@ def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests()
         paths = [Paths(directory, number) for number in range(3)]
         others = siblings_of(paths[0], 3)
         stuck: list[asyncio.StreamWriter] = []
-        still = await asyncio.start_unix_server(lambda _, writer: stuck.append(writer), paths[1].calls)
-        servers = [frontend(2, paths[2], stands_still_at_the_end=True)]
+        stalled = await asyncio.start_unix_server(lambda _, writer: stuck.append(writer), paths[1].calls)
+        servers = [frontend(2, paths[2], stalls_on_release=True)]
         await servers[0].start()
         running, end = asyncio.Event(), asyncio.Event()
         changing = asyncio.create_task(change(others, running, end))
         await until(lambda: bool(stuck))
         await asyncio.sleep(0.3)
         assert holding == [] and not running.is_set()
-        still.close()
+        stalled.close()
         servers.append(frontend(1, paths[1]))
         await servers[1].start()
-        stuck[0].close()  # the launcher has ended it, and started the next one
+        stuck[0].close()  # the launcher has killed the stalled frontend and started a new one
         await running.wait()
         end.set()
         await until(lambda: holding == [2])
@@ -316,10 +316,10 @@ def test_a_frontend_that_stands_still_does_not_make_others_hold_their_requests()
 
 
 @pytest.mark.parametrize(("path", "status"), [("/abort_request", 200), ("/ready", 503)])
-def test_nobody_waits_for_a_frontend_that_stands_still(path: str, status: int, tmp_path: Path) -> None:
+def test_aborts_and_readiness_do_not_wait_for_a_stalled_frontend(path: str, status: int, tmp_path: Path) -> None:
     """An abort takes effect here at once. The port is ready if any frontend is."""
     route = SimpleNamespace(path=path, endpoint=SimpleNamespace(_auth_level=AuthLevel.NORMAL))
-    asked, answered = asyncio.Event(), []
+    asked, statuses = asyncio.Event(), []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         asked.set()
@@ -330,12 +330,12 @@ def test_nobody_waits_for_a_frontend_that_stands_still(path: str, status: int, t
         return {"type": "http.request", "body": b"{}"}
 
     async def send(message: Any) -> None:
-        answered.append(message.get("status"))
+        statuses.append(message.get("status"))
 
     async def main() -> None:
         paths = [Paths(str(tmp_path), number) for number in range(3)]
         others = siblings_of(paths[0], 3)
-        still = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
+        stalled = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
         other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
         middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
         scope = {"type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "headers": []}
@@ -344,20 +344,20 @@ def test_nobody_waits_for_a_frontend_that_stands_still(path: str, status: int, t
             await asked.wait()
             if path == "/ready":
                 await request
-        assert answered[:1] == ([200] if path == "/ready" else [])
+        assert statuses[:1] == ([200] if path == "/ready" else [])
         request.cancel()
         await asyncio.gather(request, return_exceptions=True)
         await others.forwarder.close()
-        still.close()
+        stalled.close()
         other.close()
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize(("path", "status"), [("/abort_request", 401), ("/generate", 413)])
-def test_bodies_are_bounded_and_kept_for_nobody_without_a_key(path: str, status: int, tmp_path: Path) -> None:
-    """The second frontend looks into the bodies that may be of a session, and sends other ones to all frontends."""
-    read, answered = [0], []
+def test_bodies_are_bounded_and_not_buffered_before_authentication(path: str, status: int, tmp_path: Path) -> None:
+    """A follower inspects bodies that may belong to a session, and repeats certain requests to all frontends."""
+    read, statuses = [0], []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert path == "/abort_request"
@@ -369,7 +369,7 @@ def test_bodies_are_bounded_and_kept_for_nobody_without_a_key(path: str, status:
         return {"type": "http.request", "body": b"x" * 1000, "more_body": read[0] < 100}
 
     async def send(message: Any) -> None:
-        answered.append(message.get("status"))
+        statuses.append(message.get("status"))
 
     async def main() -> None:
         others = siblings_of(Paths(str(tmp_path), 1), 2)
@@ -381,7 +381,7 @@ def test_bodies_are_bounded_and_kept_for_nobody_without_a_key(path: str, status:
         await others.forwarder.close()
 
     asyncio.run(main())
-    assert answered[0] == status and read[0] == (0 if status == 401 else 6)
+    assert statuses[0] == status and read[0] == (0 if status == 401 else 6)
 
 
 async def _succeed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -390,7 +390,7 @@ async def _succeed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
     await writer.drain()
 
 
-def test_what_the_first_frontend_changes_the_others_read(tmp_path: Path) -> None:
+def test_followers_read_the_changes_that_the_first_frontend_logs(tmp_path: Path) -> None:
     file = str(tmp_path / "changes")
     first, other = UpdateLog(frozenset(), file), UpdateLog(frozenset(), file)
     assert other.are_none and not other.read_again()
@@ -410,7 +410,7 @@ def test_what_the_first_frontend_changes_the_others_read(tmp_path: Path) -> None
     assert not other.has_all(0, 3)
 
 
-def test_a_frontend_without_descriptors_takes_a_group_a_little_later() -> None:
+def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() -> None:
     reads = iter([OSError(errno.EMFILE, "Too many open files"), None])
 
     def read_again() -> None:
@@ -424,7 +424,7 @@ def test_a_frontend_without_descriptors_takes_a_group_a_little_later() -> None:
     assert channel.lifecycle.weights == "new"
 
 
-def test_frontends_of_one_launch_have_each_others_records(tmp_path: Path) -> None:
+def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: Path) -> None:
     launch = msgspec.structs.replace(plan(KevlarArgs()), frontends=3)
 
     async def main() -> None:
@@ -451,7 +451,9 @@ def test_frontends_of_one_launch_have_each_others_records(tmp_path: Path) -> Non
         (4, 1, {}, {"listen": "127.0.0.1:1"}),
     ],
 )
-def test_how_many_frontends(asked: int, given: int, flags: dict[str, Any], kevlar: dict[str, Any]) -> None:
+def test_frontend_count_is_capped_or_falls_back_to_one(
+    asked: int, given: int, flags: dict[str, Any], kevlar: dict[str, Any]
+) -> None:
     args = {"tokenizer_worker_num": asked, "enable_http2": False, "batch_notify_size": 16, **flags}
     count, why_fewer = frontend_count.choose(SimpleNamespace(**args), KevlarArgs(**kevlar))
     assert count == given and bool(why_fewer) == (given != asked)

@@ -132,7 +132,7 @@ def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) 
 
 
 def test_silent_frontend_is_assumed_to_need_the_old_weights(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(siblings, "PATIENCE", 0.1)
+    monkeypatch.setattr(siblings, "CALL_TIMEOUT_S", 0.1)
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
 
     async def main() -> None:

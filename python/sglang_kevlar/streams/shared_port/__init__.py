@@ -1,9 +1,10 @@
 """Several frontends of one launch behind one port (``--tokenizer-worker-num``).
 
-Each has its own journal, and channels of its own to all worker groups. The kernel gives each connection to one of them.
-`passing` is the middleware that passes on what another one has to answer. The first one changes the groups and tells
-the others (`others`), which take that over (`follower`).
+Each frontend has its own journal and its own channels to all worker groups. The kernel assigns each connection to one
+frontend, and `forwarding` sends on the requests that a different frontend must handle. Only the first frontend changes
+the worker groups. It notifies the others (`siblings`), which apply the changes to their own state (`follower`).
 
-They speak over Unix sockets in the run directory: they call each other's methods (`calls`), pass on clients' requests,
-and send each other records of kept requests, as frontends of several hosts do (`streams.peers`).
+The frontends communicate over Unix sockets in the run directory. They call each other's methods (`calls`,
+`call_table`), forward client requests (`ports`), and replicate the records of resumable streams, as frontends on
+different hosts do (`streams.peers`).
 """

@@ -1,4 +1,4 @@
-"""What a frontend does that is not the first one of its launch: it uses the worker groups as the first one does."""
+"""Every frontend but the first is a follower: it mirrors the first frontend's view of the worker groups and weights."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
     from sglang_kevlar.weights.admin import WeightsAdmin
 
-#: seconds between two looks whether the first frontend has brought a group up to date
-LOOK = 0.02
+#: between checks whether the first frontend has brought a group up to date
+POLL_INTERVAL_S = 0.02
 
 
 class Follower(RollingState):
-    """Takes over what the first frontend has changed, which is in the run directory (`weights.update_log`)."""
+    """Applies the changes that the first frontend has logged in the run directory (`weights.update_log`)."""
 
     def __init__(self, failover: SglangFailover, weights: WeightsAdmin, first: str) -> None:
-        """``first``: where the first frontend answers calls."""
+        """``failover`` and ``weights`` are this frontend's own. ``first``: the first frontend's socket for calls."""
         super().__init__(failover, weights.name_weights)
         self._weights = weights
         self._manager = weights.manager
         self._changes = weights.changes
         self._first = first
-        #: how far weights are that go from group to group now
+        #: the state of the first frontend's rolling update; None while no update is under way
         self._progress: Progress | None = None
 
     async def catch_up(self, progress: Progress | None = None, paused: bool | None = None) -> InUse:
-        """Take over all changes. Returns what this frontend still needs of the old weights.
+        """Apply all logged changes. Returns the old weights and the groups that this frontend still uses.
 
-        ``progress``: of an update that goes from group to group now. ``paused``: whether generation is paused; None: as
-        before.
+        ``progress``: the state of the rolling update, if one is under way. ``paused``: whether generation is paused;
+        None leaves it unchanged.
         """
         self._changes.read_again()
         if progress is None:
@@ -54,7 +54,7 @@ class Follower(RollingState):
         journal = self._requests.journal
         if changed := (begins_with, other) != (journal.weights, journal.other_weights):
             self._begin_with(begins_with, other)
-        if self._use_groups() or changed:
+        if self._sync_groups() or changed:
             self._failover.route()
         if paused is not None and paused != self._manager.is_pause:
             async with self._manager.is_pause_cond:
@@ -62,21 +62,21 @@ class Follower(RollingState):
                 self._manager.is_pause_cond.notify_all()
         return InUse(self._old_requests_here(), set(self._requests.running()))
 
-    def _use_groups(self) -> bool:
-        """Use groups as the first frontend does. Returns whether that changes which requests they get."""
+    def _sync_groups(self) -> bool:
+        """Adopt the first frontend's view of each group. Returns whether that affects routing."""
         changed = False
         for channel in self._fit():
-            known = self._as_first_has(channel)
+            known = self._state_in_first(channel)
             if known is None:
-                # The first frontend ends a group that did not follow a change, or brings it up to date.
+                # The first frontend either restarts a group that missed a change, or brings it up to date.
                 self._failover.check_again(channel)
             elif known != (channel.lifecycle.weights, channel.lifecycle.taken):
                 channel.lifecycle.taken, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
         return changed
 
-    def _as_first_has(self, channel: Channel) -> tuple[WeightsName, bool] | None:
-        """The name of a group's weights, and whether the group is being emptied. None: the first frontend does not use
+    def _state_in_first(self, channel: Channel) -> tuple[WeightsName, bool] | None:
+        """The name of a group's weights and whether the group is draining, or None if the first frontend does not use
         the group."""
         if self._progress is not None:
             epoch, weights, taken = self._progress.groups.get(channel.group, (None, CHANGING, False))
@@ -84,26 +84,26 @@ class Follower(RollingState):
         changes = self._changes
         if changes.has_all(channel.group, channel.epoch):
             return changes.content, False
-        # Without changes groups are as the command line says, and need no frontend that brings them up to date.
+        # Without logged changes, a group has the command line's weights and can serve while the first frontend is down.
         as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.are_none
         as_started = as_started and (channel.lifecycle.is_up_to_date or not is_listening(self._first))
         return (changes.content, False) if as_started else None
 
     async def prepare(self, channel: Channel) -> None:
-        """Wait until the first frontend uses a group that starts."""
+        """Wait until the first frontend has accepted a starting group."""
         while not channel.closed:
-            with contextlib.suppress(OSError):  # clients may have taken all descriptors of this process
+            with contextlib.suppress(OSError):  # client connections may have used up the file descriptors
                 self._changes.read_again()
-                if (known := self._as_first_has(channel)) is not None:
+                if (known := self._state_in_first(channel)) is not None:
                     channel.lifecycle.weights, channel.lifecycle.taken = known
                     return
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---- requests that the first frontend waits for --------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     async def hold(self, abort: bool) -> AsyncIterator[None]:
-        """Hold new requests, when the running ones have ended, until the weights of all groups have changed."""
+        """Wait for running requests to end, and hold new ones until all groups have the new weights."""
         manager = self._manager
         if abort:
             manager.abort_request(abort_all=True)
@@ -114,11 +114,11 @@ class Follower(RollingState):
                 await self.catch_up()
 
     async def abort_all(self, pause: PauseGenerationReqInput) -> None:
-        """Begin a pause that ends all requests. Upstream's method sends the groups nothing else for that."""
+        """Pause generation and abort all requests. In this mode, SGLang's method sends the groups only aborts."""
         await TokenizerManager.pause_generation(self._manager, pause)
 
     async def forget_adapter(self, lora_id: str) -> None:
-        """Use an adapter no more, and wait until no request needs it."""
+        """Unregister a LoRA adapter, and wait until no request uses it."""
         registry = self._manager.lora_registry
         for name, adapter in registry.get_all_adapters().items():
             if adapter.lora_id == lora_id:

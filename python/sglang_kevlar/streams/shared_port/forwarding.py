@@ -1,7 +1,8 @@
-"""The middleware that passes on what another frontend has to answer.
+"""Middleware that forwards the requests which a different frontend must handle.
 
-The kernel gives a connection to any frontend. Most requests are answered where they come. What changes or describes the
-worker groups is answered by the first frontend, and so are requests of sessions and stored responses, which live there.
+The kernel assigns a connection to any frontend, and most requests are handled where they arrive. The first frontend
+handles the requests that change or describe the worker groups. It also handles those of sessions and stored responses,
+whose state it holds.
 """
 
 from __future__ import annotations
@@ -24,75 +25,77 @@ from sglang_kevlar.server.endpoints import HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.streams.peers.forward import UnreachableError, relay
-from sglang_kevlar.streams.shared_port.ports import PASSED_ON, address_of
+from sglang_kevlar.streams.shared_port.ports import FORWARDED_BY_SIBLING, address_of
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import http_api
 
-#: "here": whoever gets it. "first": the first frontend. "all": every one. "any": another one if this one cannot. The
-#: others are of all, put together.
-Way: TypeAlias = Literal["here", "first", "all", "any", "status", "history"]
+#: Which frontend handles a path. "here": the one that received the request. "first": the first frontend. "all": every
+#: frontend. "any": another frontend if this one responds with 503. "status" and "history": every frontend, and the
+#: responses are merged.
+Target: TypeAlias = Literal["here", "first", "all", "any", "status", "history"]
 
-#: These concern requests, logs and memory of each frontend.
+#: These routes act on each frontend's own requests, logging and memory.
 _ALL = ("/abort_request", "/configure_logging", "/set_trace_level", "/freeze_gc")
-#: These need an answer of the groups, or state that only one frontend has, and any client may ask for them.
+#: These routes are open to clients, but need a reply from the groups or state that only the first frontend has.
 _FIRST = ("/get_server_info", "/server_info", "/open_session", "/close_session", "/get_hicache_l3_cache_layout")
-#: These say whether the server serves. A frontend that starts again says no, while others serve at the same port.
+#: Health checks. A restarting frontend fails them while the others still serve on the same port.
 _ANY = (*HEALTH_ROUTES, FRONTEND_READY)
 _RESPONSES = "/v1/responses"
-#: what a request of a session has in its body
-_OF_SESSION = b'"session_params"'
-RETRY_AFTER = 5
+#: occurs in the body of every request that belongs to a session
+_SESSION_MARKER = b'"session_params"'
+RETRY_AFTER_S = 5
 
 
 Json: TypeAlias = dict[str, Any]
 
-#: The first of these states in which any frontend sees a group is that of the group.
+#: A group's merged state is the first of these that any frontend reports.
 _STATES = ("down", "starting", "draining", "suspect", "ready")
-#: what is added up in the record of a failover
+#: the fields of a failover record that are summed over the frontends
 _COUNTS = ("redirected", "recomputed_tokens", "restored_tokens", "held", "refused", "pending")
 
 
-def status_of_all(own: Json, others: Iterable[Json]) -> Json:
-    """/kevlar/status of all frontends of a launch. ``own`` has what is the same for all, and is changed."""
-    all_of_them = [own, *others]
+def merge_status(own: Json, others: Iterable[Json]) -> Json:
+    """Merge /kevlar/status of all frontends into ``own``, which also supplies the fields that are the same for all."""
+    statuses = [own, *others]
     for position, group in enumerate(own["groups"]):
-        seen = [each["groups"][position] for each in all_of_them]
+        seen = [each["groups"][position] for each in statuses]
         group["running"] = sum(one["running"] for one in seen)
         group["state"] = min((one["state"] for one in seen), key=_STATES.index)
-    own["held"] = sum(each["held"] for each in all_of_them)
-    own["kept"] = {name: sum(each["kept"][name] for each in all_of_them) for name in own["kept"]}
+    own["held"] = sum(each["held"] for each in statuses)
+    own["kept"] = {name: sum(each["kept"][name] for each in statuses) for name in own["kept"]}
     if own["unprotected"] is not None:
-        own["unprotected"]["requests"] = sum(each["unprotected"]["requests"] for each in all_of_them)
-    # So whoever watches the server notices a frontend that started again.
-    own["uptime_s"] = min(each["uptime_s"] for each in all_of_them)
-    own["failovers"] = _failovers([each["failovers"] for each in all_of_them])
+        own["unprotected"]["requests"] = sum(each["unprotected"]["requests"] for each in statuses)
+    # The minimum, so that monitoring notices the restart of any frontend.
+    own["uptime_s"] = min(each["uptime_s"] for each in statuses)
+    own["failovers"] = _merge_failovers([each["failovers"] for each in statuses])
     return own
 
 
-def _failovers(histories: Sequence[list[Json]]) -> list[Json]:
+def _merge_failovers(histories: Sequence[list[Json]]) -> list[Json]:
     merged: dict[tuple[object, ...], Json] = {}
-    for history_of_all in histories:
+    for history in histories:
         seen: dict[tuple[object, ...], int] = {}
-        for record in history_of_all:
-            # An epoch is lost once, and may be drained several times before. Frontends may name a loss differently.
+        for record in history:
+            # An epoch is lost once, but may be drained several times before. Frontends may report different causes for
+            # the same loss.
             drained = record["cause"] if record["kind"] == "operator" else None
-            what = (record["group"], record["epoch"], drained)
-            seen[what] = seen.get(what, 0) + 1
-            one = merged.setdefault((*what, seen[what]), record)
+            key = (record["group"], record["epoch"], drained)
+            seen[key] = seen.get(key, 0) + 1
+            one = merged.setdefault((*key, seen[key]), record)
             if one is not record:
-                merged[(*what, seen[what])] = _together(one, record)
+                merged[(*key, seen[key])] = _merge_failover(one, record)
     return sorted(merged.values(), key=lambda record: str(record["at"]))
 
 
-def _together(one: Json, other: Json) -> Json:
+def _merge_failover(one: Json, other: Json) -> Json:
     first = min(one, other, key=lambda record: str(record["at"]))
     stalls = [record["stall_ms"] for record in (one, other) if record["stall_ms"] is not None]
     longest = {name: max(stall[name] for stall in stalls) for name in ("p50", "max")} if stalls else None
     return {**first, **{name: one[name] + other[name] for name in _COUNTS}, "stall_ms": longest}
 
 
-def history_of_all(own: Json, others: Iterable[Json]) -> Json:
-    """The same for /kevlar/history. Tokens are added up. Of quantiles, which cannot be, the longest is shown."""
+def merge_history(own: Json, others: Iterable[Json]) -> Json:
+    """Merge /kevlar/history of all frontends into ``own``. Tokens are summed; of quantiles, the maximum is shown."""
     seconds: dict[int, list[Any]] = {row[0]: row for row in own["seconds"]}
     for other in others:
         for row in other["seconds"]:
@@ -111,15 +114,15 @@ def _longest(one: float | None, other: float | None) -> float | None:
 
 
 class RouteTable:
-    """Knows who answers which path."""
+    """Decides which frontend handles each path."""
 
     def __init__(self, routes: Iterable[Any], stores_responses: bool) -> None:
-        """``routes``: of upstream's application, with ours. The first frontend answers those that are the operators'.
+        """``routes``: all routes of the application. The first frontend handles the admin routes among them.
 
-        ``stores_responses``: whether later requests may name an earlier response (``--enable-response-store``).
+        ``stores_responses``: whether later requests may refer to an earlier response (``--enable-response-store``).
         """
         self._stores_responses = stores_responses
-        self._ways: dict[str, Way] = {}
+        self._targets: dict[str, Target] = {}
         self._patterns: list[re.Pattern[str]] = []
         for route in routes:
             level = http_api.auth_level(route)
@@ -128,15 +131,15 @@ class RouteTable:
             if "{" in route.path:
                 self._patterns.append(route.path_regex)
             else:
-                self._ways[route.path] = "first"
-        self._ways.update({path: "first" for path in _FIRST})
-        self._ways.update({path: "all" for path in _ALL})
-        self._ways.update({path: "any" for path in _ANY})
-        self._ways.update({"/kevlar/status": "status", "/kevlar/history": "history"})
+                self._targets[route.path] = "first"
+        self._targets.update({path: "first" for path in _FIRST})
+        self._targets.update({path: "all" for path in _ALL})
+        self._targets.update({path: "any" for path in _ANY})
+        self._targets.update({"/kevlar/status": "status", "/kevlar/history": "history"})
 
-    def of(self, path: str) -> Way:
-        if (way := self._ways.get(path)) is not None:
-            return way
+    def of(self, path: str) -> Target:
+        if (target := self._targets.get(path)) is not None:
+            return target
         if self._stores_responses and path.startswith(_RESPONSES):
             return "first"
         return "first" if any(pattern.match(path) for pattern in self._patterns) else "here"
@@ -144,12 +147,16 @@ class RouteTable:
 
 class Forwarding:
     def __init__(
-        self, app: ASGIApp, others: SiblingFrontends, ways: RouteTable, sessions: str, bodies: BodyBudget
+        self, app: ASGIApp, others: SiblingFrontends, routes: RouteTable, sessions: str, bodies: BodyBudget
     ) -> None:
-        """``sessions``: a file that exists once a client has opened a session."""
+        """``routes`` decides whether ``app`` or one of the ``others`` handles a request.
+
+        ``sessions``: a file that exists once a client has opened a session. From then on, followers read each POST
+        body, within the budget ``bodies``, to find the requests of sessions.
+        """
         self._app = app
         self._others = others
-        self._ways = ways
+        self._routes = routes
         self._sessions = sessions
         self._bodies = bodies
 
@@ -157,42 +164,42 @@ class Forwarding:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        way = self._ways.of(scope["path"].removeprefix(scope.get("root_path", "")))
-        first, passed_on = self._others.is_first, PASSED_ON in scope
-        if way == "here":
-            if not first and not passed_on and scope["method"] == "POST" and os.path.exists(self._sessions):
-                await self._maybe_of_session(scope, receive, send)
+        target = self._routes.of(scope["path"].removeprefix(scope.get("root_path", "")))
+        first, forwarded = self._others.is_first, FORWARDED_BY_SIBLING in scope
+        if target == "here":
+            if not first and not forwarded and scope["method"] == "POST" and os.path.exists(self._sessions):
+                await self._route_by_session(scope, receive, send)
             else:
                 await self._app(scope, receive, send)
-        elif way == "any" and not passed_on:
+        elif target == "any" and not forwarded:
             await self._at_any(scope, receive, send)
-        elif way == "any":
+        elif target == "any":
             await self._app(scope, receive, send)
-        elif way == "all":
-            await self._at_all(scope, receive, send, passed_on)
-        elif way == "status":
-            await self._together(scope, receive, send, passed_on)
+        elif target == "all":
+            await self._at_all(scope, receive, send, forwarded)
+        elif target == "status":
+            await self._merge_all(scope, receive, send, forwarded)
         elif not first:
             await self._at_first(scope, pieces(receive), receive, send)
-        elif way == "history":
-            await self._together(scope, receive, send, passed_on=False)
+        elif target == "history":
+            await self._merge_all(scope, receive, send, forwarded=False)
         else:
-            await self._app(scope, receive, self._when_all_know(send))
+            await self._app(scope, receive, self._send_after_catch_up(send))
 
-    def _when_all_know(self, send: Send) -> Send:
-        """Answer only when the other frontends have taken over what the request changed."""
+    def _send_after_catch_up(self, send: Send) -> Send:
+        """Delay the response until the followers have applied what the request changed."""
 
-        async def later(message: Message) -> None:
+        async def delayed_send(message: Message) -> None:
             if message["type"] == "http.response.start":
                 await self._others.have_all_catch_up()
             await send(message)
 
-        return later
+        return delayed_send
 
-    async def _maybe_of_session(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _route_by_session(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             async with self._bodies.read(receive) as body:
-                if _OF_SESSION in body:
+                if _SESSION_MARKER in body:
                     await self._at_first(scope, body, receive, send)
                 else:
                     await self._app(scope, again(body, receive), send)
@@ -203,25 +210,25 @@ class Forwarding:
         try:
             response = await self._others.forwarder.ask(address_of(self._others.first.passed_on), scope, body)
         except UnreachableError as problem:
-            said = f"the frontend that answers this is not there, and starts again: try again ({problem})"
-            failure = Failure(503, said, "no_group", RETRY_AFTER)
+            message = f"the first frontend, which handles this request, is restarting; try again ({problem})"
+            failure = Failure(503, message, "no_group", RETRY_AFTER_S)
             await own_refusal(failure)(scope, receive, send)
             return
         await relay(response, receive, send)
 
     async def _at_any(self, scope: Scope, receive: Receive, send: Send) -> None:
-        messages = await self._answer(scope, receive)
+        messages = await self._local_response(scope, receive)
         if (
             messages
             and messages[0].get("status") == HTTPStatus.SERVICE_UNAVAILABLE
-            and await self._others.any_can(scope)
+            and await self._others.any_succeeds(scope)
         ):
             messages = [{"type": "http.response.start", "status": 200}, {"type": "http.response.body"}]
         for message in messages:
             await send(message)
 
-    async def _answer(self, scope: Scope, receive: Receive) -> list[Message]:
-        """What the application answers here."""
+    async def _local_response(self, scope: Scope, receive: Receive) -> list[Message]:
+        """Run the application in this frontend, and return its response messages instead of sending them."""
         messages: list[Message] = []
 
         async def keep(message: Message) -> None:
@@ -230,8 +237,8 @@ class Forwarding:
         await self._app(scope, receive, keep)
         return messages
 
-    async def _at_all(self, scope: Scope, receive: Receive, send: Send, passed_on: bool) -> None:
-        if passed_on:
+    async def _at_all(self, scope: Scope, receive: Receive, send: Send, forwarded: bool) -> None:
+        if forwarded:
             await self._app(scope, receive, send)
             return
         body = bytearray()
@@ -241,45 +248,46 @@ class Forwarding:
             body.extend(message.get("body", b""))
             return message
 
-        # The application reads the body, because it asks for the client's key first.
-        messages = await self._answer(scope, read)
+        # The application reads the body, so that nothing is buffered before it has checked the client's API key.
+        messages = await self._local_response(scope, read)
         await self._others.repeat(scope, bytes(body))
         for message in messages:
             await send(message)
 
-    async def _together(self, scope: Scope, receive: Receive, send: Send, passed_on: bool) -> None:
-        """Answer with what all frontends say. The application checks the client's key, and answers for this one."""
-        messages = await self._answer(scope, receive)
-        if passed_on or not messages or messages[0].get("status") != 200:
+    async def _merge_all(self, scope: Scope, receive: Receive, send: Send, forwarded: bool) -> None:
+        """Send the merged response of all frontends. The application checks the API key and supplies this frontend's
+        part."""
+        messages = await self._local_response(scope, receive)
+        if forwarded or not messages or messages[0].get("status") != 200:
             for message in messages:
                 await send(message)
             return
         own = json.loads(b"".join(message.get("body", b"") for message in messages[1:]))
         if "groups" in own and "failovers" in own:
             seen = await self._others.tell("kevlar_status")
-            answer = status_of_all(own, seen.values())
-            answer["frontends"] = self._others.described(seen)
-            answer["weights"] = seen.get(0, own)["weights"]  # the first frontend changes them
+            response = merge_status(own, seen.values())
+            response["frontends"] = self._others.frontends_status(seen)
+            response["weights"] = seen.get(0, own)["weights"]  # the first frontend changes them
         else:
             seen = await self._others.tell("kevlar_history", None, _after(scope, own))
-            answer = history_of_all(own, seen.values())
-        await JSONResponse(answer)(scope, receive, send)
+            response = merge_history(own, seen.values())
+        await JSONResponse(response)(scope, receive, send)
 
 
-def _after(scope: Scope, answer: Mapping[str, Any]) -> int:
-    """The last second that the page has. It counts only if the page has it from this process."""
+def _after(scope: Scope, response: Mapping[str, Any]) -> int:
+    """The last second that the dashboard already has, or -1 if the dashboard got its data from another process."""
     query = dict(piece.partition("=")[::2] for piece in scope["query_string"].decode("latin-1").split("&"))
     after = query.get("after", "")
-    if query.get("instance") != answer["instance"] or not after.isdigit():
+    if query.get("instance") != response["instance"] or not after.isdigit():
         return -1
     return min(int(after), sys.maxsize)  # msgpack's integers have 64 bits
 
 
-def install(app: Any, others: SiblingFrontends, sessions: str, stores_responses: bool, most: int) -> None:
-    """Put the middleware around all others. To be called when the application has all its routes.
+def install(app: Any, others: SiblingFrontends, sessions: str, stores_responses: bool, max_bytes: int) -> None:
+    """Add the middleware as the outermost one. Call it once the application has all its routes.
 
-    ``most``: bytes of one request.
+    ``max_bytes``: the size limit of one request body.
     """
     build = app.build_middleware_stack
-    ways = RouteTable(app.router.routes, stores_responses)
-    app.build_middleware_stack = lambda: Forwarding(build(), others, ways, sessions, BodyBudget(most))
+    routes = RouteTable(app.router.routes, stores_responses)
+    app.build_middleware_stack = lambda: Forwarding(build(), others, routes, sessions, BodyBudget(max_bytes))

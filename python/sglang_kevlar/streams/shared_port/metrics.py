@@ -1,4 +1,4 @@
-"""Metrics of one of several frontends. All of them see a group come and go, and one of them counts that."""
+"""Metrics with several frontends. Every frontend sees a group fail and recover, but only one may count the event."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class SharedMetrics(PrometheusMetrics):
         super().group(group, ready=ready, epoch=epoch)
 
     def failover(self, group: int, cause: str, detection_s: float) -> None:
-        # A group can be emptied for an operator before its epoch is lost.
+        # An operator can drain a group before the same epoch is lost, so the two events are counted separately.
         if self._is_first_to_count("emptied" if cause == "operator" else "lost", group):
             super().failover(group, cause, detection_s)
 
@@ -36,5 +36,5 @@ class SharedMetrics(PrometheusMetrics):
         except FileExistsError:
             return False
         except OSError:
-            pass  # the disk is full: each frontend counts then
+            pass  # the disk is full, so every frontend counts the event
         return True

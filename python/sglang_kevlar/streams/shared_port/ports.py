@@ -7,16 +7,17 @@ from starlette.types import ASGIApp
 from sglang_kevlar.server.admin_port import MARK, ExtraPort
 from sglang_kevlar.streams.peers.forward import UNIX
 
-#: key in the ASGI scope of a request that another frontend has passed on
-PASSED_ON = "kevlar.passed_on"
+#: key in the ASGI scope of a request that another frontend has forwarded
+FORWARDED_BY_SIBLING = "kevlar.passed_on"
 
 
 class PrivatePort(ExtraPort):
-    """Answers HTTP requests that other frontends pass on, at a Unix socket in the private run directory."""
+    """Serves the HTTP requests that other frontends forward, on a Unix socket in the private run directory."""
 
     def __init__(self, app: ASGIApp, path: str) -> None:
-        # The frontend that passed it on has decided whether the client may ask for an operator's path at its port.
-        super().__init__(app, [MARK, PASSED_ON], None, uds=path, log_level="error", access_log=False)
+        # Marked as admin requests: the forwarding frontend has already checked whether the client's port allows admin
+        # routes.
+        super().__init__(app, [MARK, FORWARDED_BY_SIBLING], None, uds=path, log_level="error", access_log=False)
 
 
 def address_of(path: str) -> str:

@@ -59,7 +59,7 @@ class SharedPortPlugin(ServerPlugin):
             await self._follower.prepare(channel)
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        self._spawn(self._others.judge(group, epoch))  # the task runs after the failover
+        self._spawn(self._others.check_only_suspect(group, epoch))  # the task runs after the failover
 
     async def close(self) -> None:
         await self._others.close()

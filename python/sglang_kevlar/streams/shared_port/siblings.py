@@ -1,8 +1,8 @@
-"""Keeps the frontends of a launch in step: what one of them changes in the worker groups, all of them have to know.
+"""Keeps the frontends of a launch consistent: all of them must know of every change to the worker groups.
 
-Only the first frontend sends control requests to the groups. It writes every change into the run directory
-(`weights.update_log`), from where the others take it over (`shared_port.follower`). While weights change, the others
-hold their requests.
+Only the first frontend sends control requests to the groups. It logs every change in the run directory
+(`weights.update_log`), from which the followers apply it (`shared_port.follower`). While weights change, the followers
+hold new requests.
 """
 
 from __future__ import annotations
@@ -36,17 +36,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: seconds that another frontend has to answer any other call, and to answer a client's request that all of them get
-PATIENCE = 5.0
-ANSWER_TIME = 30.0
-#: Seconds between two looks whether a frontend has noticed that a group is lost, and how many of them are enough.
-LOOK, LOOKS = 0.02, 50
-#: what a frontend needs that does not answer
+#: for a call to another frontend, unless the call waits for running requests
+CALL_TIMEOUT_S = 5.0
+#: for the response to a client's request that is repeated to another frontend
+RESPONSE_TIMEOUT_S = 30.0
+#: how often, and how many times, to check whether this frontend has noticed the loss of a group
+LOSS_POLL_INTERVAL_S, MAX_LOSS_POLLS = 0.02, 50
+#: An unresponsive frontend is assumed to use the old weights and every group.
 _UNKNOWN = InUse(1, None)
 
 
 class SiblingFrontends:
-    """The other frontends of this launch, as one of them sees them."""
+    """One frontend's connection to the other frontends of its launch."""
 
     def __init__(
         self,
@@ -57,8 +58,9 @@ class SiblingFrontends:
         groups: WorkerGroups,
         journal: Journal,
     ) -> None:
-        """The other frontends call methods of ``manager`` and of the rolling update in ``weights``. They ask about
-        drained ``groups``, and about the requests in ``journal`` that may have crashed a group."""
+        """``paths`` identifies this frontend. The other frontends call methods of ``manager`` and of the rolling update
+        in ``weights``. They also ask for the drained ``groups``, and for the requests in ``journal`` that may have
+        crashed a group."""
         self._plan = plan
         self._weights = weights
         self._groups = groups
@@ -68,7 +70,7 @@ class SiblingFrontends:
         self._paths = paths
         self._others = {n: Paths(paths.run_dir, n) for n in range(plan.frontends) if n != paths.frontend}
         self.first = Paths(paths.run_dir)
-        # A new request with an Idempotency-Key would be refused if it seemed to come from another frontend.
+        # Unnamed, because a new request with an Idempotency-Key is refused if it is marked as forwarded by a peer.
         self.forwarder = Forwarder(None)
         self._changing = asyncio.Lock()
         self._server = CallServer(paths.calls, self._handler_of)
@@ -79,7 +81,7 @@ class SiblingFrontends:
         return getattr(owners[CALLS[name].owner], name)
 
     async def start(self) -> None:
-        """To be called on the event loop."""
+        """Begin to serve calls, and adopt the drains that the other frontends know of. Call it on the event loop."""
         await self._server.start()
         if self.is_first:
             await self.have_all_catch_up()
@@ -93,73 +95,76 @@ class SiblingFrontends:
 
     # ---- all frontends -------------------------------------------------------------------------------------------
 
-    async def _ask_all(self, name: str, *arguments: Any) -> dict[int, Any]:
-        """Call a method of all others. The result has their answers, or why there is none."""
-        patience = None if CALLS[name].waits_for_requests else PATIENCE
-        calls = [asyncio.wait_for(call(other.calls, name, *arguments), patience) for other in self._others.values()]
-        answers = dict(zip(self._others, await asyncio.gather(*calls, return_exceptions=True), strict=True))
-        for number, answer in answers.items():
-            if isinstance(answer, BaseException) and not isinstance(answer, FrontendGoneError):
-                logger.error("frontend %d did not follow %s: %s", number, name, answer or type(answer).__name__)
-        return answers
+    async def _call_all(self, name: str, *arguments: Any) -> dict[int, Any]:
+        """Call a method in all other frontends. Returns the result or the exception of each, by frontend number."""
+        timeout_s = None if CALLS[name].waits_for_requests else CALL_TIMEOUT_S
+        calls = [asyncio.wait_for(call(other.calls, name, *arguments), timeout_s) for other in self._others.values()]
+        results = dict(zip(self._others, await asyncio.gather(*calls, return_exceptions=True), strict=True))
+        for number, result in results.items():
+            if isinstance(result, BaseException) and not isinstance(result, FrontendGoneError):
+                logger.error("Call %s to frontend %d failed: %s", name, number, str(result) or type(result).__name__)
+        return results
 
     async def tell(self, name: str, *arguments: Any) -> dict[int, Any]:
-        """Call a method of all others. The result has the answers of those that are there."""
-        answers = await self._ask_all(name, *arguments)
-        return {number: answer for number, answer in answers.items() if not isinstance(answer, BaseException)}
+        """Call a method in all other frontends. Returns the results of the calls that succeeded, by frontend number."""
+        results = await self._call_all(name, *arguments)
+        return {number: result for number, result in results.items() if not isinstance(result, BaseException)}
 
     async def too(self, name: str, *arguments: Any) -> None:
-        """If this is the first frontend, let the others call the same method."""
+        """In the first frontend, call the method ``name`` in all followers. In a follower, do nothing."""
         if self.is_first:
             await self.tell(name, *arguments)
 
     async def repeat(self, scope: Scope, body: bytes) -> None:
-        """Send a client's request to all others, too. Returns when they have answered."""
+        """Send a client's request to all other frontends, and wait for their responses."""
         await asyncio.gather(*(self._status_of(paths, scope, body) for paths in self._others.values()))
 
-    async def any_can(self, scope: Scope) -> bool:
-        """Whether another frontend answers a request without a body with success."""
-        asked = [asyncio.ensure_future(self._status_of(paths, scope, b"")) for paths in self._others.values()]
+    async def any_succeeds(self, scope: Scope) -> bool:
+        """Whether any other frontend responds to this bodiless request with 200."""
+        probes = [asyncio.ensure_future(self._status_of(paths, scope, b"")) for paths in self._others.values()]
         try:
-            for answer in asyncio.as_completed(asked):
-                if await answer == 200:
-                    return True  # without waiting for one that stands still
+            for status in asyncio.as_completed(probes):
+                if await status == 200:
+                    return True  # without waiting for a stalled frontend
             return False
         finally:
-            for each in asked:
-                each.cancel()
+            for probe in probes:
+                probe.cancel()
 
     async def _status_of(self, paths: Paths, scope: Scope, body: bytes) -> int:
-        """The status with which another frontend answers a client's request. 0 if it does not answer."""
+        """Forward a client's request to another frontend. Returns the HTTP status, or 0 if there is no response."""
         try:
-            async with asyncio.timeout(ANSWER_TIME):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 response = await self.forwarder.ask(address_of(paths.passed_on), scope, body)
         except (UnreachableError, TimeoutError):
             return 0
         response.release()
         return response.status
 
-    def described(self, seen: Mapping[int, Any]) -> list[dict[str, Any]]:
-        """``frontends`` of /kevlar/status. ``seen``: the others that have answered."""
-        there = {self._paths.frontend, *seen}
+    def frontends_status(self, seen: Mapping[int, Any]) -> list[dict[str, Any]]:
+        """The field ``frontends`` of /kevlar/status. ``seen``: the other frontends that have responded."""
+        alive = {self._paths.frontend, *seen}
         names = sorted({self._paths.frontend, *self._others})
-        return [{"name": str(n), "state": "current" if n in there else "gone", "url": ""} for n in names]
+        return [{"name": str(n), "state": "current" if n in alive else "gone", "url": ""} for n in names]
 
     def drained(self) -> dict[int, float]:
-        """The groups that are drained, and in how many seconds their requests move."""
+        """The drained groups, each with the seconds until its requests migrate."""
         now, known = time.monotonic(), map(self._groups.known, self._groups.ids())
         return {g.id: seconds for g in known if g is not None and (seconds := g.moves_in(now)) is not None}
 
     # ---- changes -------------------------------------------------------------------------------------------------
 
     async def change(self, name: str, request: Any, do: Callable[[], Awaitable[Any]]) -> Any:
-        """Call a method of the tokenizer manager that changes groups, which is ``do`` here, at the first frontend."""
+        """Run the tokenizer manager's method ``name``, which changes the groups, in the first frontend.
+
+        ``do`` runs that method in this process.
+        """
         if not self.is_first:
             return await self.ask_first(name, request)
         if name in control_guards.WEIGHTS:  # no request may run meanwhile, unless generation is paused
             async with self._changing:
-                await self._until_all_answer(name)
-                async with self._held(messages_api.aborts_all_requests(request)):
+                await self._wait_until_responsive(name)
+                async with self._followers_holding(messages_api.aborts_all_requests(request)):
                     return await do()
         result = await do()
         if isinstance(request, PauseGenerationReqInput) and request.mode == "abort":
@@ -168,28 +173,30 @@ class SiblingFrontends:
 
     async def ask_first(self, name: str, request: Any) -> Any:
         try:
-            answer = await call(self.first.calls, name, request)
+            result = await call(self.first.calls, name, request)
             await call(self.first.calls, "have_all_catch_up")
-            return answer
+            return result
         except FrontendGoneError as gone:
-            raise HTTPException(503, f"{name}: the frontend that does this starts again: try again") from gone
+            raise HTTPException(
+                503, f"{name}: the first frontend, which handles this, is restarting; try again"
+            ) from gone
 
-    async def _until_all_answer(self, name: str) -> None:
-        """Wait for frontends that stand still, before any of the others holds its requests for them.
+    async def _wait_until_responsive(self, name: str) -> None:
+        """Wait until no frontend is stalled, so that the healthy ones do not hold their requests for a stalled one.
 
-        The launcher ends those that do not go on.
+        The launcher kills a frontend that does not recover.
         """
-        patience = self._plan.kevlar.control_timeout
+        timeout_s = self._plan.kevlar.control_timeout
         try:
-            async with asyncio.timeout(patience):
-                while TimeoutError in map(type, (await self._ask_all("drained")).values()):
-                    pass  # it could have been asked anything
+            async with asyncio.timeout(timeout_s):
+                while TimeoutError in map(type, (await self._call_all("drained")).values()):
+                    pass  # any cheap call would do as a ping
         except TimeoutError:
-            raise HTTPException(503, f"{name}: a frontend does not answer for {patience:g} s: try again") from None
+            raise HTTPException(503, f"{name}: a frontend has not responded for {timeout_s:g} s; try again") from None
 
     @asynccontextmanager
-    async def _held(self, abort: bool) -> AsyncIterator[None]:
-        """Let the others hold new requests, when their running ones have ended."""
+    async def _followers_holding(self, abort: bool) -> AsyncIterator[None]:
+        """Make the followers finish or ``abort`` their running requests, and hold new ones."""
 
         async def enter(paths: Paths) -> Any:
             context = during(paths.calls, "hold", abort)
@@ -199,8 +206,8 @@ class SiblingFrontends:
                 return None
             return context
 
-        # They are asked at the same time, or new requests would wait for the running ones of one after the other. They
-        # are let go at the same time, too, or new requests would wait for a frontend that stands still meanwhile.
+        # Enter concurrently, or new requests would wait for each follower's running requests in sequence. Release
+        # concurrently too, or they would wait for a follower that has stalled meanwhile.
         contexts = await asyncio.gather(*map(enter, self._others.values()))
         try:
             yield
@@ -208,30 +215,31 @@ class SiblingFrontends:
             await asyncio.gather(*(held.__aexit__(None, None, None) for held in contexts if held is not None))
 
     async def have_all_catch_up(self) -> InUse:
-        """Let the others take over all changes. Returns what they still need of weights that are being replaced."""
-        answers = (await self._ask_all("catch_up", self._weights.rolling.progress(), self._manager.is_pause)).values()
-        # The requests of a frontend that is gone have ended with it.
-        there = [answer for answer in answers if not isinstance(answer, FrontendGoneError)]
-        return InUse.by_all(_UNKNOWN if isinstance(answer, BaseException) else answer for answer in there)
+        """Make the followers apply all changes. Returns the old weights and the groups that they still use."""
+        results = (await self._call_all("catch_up", self._weights.rolling.progress(), self._manager.is_pause)).values()
+        # The requests of a frontend that has exited have ended with it.
+        alive = [result for result in results if not isinstance(result, FrontendGoneError)]
+        return InUse.by_all(_UNKNOWN if isinstance(result, BaseException) else result for result in alive)
 
     @property
     def changing(self) -> bool:
         """Whether a change of all groups' weights is under way."""
         return self._changing.locked()
 
-    # ---- groups that are lost ------------------------------------------------------------------------------------
+    # ---- lost groups ---------------------------------------------------------------------------------------------
 
-    async def judge(self, group: int, epoch: int) -> None:
-        """If this frontend has the only request that may have ended the group, note that."""
+    async def check_only_suspect(self, group: int, epoch: int) -> None:
+        """If this frontend has the only request that may have crashed the group, mark that request as the only
+        suspect."""
         _, blamed = self._journal.blamed.get(group, (epoch, []))
         if len(blamed) == 1 and not any((await self.tell("suspects", group, epoch)).values()):
             self._journal.confirm_only_suspect(blamed[0])
 
     async def suspects(self, group: int, epoch: int) -> int:
-        """How many requests of this frontend may have ended the group."""
+        """How many requests of this frontend may have crashed this epoch of the group."""
         blamed = self._journal.blamed
-        for _ in range(LOOKS):
+        for _ in range(MAX_LOSS_POLLS):
             if (lost := blamed.get(group)) is not None and lost[0] >= epoch:
                 return len(lost[1]) if lost[0] == epoch else 0
-            await asyncio.sleep(LOOK)
-        return 1  # it has not noticed the end, so nobody knows
+            await asyncio.sleep(LOSS_POLL_INTERVAL_S)
+        return 1  # this frontend has not noticed the loss, so it cannot rule out a suspect
