@@ -223,7 +223,7 @@ def test_a_weight_update_before_the_group_is_drained_is_noticed(monkeypatch):
     async def emptied(self: RollingWeights, course: Any, channel: Any, last: bool) -> bool:
         return not channel.closed
 
-    monkeypatch.setattr(RollingWeights, "_emptied", emptied)
+    monkeypatch.setattr(RollingWeights, "_drain", emptied)
     caught("while it runs|continues with other weights|with weights|wait while|never ended|that nobody has")
 
 

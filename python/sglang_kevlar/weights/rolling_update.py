@@ -261,7 +261,7 @@ class RollingWeights(RollingState):
         # The last group with the old weights keeps accepting requests that need them, such as the rest of a batch.
         channel.lifecycle.taken = not last
         self._failover.route()
-        if not await self._emptied(update, channel, last):
+        if not await self._drain(update, channel, last):
             channel.lifecycle.taken = False
             self._failover.route()
             return False
@@ -293,7 +293,7 @@ class RollingWeights(RollingState):
             raise _UpdateError(f"worker group {channel.group}: {reason}")
         return reason is None
 
-    async def _emptied(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
+    async def _drain(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
         """Wait until the group runs no requests. Returns False if it is lost, or is needed for the old weights."""
         member = channel.group, channel.epoch
         deadline = time.monotonic() + self._grace

@@ -115,7 +115,7 @@ class ProcessGroups:
                 reason = msgspec.json.decode(reply, type=Outcome).reason
             except (OSError, TimeoutError, msgspec.DecodeError) as error:
                 why = str(error) or type(error).__name__
-                reason = f"the members of its process group do not reply: {why}; it has to be made anew"
+                reason = f"the members of its process group do not reply: {why}; create the process group again"
             yield reason
         finally:
             if writer is not None:

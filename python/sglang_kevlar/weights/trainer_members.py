@@ -111,7 +111,7 @@ def _wait_for_members(members: Sequence[Connection]) -> str | None:
             except EOFError:
                 reason = "a member of the process group has crashed"
             if reason is not None:
-                return f"{reason}; the process group has to be made anew"
+                return f"{reason}; create the process group again"
             waiting.remove(member)
     return None
 

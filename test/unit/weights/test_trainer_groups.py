@@ -92,7 +92,7 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         assert "/destroy_weights_update_group" in str((await meet("another"))[0])
         (members,) = recorded(paths.processes)
         torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer dies
-        assert "has to be made anew" in str(await send(update(TENSORS), []))
+        assert "create the process group again" in str(await send(update(TENSORS), []))
         assert groups.has(NAME)  # the trainer may end it here, too
         with contextlib.suppress(ProcessLookupError):
             select.select([os.pidfd_open(members.pid)], [], [], 20)
