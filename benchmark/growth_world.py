@@ -326,7 +326,7 @@ class Frontend(ResponseSink):
     def group_lost(self, group: int, epoch: int) -> None:
         pass
 
-    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+    def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         pass
 
     # -- the groups

@@ -182,8 +182,8 @@ class ObservedLine(FastPathWriter):
         assert not fenced, f"{entry.rid} was given a token of a fenced attempt"
         client = sim.accept_output(entry.rid, list(tokens), text, "router" if now is None else "fast")
         assert client.stream is not None
-        sim.coverage["after a failover"] += entry.redirects > entry.planned_moves
-        sim.coverage["after a drain"] += entry.planned_moves > 0
+        sim.coverage["after a failover"] += entry.redirects > entry.uncounted_migrations
+        sim.coverage["after a drain"] += entry.uncounted_migrations > 0
         sim.coverage["slow client"] += client.stream.connection.flow.write_paused
         sim.coverage["client has left"] += client.stream.connection.disconnected
         return True

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from fastapi import HTTPException
 
 from frontend_fakes import FakeChannel
-from sglang_kevlar.weights.rolling_update import RollingWeights
+from sglang_kevlar.weights.rolling_update import RollingUpdater
 
 if TYPE_CHECKING:
     from failover_world import Sim
@@ -32,18 +32,18 @@ class Rolled:
 
 @dataclass(frozen=True)
 class Update:
-    """What `RollingWeights` needs of upstream's message."""
+    """What `RollingUpdater` needs of upstream's message."""
 
     model_path: str
     weight_version: str
 
 
 class SimWeights:
-    """`ControlRequests` and `UpdateLog` as `RollingWeights` sees them. Weights are numbers."""
+    """`ControlRequests` and `UpdateLog` as `RollingUpdater` sees them. Weights are numbers."""
 
     def __init__(self, sim: Sim) -> None:
         self.sim = sim
-        self.rolling: RollingWeights | None = None
+        self.rolling: RollingUpdater | None = None
         self.paused = self.update_open = False
         self.before = 0
         self.replayable = True
@@ -63,7 +63,7 @@ class SimWeights:
             sim = self.sim
             groups: Any = sim.failover.worker_groups
             control: Any = self
-            self.driver = RollingWeights(sim.failover, groups, control, control, TIMEOUT, lambda: None)
+            self.driver = RollingUpdater(sim.failover, groups, control, control, TIMEOUT, lambda: None)
         self.replayable = self.sim.faults.chance(0.8)
         name = str(self.sim.newest + 1)
         try:
@@ -120,7 +120,7 @@ class SimWeights:
         if future is not None and not future.done():
             future.set_exception(ConnectionError())
 
-    def take_back(self, update: Update) -> None:
+    def roll_back(self, update: Update) -> None:
         self.sim.faults.counts["weights taken back"] += 1
         self.sim.weights = self.before
         up = [channel for channel in self.sim.failover.groups.channels.values() if channel.lifecycle.is_up_to_date]

@@ -254,7 +254,7 @@ class Sim(ResponseSink):
         assert isinstance(reply, Rolled), f"nobody asked for {reply}"
         self.control.answer(group, epoch, reply)
 
-    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+    def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         assert redirect.stall_s >= 0
         stays = (redirect.from_group, redirect.from_epoch) == (redirect.to_group, redirect.to_epoch)
         # A group takes its requests back when its draining ends, or when it is the last one left and was to get other
@@ -310,7 +310,7 @@ class Sim(ResponseSink):
             client.stream = Stream(self, client)
             self.streams.append(client.stream)
             self.rid_to_state[rid] = client.stream.state
-            outcome = RequestOutcome(direct=client.stream.direct)
+            outcome = RequestOutcome(fast_path=client.stream.direct)
         client.outcome = outcome
         client.call = call or Call()
         client.updates = self.updates

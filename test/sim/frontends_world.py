@@ -112,7 +112,7 @@ class SimFrontend:
             if isinstance(found, Local):
                 return self.runs[found.rid]
             if isinstance(found, Adopt):
-                return self.take_up(found)
+                return self.adopt(found)
             if isinstance(found, Unknown):
                 return UNSURE if passed_on else None
             if unsure and not isinstance(found, Remote):
@@ -148,7 +148,7 @@ class SimFrontend:
         self.publish(OpenedMessage(rid=run.rid, principal=principal, key=key, before=before, request=REQUEST))
         return run
 
-    def take_up(self, found: Adopt) -> SimRun:
+    def adopt(self, found: Adopt) -> SimRun:
         record = found.record
         identity = (record.opened.principal, record.opened.key)
         run = SimRun(record.opened.rid, identity, found.lineage, self.world.wanted[identity])
@@ -231,7 +231,7 @@ class SimFrontend:
     def go_on(self, taken: list[Adopt]) -> None:
         for each in taken:
             self.world.faults.counts["taken up"] += 1
-            self.take_up(each)
+            self.adopt(each)
 
 
 class SimClient:

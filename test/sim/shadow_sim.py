@@ -159,7 +159,7 @@ class ShadowWorld:
                 epoch=rank.epoch,
                 place=self.place(group),
                 lifecycle=SimpleNamespace(weights=weights),
-                tells_plans=lambda: True,
+                assigns_shadow=lambda: True,
             )
             for group, rank in self.ranks.items()
         ]

@@ -30,7 +30,7 @@ from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.output_processor import OutputProcessor
 from sglang_kevlar.weights.rolling_plan import Done, RollingUpdate, Switch
-from sglang_kevlar.weights.rolling_update import RollingWeights
+from sglang_kevlar.weights.rolling_update import RollingUpdater
 
 SEEDS = 20
 
@@ -220,10 +220,10 @@ def test_a_hold_queue_without_a_bound_is_noticed(monkeypatch):
 
 
 def test_a_weight_update_before_the_group_is_drained_is_noticed(monkeypatch):
-    async def emptied(self: RollingWeights, course: Any, channel: Any, last: bool) -> bool:
+    async def emptied(self: RollingUpdater, course: Any, channel: Any, last: bool) -> bool:
         return not channel.closed
 
-    monkeypatch.setattr(RollingWeights, "_drain", emptied)
+    monkeypatch.setattr(RollingUpdater, "_drain", emptied)
     caught("while it runs|continues with other weights|with weights|wait while|never ended|that nobody has")
 
 

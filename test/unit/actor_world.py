@@ -119,7 +119,7 @@ class World(ResponseSink):
     def group_lost(self, group: int, epoch: int) -> None:
         pass
 
-    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+    def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         pass
 
     # -- what tests do

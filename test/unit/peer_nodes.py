@@ -61,7 +61,7 @@ class Node:
         assert self.frontend.links is not None
         self.records.links = self.frontend.links
         self.peers = PeerTakeover(self.runs, self.records, self.frontend.links, self.app)
-        self.records.take_up, self.records.abandon = self.peers.take_up_all, self.runs.abandon
+        self.records.adopt, self.records.abandon = self.peers.adopt_all, self.runs.abandon
         self.runs.recorder, self.runs.elsewhere = self.records, self.peers
 
     def hangs(self) -> None:
@@ -101,7 +101,7 @@ class Node:
         outcome = outcome_of(request)
         assert outcome is not None and outcome.kept is not None
         for _ in range(body.get("n", 1)):
-            outcome.kept.made_a_request()
+            outcome.kept.count_request()
         outputs = outcome.kept.watch(self._outputs(body["prompt"], outcome))
         if body.get("stream", True):
             return StreamingResponse(self._events(outputs, outcome), media_type="text/event-stream")

@@ -43,7 +43,7 @@ class SessionChannel(QueuedChannel):
         self._is_primary = is_primary
         self._may_change = may_change
 
-    def tells_plans(self) -> bool:
+    def assigns_shadow(self) -> bool:
         return self._is_primary()
 
     def send(self, message: Any) -> None:

@@ -500,7 +500,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Policy | None,
         Flag("Routing policy for decode workers (PD disaggregation). Default: --policy.", metavar="POLICY"),
     ] = None
-    # See `worker.dp_rank_choice`.
+    # See `core.dp_rank_choice`.
     dp_aware: Annotated[
         bool,
         Flag(

@@ -175,4 +175,4 @@ class SuspectTrials:
 
 
 def tried_alone(entry: Entry) -> bool:
-    return entry.suspect and len(entry.deaths_without_progress) + len(entry.intake_deaths) > 1
+    return entry.suspect and len(entry.crashes_without_progress) + len(entry.intake_crashes) > 1

@@ -162,9 +162,9 @@ class Dispatcher(Generic[RequestT]):
         member = {"group": channel.group, "epoch": channel.epoch}
         self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
         for rid in rids:
-            self.move(self.in_flight[rid], preferred_group)
+            self.migrate(self.in_flight[rid], preferred_group)
 
-    def move(self, request: RequestT, preferred_group: int | None) -> None:
+    def migrate(self, request: RequestT, preferred_group: int | None) -> None:
         """Migrate a request that was taken off its group: queue it ahead of new ones, or end it if it must not run
         again."""
         entry = request.entry
@@ -188,7 +188,7 @@ class Dispatcher(Generic[RequestT]):
         attempts = (request.entry.attempt for request in self.in_flight.values())
         return Counter(attempt.group for attempt in attempts if attempt is not None)
 
-    def may_move(self, request: RequestT) -> bool:
+    def may_migrate(self, request: RequestT) -> bool:
         """Whether a running request may migrate now: its client still waits, and another group can resume it."""
         wanted = not request.ended and not request.abort_requested
         return wanted and self.journal.is_migratable(request.entry)
@@ -263,7 +263,8 @@ class Dispatcher(Generic[RequestT]):
         full: set[str] = set()
 
         now = time.monotonic()
-        #: Whether another suspect may go. `_settled` scans all migrated requests, so it is called once, and seldom.
+        #: Whether another suspect may go. `_all_have_resumed` scans all migrated requests, so it is called once, and
+        #: seldom.
         settled: bool | None = None
         #: whether groups with these weights serve, during one search
         served: dict[str, bool] = {}
@@ -276,7 +277,7 @@ class Dispatcher(Generic[RequestT]):
             if not served[weights]:
                 return False
             if entry.suspect and settled is None:
-                settled = not self.trials.under_way(now) and self._settled()
+                settled = not self.trials.under_way(now) and self._all_have_resumed()
             return self.trials.may_go(entry, not entry.suspect or bool(settled), now)
 
         while budget > 0:
@@ -308,7 +309,7 @@ class Dispatcher(Generic[RequestT]):
         self.hold.remove(rid)
         self.trials.remove(rid)
 
-    def _settled(self) -> bool:
+    def _all_have_resumed(self) -> bool:
         """Whether every migrated request, except suspects, has had a token from its new group."""
         entries = (self.in_flight[rid].entry for rid in self.redirected)
         return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
@@ -408,12 +409,12 @@ class Dispatcher(Generic[RequestT]):
             rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message
         )
 
-    def take_away(self, entry: Entry) -> None:
-        """End a request's attempt on a healthy group, before `move`."""
+    def end_for_migration(self, entry: Entry) -> None:
+        """End a request's attempt on a healthy group, before `migrate`."""
         attempt = entry.attempt
         assert attempt is not None
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.take_away(entry)
+        self.journal.end_for_migration(entry)
 
     def abort_attempt(self, request: RequestT) -> None:
         """Tell the group to stop a request. Its further outputs have a wire id that the journal no longer knows by

@@ -52,11 +52,11 @@ class Drainer:
             self._tried[channel] = now, channel.received, heard_at
             # A request that cannot be resumed waits no longer than for a group that hangs.
             hangs = channel.lifecycle.held_up and now - heard_at > self._hang_timeout
-            left = await self.move_away(channel.group, as_lost=hangs)
-            if channel.lifecycle.leaves and not left and channel.lifecycle.is_ready:
+            left = await self.migrate_away(channel.group, as_lost=hangs)
+            if channel.lifecycle.is_exiting and not left and channel.lifecycle.is_ready:
                 self._worker_groups.release(channel.group)
 
-    async def move_away(self, group: int, *, as_lost: bool = False) -> int:
+    async def migrate_away(self, group: int, *, as_lost: bool = False) -> int:
         """Migrate the requests of a draining group. Returns how many stay.
 
         A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. While no other group
@@ -79,16 +79,16 @@ class Drainer:
             going.sort(key=lambda entry: entry.context_tokens, reverse=True)
             for entry in going:
                 dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
-                dispatcher.take_away(entry)
-            kind: LossKind = "left" if channel.lifecycle.leaves else "operator"
+                dispatcher.end_for_migration(entry)
+            kind: LossKind = "left" if channel.lifecycle.is_exiting else "operator"
             dispatcher.migrate_all(channel, going, self._groups.replica_holder(group), cause, kind)
             dispatcher.pump()
             return len(entries) - len(going)
 
     def _can_migrate(self, entry: Entry) -> bool:
         # Such a request may report nothing before its end, and would lose all its progress on another group.
-        begins_anew = entry.started and entry.not_continuable is not None
-        return not begins_anew and self._dispatcher.may_move(self._dispatcher.in_flight[entry.rid])
+        loses_progress = entry.started and entry.non_resumable_reason is not None
+        return not loses_progress and self._dispatcher.may_migrate(self._dispatcher.in_flight[entry.rid])
 
 
 def _drain_cause(lifecycle: GroupLifecycle) -> str:
@@ -96,8 +96,8 @@ def _drain_cause(lifecycle: GroupLifecycle) -> str:
     if not lifecycle.is_ready:
         return ""  # if the group is lost, `Failover` migrates its requests
     if lifecycle.held_up:
-        return "it leaves" if lifecycle.leaves else "a debugger or a CPU limiter holds it up"
-    if lifecycle.taken:
+        return "it leaves" if lifecycle.is_exiting else "a debugger or a CPU limiter holds it up"
+    if lifecycle.is_updating_weights:
         return "emptied for a weight update"
     if lifecycle.known.withheld == REMOVED:
         return REMOVED

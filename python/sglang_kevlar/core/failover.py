@@ -192,7 +192,7 @@ class Failover(ABC, Generic[RequestT]):
 
     def check_again(self, channel: Channel) -> None:
         """Take a group out of service until `Clients.prepare_group` has brought it up to date again."""
-        channel.lifecycle.leave()
+        channel.lifecycle.mark_out_of_date()
         self.route()
         self.spawn(self._let_serve(channel))
 

@@ -57,7 +57,7 @@ class GroupLifecycle:
         #: how many requests of other frontends or clients the group reports
         self.elsewhere = 0
         #: whether the group is being drained for a rolling weight update
-        self.taken = False
+        self.is_updating_weights = False
         #: the group that had the replica of this epoch's KV when the epoch ended
         self.preferred_group: int | None = None
         #: whether a client has got a token from this epoch
@@ -89,7 +89,7 @@ class GroupLifecycle:
 
     @property
     def has_joined(self) -> bool:
-        """The same, or whether that was so when it ended."""
+        """Whether the group is up to date, or was when the epoch ended."""
         return (self.ended_in or self.state) in ("resting", "serving")
 
     @property
@@ -104,7 +104,7 @@ class GroupLifecycle:
     @property
     def is_emptied(self) -> bool:
         """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
-        return self.taken or self.known.draining or bool(self.known.withheld)
+        return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
 
     @property
     def suspicions(self) -> tuple[str, ...]:
@@ -113,12 +113,12 @@ class GroupLifecycle:
 
     @property
     def held_up(self) -> bool:
-        """Whether its requests should migrate, because a process is held up or the group `leaves`. Remote groups report
-        that in their suspicions."""
+        """Whether its requests should migrate, because a process is held up or the group `is_exiting`. Remote groups
+        report that in their suspicions."""
         return any(why.endswith((HELD_UP, TOLD_TO_END)) for why in self.suspicions)
 
     @property
-    def leaves(self) -> bool:
+    def is_exiting(self) -> bool:
         """Whether the group ends as soon as it has no request."""
         return any(why.endswith(TOLD_TO_END) for why in self.suspicions)
 
@@ -140,7 +140,7 @@ class GroupLifecycle:
     def rest(self) -> None:
         self._transition("resting", "serving")
 
-    def leave(self) -> None:
+    def mark_out_of_date(self) -> None:
         """The group gets other weights, or has to show that it has all changes."""
         self._transition("joining", "resting", "serving")
 

@@ -91,7 +91,7 @@ class Channel:
         """Why the group would not accept this control request, or None. Ask this before any group gets the request."""
         return None
 
-    def tells_plans(self) -> bool:
+    def assigns_shadow(self) -> bool:
         """Whether this frontend is the one that assigns the group's shadow."""
         return True
 

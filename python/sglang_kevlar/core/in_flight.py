@@ -87,7 +87,7 @@ class InFlight(ABC):
         #: when the client got its last token, or submitted the request (monotonic time); None for a health probe
         self.waits_since: float | None = None
         #: whether tokens may come late and together, because their text could begin a stop string
-        self.holds_back = False
+        self.has_stop_strings = False
         #: whether the next token is the first after a handoff from a prefill group
         self.is_handed_off = False
         #: set when a group has failed this request with an internal error

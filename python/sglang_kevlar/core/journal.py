@@ -23,7 +23,8 @@ from sglang_kevlar.core.resume_state import MOVED, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
-#: Separates the request id from the attempt in a wire id. Wire ids are looked up; only their ends are ever parsed.
+#: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
+#: `MOVED` suffix are ever parsed.
 WIRE_SEPARATOR = "~"
 
 
@@ -77,12 +78,12 @@ class Entry:
 
     rid: str
     prompt_tokens: int
-    #: how many tokens the request may generate, at most RESERVE_NEW_TOKENS
+    #: the request's limit of new tokens; 0 if it has none
     max_new_tokens: int
     #: name of the weights with which the request began, and which it keeps to its end
     weights: WeightsName
     #: why the request cannot resume on another group once it has a token; None if it can
-    not_continuable: str | None = None
+    non_resumable_reason: str | None = None
     #: the only group that can run this request, because that one has its session; None if any can
     bound_to: int | None = None
     #: append-only, and written by `Journal.deliver` alone
@@ -93,8 +94,9 @@ class Entry:
     #: whether this attempt has delivered a token
     had_token: bool = False
     redirects: int = 0
-    #: How many of the ``redirects`` an operator asked for. Maintenance must not use up the budget for failovers.
-    planned_moves: int = 0
+    #: How many of the ``redirects`` were no failovers, but drains, restarts by an operator, or retries. They do not
+    #: count for --max-redirects, so that maintenance cannot use up the budget for failovers.
+    uncounted_migrations: int = 0
     #: handoffs from a prefill group to a decode group, which do not count as ``redirects``
     hand_overs: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
@@ -106,17 +108,17 @@ class Entry:
     #: see `ResumeState`
     correct_drafts: list[int] = field(default_factory=list)
     #: groups that crashed while they ran this request, since its last token
-    deaths_without_progress: list[int] = field(default_factory=list)
-    #: whether any group has scheduled this request, which shows that receiving it crashes no group
+    crashes_without_progress: list[int] = field(default_factory=list)
+    #: whether an earlier attempt was scheduled, which shows that receiving the request crashes no group
     ever_started: bool = False
     #: groups that crashed shortly after they were sent this request, before they scheduled it
-    intake_deaths: list[int] = field(default_factory=list)
+    intake_crashes: list[int] = field(default_factory=list)
     #: whether the last group crashed before this request had a token there (`core.admission`)
     suspect: bool = False
     #: whether no other request could have caused that crash
-    alone: bool = False
+    sole_suspect: bool = False
     #: whether the other frontends of this launch have confirmed that for any crash
-    only_suspect: bool = False
+    sole_suspect_confirmed: bool = False
 
     @property
     def context_tokens(self) -> int:
@@ -173,7 +175,7 @@ class Journal:
         rid: str,
         prompt_tokens: int,
         max_new_tokens: int,
-        not_continuable: str | None = None,
+        non_resumable_reason: str | None = None,
         weights: WeightsName | None = None,
         bound_to: int | None = None,
     ) -> Entry:
@@ -181,7 +183,7 @@ class Journal:
         rest."""
         assert rid not in self._entries, f"request {rid} is already open"
         begins_with = self.weights if weights is None else weights
-        entry = Entry(rid, prompt_tokens, max_new_tokens, begins_with, not_continuable, bound_to)
+        entry = Entry(rid, prompt_tokens, max_new_tokens, begins_with, non_resumable_reason, bound_to)
         self._entries[rid] = entry
         return entry
 
@@ -232,8 +234,8 @@ class Journal:
         # attempt, so later tokens skip this: the method runs once per token.
         if not entry.had_token and not recorded and len(tokens):
             entry.started = True
-            entry.deaths_without_progress.clear()
-            entry.intake_deaths.clear()
+            entry.crashes_without_progress.clear()
+            entry.intake_crashes.clear()
             entry.suspect = False
             entry.had_token = True
 
@@ -284,12 +286,12 @@ class Journal:
             if entry.attempt is not None and (entry.attempt.group, entry.attempt.epoch) == (group, epoch)
         ]
 
-    def take_away(self, entry: Entry) -> None:
+    def end_for_migration(self, entry: Entry) -> None:
         """End an attempt on a healthy group, for a drain or a retry. The request migrates."""
         assert entry.attempt is not None
         self._end_attempt(entry)
         entry.redirects += 1
-        entry.planned_moves += 1
+        entry.uncounted_migrations += 1
         entry.ever_started |= entry.started
 
     def hand_over(self, entry: Entry) -> None:
@@ -303,7 +305,7 @@ class Journal:
         self,
         group: int,
         epoch: int,
-        planned: bool = False,
+        innocent: bool = False,
         crashed_at: float | None = None,
         counted: bool = True,
     ) -> list[Entry]:
@@ -311,8 +313,8 @@ class Journal:
 
         The longest contexts cost most to recompute, so they go first when there is not capacity for all. Requests that
         the group had scheduled are suspected of the crash. If a process exited by itself (at ``crashed_at``), requests
-        that had just been sent are suspected too. After a ``planned`` end (a drain, or a restart by an operator) none
-        is. ``counted``: this migration counts for ``--max-redirects``.
+        that had just been sent are suspected too. ``innocent``: the cause is known to be none of these requests, so
+        none is suspected. ``counted``: this migration counts for ``--max-redirects``.
         """
         lost = self.running_on(group, epoch)
         blamed: list[Entry] = []
@@ -321,38 +323,38 @@ class Journal:
             sent_at = entry.attempt.sent_at
             self._end_attempt(entry)
             entry.redirects += 1
-            entry.planned_moves += not counted
+            entry.uncounted_migrations += not counted
             entry.ever_started |= entry.started
-            if planned:
+            if innocent:
                 continue
-            entry.alone = False
+            entry.sole_suspect = False
             if entry.started:
-                entry.deaths_without_progress.append(group)
+                entry.crashes_without_progress.append(group)
                 if not entry.had_token:
                     blamed.append(entry)
             elif not entry.ever_started and crashed_at is not None:
                 soonest, latest = INTAKE_CRASH_WINDOW_S
                 if soonest <= crashed_at - sent_at <= latest:
-                    entry.intake_deaths.append(group)
+                    entry.intake_crashes.append(group)
                     blamed.append(entry)
         self.blamed[group] = (epoch, blamed)
         for entry in blamed:
             # Other frontends may have had suspects there, too. Until they are asked, this request is not to blame.
-            entry.alone = len(blamed) == 1 and (not self.mark or entry.only_suspect)
+            entry.sole_suspect = len(blamed) == 1 and (not self.mark or entry.sole_suspect_confirmed)
             # Requests that only waited in the group are rarely the cause, and there may be many of them.
-            entry.suspect = bool(entry.deaths_without_progress) or len(entry.intake_deaths) > 1
+            entry.suspect = bool(entry.crashes_without_progress) or len(entry.intake_crashes) > 1
         lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
         return lost
 
     def confirm_only_suspect(self, entry: Entry) -> None:
         """The other frontends of this launch had no suspect in the group that crashed under this request."""
-        entry.alone = entry.only_suspect = True
+        entry.sole_suspect = entry.sole_suspect_confirmed = True
 
     def refusal(self, entry: Entry) -> Refusal | None:
         """Why a request that has just lost its group must not run again; None if it may."""
         args = self._args
-        rid, deaths = entry.rid, entry.deaths_without_progress
-        if len(deaths) >= args.poison_deaths and entry.alone:
+        rid, deaths = entry.rid, entry.crashes_without_progress
+        if len(deaths) >= args.poison_deaths and entry.sole_suspect:
             groups = ", ".join(str(group) for group in deaths)
             return Refusal(
                 "poison",
@@ -360,21 +362,21 @@ class Journal:
                 f"delivered in between; it is not given to another group",
             )
         # This takes one crash more than above. All requests that had just arrived share the suspicion, so it is weaker.
-        if len(deaths) + len(entry.intake_deaths) > args.poison_deaths and entry.alone:
-            groups = ", ".join(str(group) for group in (*entry.intake_deaths, *deaths))
+        if len(deaths) + len(entry.intake_crashes) > args.poison_deaths and entry.sole_suspect:
+            groups = ", ".join(str(group) for group in (*entry.intake_crashes, *deaths))
             return Refusal(
                 "poison",
                 f"request {rid}: worker groups {groups} died one after the other as soon as they were given it; it is "
                 f"not given to another group",
             )
-        if entry.redirects - entry.planned_moves > args.max_redirects:
+        if entry.redirects - entry.uncounted_migrations > args.max_redirects:
             return Refusal("redirect_limit", f"request {rid}: moved {args.max_redirects} times, the limit")
         if self.is_migratable(entry):
             return None
         if entry.bound_to is not None:
             why = f"worker group {entry.bound_to} was lost, and with it the request's session"
-        elif entry.not_continuable is not None:
-            why = f"its worker group was lost and {entry.not_continuable}"
+        elif entry.non_resumable_reason is not None:
+            why = f"its worker group was lost and {entry.non_resumable_reason}"
         else:
             return Refusal(
                 "weights", f"request {rid}: its worker group was lost, and its model weights are no longer served"
@@ -388,7 +390,9 @@ class Journal:
         if not entry.delivered:
             return RecoveryMode.FROM_START
         return (
-            RecoveryMode.EXACTLY if entry.not_continuable is None and self.serves(entry.weights) else RecoveryMode.ERROR
+            RecoveryMode.EXACTLY
+            if entry.non_resumable_reason is None and self.serves(entry.weights)
+            else RecoveryMode.ERROR
         )
 
     def is_migratable(self, entry: Entry) -> bool:

@@ -148,7 +148,7 @@ class GroupTable(Generic[G]):
             events.append(g.lifecycle.kill)
         return events
 
-    def _tell_suspicion(self, g: G) -> list[Event]:
+    def _suspicion_event(self, g: G) -> list[Event]:
         """An event if the group has become suspect or held up, or has recovered."""
         lifecycle = g.lifecycle
         if not lifecycle.is_ready or lifecycle.told == (told := (bool(lifecycle.suspicions), lifecycle.held_up)):
@@ -221,7 +221,7 @@ class GroupMembership(GroupTable[Group]):
         if epoch != g.epoch or not g.lifecycle.is_ready:
             return []
         loss = g.lifecycle.watch.observe(obs, now)
-        return self._tell_suspicion(g) if loss is None else self._lose(g, loss, now)
+        return self._suspicion_event(g) if loss is None else self._lose(g, loss, now)
 
     def needs_another_supervisor(self, group: int, now: float) -> bool:
         """Poll a group that does not serve. Returns whether its supervisor hangs, so that the group cannot restart."""

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 #: prompt tokens in a block
 BLOCK = 64
 #: The capacity of an index. The least recently used blocks are evicted first.
-MOST_BLOCKS = 32_768
+MAX_BLOCKS = 32_768
 #: the namespace of prompts without any
 ORDINARY = "\0\0"
 
@@ -28,7 +28,7 @@ class PrefixIndex:
                 self.blocks.move_to_end(block)
             else:
                 self.blocks[block] = None
-        while len(self.blocks) > MOST_BLOCKS:
+        while len(self.blocks) > MAX_BLOCKS:
             self.blocks.popitem(last=False)
 
     def matched(self, blocks: Sequence[int]) -> int:

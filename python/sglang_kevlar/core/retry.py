@@ -46,8 +46,8 @@ class Retries:
             return pending is None and is_internal_error(reason) and self._retry(request, tokens, reason)
         assert reason is not None
         # A retry that has got past the last NaN may meet corruption that came later.
-        has_failed_afresh = pending is not None and is_non_finite(pending.reason) and not pending.settled
-        if not has_failed_afresh:
+        nan_recurred = pending is not None and is_non_finite(pending.reason) and not pending.settled
+        if not nan_recurred:
             if self._retry(request, tokens, dict(reason)):
                 return True
             reason["status_code"] = HTTPStatus.INTERNAL_SERVER_ERROR  # nothing shows that the request is to blame
@@ -60,10 +60,10 @@ class Retries:
         request.full_groups |= {group}
         serving = self._router.having(self._dispatcher.weights_for(request.entry))
         others = serving.keys() - request.full_groups
-        if others and not request.is_probe and self._dispatcher.may_move(request):
+        if others and not request.is_probe and self._dispatcher.may_migrate(request):
             self._dispatcher.abort_attempt(request)
-            self._dispatcher.take_away(request.entry)
-            self._dispatcher.move(request, min(others, key=lambda other: (serving[other].tokens, other)))
+            self._dispatcher.end_for_migration(request.entry)
+            self._dispatcher.migrate(request, min(others, key=lambda other: (serving[other].tokens, other)))
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt
@@ -85,8 +85,8 @@ class Retries:
         request.retry = PendingRetry(
             attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens
         )
-        self._dispatcher.take_away(entry)
-        self._dispatcher.move(request, target)
+        self._dispatcher.end_for_migration(entry)
+        self._dispatcher.migrate(request, target)
         return True
 
     def _judge(self, request: InFlight, pending: PendingRetry, tokens: array[int], reason: Reason) -> None:

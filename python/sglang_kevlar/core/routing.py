@@ -18,7 +18,7 @@ from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 #: how many routing keys are remembered
-MOST_KEYS = 1 << 18
+MAX_ROUTING_KEYS = 1 << 18
 #: as in sglang-router; otherwise one short system prompt would send all requests to one worker
 ROUTER_CACHE_THRESHOLD = 0.3
 
@@ -173,7 +173,7 @@ class RequestRouter:
             return min(self._draw.sample([*groups], min(2, len(groups))), key=self._busy)
         return None
 
-    def for_unread(self, key: str | None) -> int | None:
+    def for_unparsed(self, key: str | None) -> int | None:
         """The group for a request of which only the routing key is known; None: any that is little busy."""
         if (group := self.of_key(key)) is not None:
             return group
@@ -185,7 +185,7 @@ class RequestRouter:
             return None
         group = self._keys.pop(key, None)
         self._keys[key] = group = group if group in groups else self._draw.choice([*groups])
-        if len(self._keys) > MOST_KEYS:
+        if len(self._keys) > MAX_ROUTING_KEYS:
             self._keys.popitem(last=False)
         return group
 

@@ -112,7 +112,7 @@ class FrontendWorkerRegistry(WorkerRegistry):
     async def _drain(self, server: ExternalWorker) -> None:
         """Drain a removed worker. Requests that cannot be migrated finish on it."""
         while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
-            if not await self._failover.drainer.move_away(server.id) and not self._relayed.running(server):
+            if not await self._failover.drainer.migrate_away(server.id) and not self._relayed.running(server):
                 self.plain.forget(server)
                 return
             await asyncio.sleep(RETRY)

@@ -69,7 +69,7 @@ class RouterPlugin(ServerPlugin):
 
     def add_routes(self, app: FastAPI) -> None:
         plan, manager, workers = self._plan, self._manager, self._workers
-        choose = self._failover.groups.router.for_unread
+        choose = self._failover.groups.router.for_unparsed
         compatibility = self._compatibility = middleware.install(
             app, plan, self._metrics, workers.table.groups, manager.load, choose, workers.pairs
         )

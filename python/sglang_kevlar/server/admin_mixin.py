@@ -102,7 +102,7 @@ class AdminMixin(frontend_api.TokenizerManager):
         The drain persists across restarts of the group. A later call replaces the deadline. Raises HTTPException, as
         `undrain_group` and `restart_group` do.
         """
-        self.rolling.refuse_if_under_way()
+        self.rolling.refuse_if_in_progress()
         self._known(group).moves_at = time.monotonic() + grace
         self.failover.route()
         if self.others is not None:
@@ -116,7 +116,7 @@ class AdminMixin(frontend_api.TokenizerManager):
 
     async def restart_group(self, group: int) -> None:
         """Migrate the group's requests and restart it, even if it hangs during startup."""
-        self.rolling.refuse_if_under_way()
+        self.rolling.refuse_if_in_progress()
         lifecycle = self._known(group).lifecycle
         if lifecycle.is_over:
             raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")

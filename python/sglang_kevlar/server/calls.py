@@ -142,7 +142,7 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
             await self._on_unused(lora_id)
 
 
-class WorkersAdapters(AdapterRegistry):
+class RouterAdapterRegistry(AdapterRegistry):
     """A router's registry. The workers load the adapters, so every name is forwarded and serves as its own id."""
 
     async def get_unregistered_loras(self, lora_name: Any) -> list[str]:

@@ -24,7 +24,15 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.outcome import RequestOutcome
 
 #: exceptions that SGLang raises on an unexpected value (ImportError: the value needs a missing library)
-MISREAD = (TypeError, AttributeError, LookupError, ArithmeticError, AssertionError, RecursionError, ImportError)
+BAD_VALUE_ERRORS = (
+    TypeError,
+    AttributeError,
+    LookupError,
+    ArithmeticError,
+    AssertionError,
+    RecursionError,
+    ImportError,
+)
 #: exceptions whose message explains what is wrong with the request; SGLang maps most of them to status 400
 _EXPLAINED = (ValueError, TemplateError, re.error)
 #: the types of JSON values
@@ -51,7 +59,7 @@ def mistake(error: BaseException | None, scope: Scope, outcome: RequestOutcome) 
         return mistake(cause, scope, outcome)
     elif isinstance(error, _EXPLAINED):
         reason = str(error) or type(error).__name__
-    elif isinstance(error, MISREAD):
+    elif isinstance(error, BAD_VALUE_ERRORS):
         reason = misread(error)
     else:
         return None
@@ -63,7 +71,7 @@ def mistake(error: BaseException | None, scope: Scope, outcome: RequestOutcome) 
 
 
 def misread(error: Exception) -> str:
-    """The error message for one of the exceptions in `MISREAD`."""
+    """The error message for one of the exceptions in `BAD_VALUE_ERRORS`."""
     reason = f"the request cannot be read: {type(error).__name__}: {error}"
     if isinstance(error, AttributeError) and isinstance(error.obj, _JSON):
         # Quote the value; the exception names only its type.

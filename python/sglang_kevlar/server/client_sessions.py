@@ -23,7 +23,7 @@ from sglang_kevlar.upstream.adapter import messages_api
 logger = logging.getLogger(__name__)
 
 #: timeout for opening a session, and the delay before retrying on another group, in seconds
-OPEN_TIMEOUT, OPEN_AGAIN = 60.0, 0.05
+OPEN_TIMEOUT_S, OPEN_RETRY_S = 60.0, 0.05
 #: SGLang never frees a session that no client closes. At this limit, the least recently used session is closed.
 MAX_SESSIONS = 100_000
 

@@ -47,7 +47,7 @@ FlushStoredKv: TypeAlias = Callable[[Collection[int]], None]
 #: requests after which a restarted group computes the same as the others, so that they need no replay
 _NEED_NO_REPLAY = (FlushCacheReqInput, GetInternalStateReq, ProfileReq)
 #: requests to which a scheduler sends no reply
-UNANSWERED = (PauseGenerationReqInput, ContinueGenerationReqInput)
+NO_REPLY_REQUESTS = (PauseGenerationReqInput, ContinueGenerationReqInput)
 #: Requests that go to all groups at once: some need a rendezvous of all groups' ranks, some free memory that is needed
 #: everywhere, and some are frequent and harmless. Any other request goes to one canary group first, and to the rest
 #: only if it succeeds there.
@@ -66,7 +66,7 @@ _NO_CANARY = (
 #: SGLang's error message contains one of these if a failed update may have changed some or all of the weights.
 _PARTIAL_UPDATE_MARKERS = ("Rolling back", "partially updated", "the cache was not flushed")
 #: how the failure reason of a group that timed out begins
-NO_ANSWER = "no answer"
+NO_REPLY_MARKER = "no answer"
 #: the ``rid`` of a flush that does not wait for running requests
 _UNDER_LOAD = "kevlar-under-load"
 _RETRACT = PauseGenerationReqInput(mode="retract")
@@ -160,7 +160,7 @@ class ControlRequests:
 
     def _record(self, request: Any, channels: Mapping[GroupEpoch, Channel]) -> Mapping[GroupEpoch, Any]:
         """Note a request that is about to be sent, and return each group's message. Raises HTTPException."""
-        if isinstance(request, UNANSWERED):
+        if isinstance(request, NO_REPLY_REQUESTS):
             self._is_paused = isinstance(request, PauseGenerationReqInput)
         elif not isinstance(request, _NEED_NO_REPLAY):
             raise HTTPException(501, f"{type(request).__name__} is not served without sglang_kevlar.weights")
@@ -267,7 +267,7 @@ class ControlRequests:
         restarted."""
         return False
 
-    def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
+    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
         """Called when the request is not known to have succeeded on any group."""
 
     @staticmethod

@@ -175,7 +175,7 @@ def install(app: FastAPI, source: AdminApi, health_timeout: float) -> None:
         http_api.add_admin_route(app, f"/kevlar/groups/{{group}}/{act.__name__}", maintain, methods=["POST"])
 
 
-def tell_of_server(app: FastAPI, ranks: Callable[[], int]) -> None:
+def patch_server_info(app: FastAPI, ranks: Callable[[], int]) -> None:
     """Redact secrets in /server_info, and report the total number of ``ranks`` in all worker groups.
 
     SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their

@@ -77,7 +77,7 @@ class Broadcaster(Protocol):
 
     def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool: ...
 
-    def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None: ...
+    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None: ...
 
 
 class GroupCommunicator:
@@ -122,7 +122,7 @@ class GroupCommunicator:
             self._replies = {}
             turns = self._control.turns(request)
             if not turns:
-                self._control.nobody_did(request, self._name, {})
+                self._control.none_succeeded(request, self._name, {})
                 raise HTTPException(503, f"{self._name}: no worker group serves")
             lost: set[GroupEpoch] = set()
             self.under_way = request
@@ -146,7 +146,7 @@ class GroupCommunicator:
                 self._control.ended(request)
             replies = {member: self._replies[member] for member in sorted(expected) if member in self._replies}
         if lost and turns:
-            self._control.nobody_did(request, self._name, {})
+            self._control.none_succeeded(request, self._name, {})
             raise GroupLostError(self._name, ", ".join(str(group) for group, _ in sorted(lost)))
         return self._result(request, replies, timed_out)
 
@@ -159,9 +159,9 @@ class GroupCommunicator:
         }
         within = f"within {self._control.timeout:g} s"
         # A group that timed out counts as failed, because its late reply is never compared with the others.
-        why |= dict.fromkeys(timed_out, f"no answer {within}")  # callers match `control_requests.NO_ANSWER`
+        why |= dict.fromkeys(timed_out, f"no answer {within}")  # callers match `control_requests.NO_REPLY_MARKER`
         if not succeeded:
-            self._control.nobody_did(request, self._name, why)
+            self._control.none_succeeded(request, self._name, why)
         elif why and self._control.disagree(request, self._name, why):
             note = "; ".join(
                 f"worker group {group} failed and is restarting: {reason}" for (group, _), reason in why.items()

@@ -222,7 +222,7 @@ class FastPathWriter:
         self._journal.deliver(entry, tokens)
         stream.texts.append(text)
         stream.write(text)
-        self._latency.tokens(now, now - since, new, False, new if request.holds_back else 1)
+        self._latency.tokens(now, now - since, new, False, new if request.has_stop_strings else 1)
         request.waits_since = now
         if self._count is not None:
             self._count(stream.ends[0], len(delivered))

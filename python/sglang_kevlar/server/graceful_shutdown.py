@@ -31,7 +31,7 @@ RETRY_AFTER_S = 5
 _SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
 
 
-def refuse_while_ending(ending: bool, outcome: RequestOutcome | None) -> None:
+def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None:
     """During shutdown, raise InvalidRequestError for a new request. Its client gets 503."""
     if not ending or outcome is None or not connections.is_late():
         return

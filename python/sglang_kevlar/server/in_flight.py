@@ -48,18 +48,18 @@ class SglangRequest(InFlight):
     ) -> None:
         super().__init__(entry, outcome)
         #: the client's stream, if its tokens may bypass SGLang's endpoint
-        self.fast_path = None if outcome is None else outcome.direct
+        self.fast_path = None if outcome is None else outcome.fast_path
         #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output
         self.writer: FastPathWriter | None = None
         #: when the current group scheduled the request (monotonic time)
         self.begun_at = 0.0
-        self.holds_back = _has_stop_texts(message)
+        self.has_stop_strings = _has_stop_texts(message)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
         #: fields of ``meta_info`` that only the group knows
         self.worker_meta: MetaInfoSource | None = None
         #: what `for_attempt` copies
-        self.message = _journalled(message, journal_interval, entry.not_continuable is None)
+        self.message = _journalled(message, journal_interval, entry.non_resumable_reason is None)
         self._blocks: array[int] | None = None
         #: files with features that were made for the attempt, and are deleted with this list
         self._features: list[media.SharedFile] = []

@@ -60,7 +60,7 @@ def _is_single_prompt(prompt: list[Any]) -> bool:
     return isinstance(first, int) or (isinstance(first, list) and bool(first) and isinstance(first[0], float))
 
 
-def refuse_too_many_answers(request: Any) -> None:
+def check_sub_request_count(request: Any) -> None:
     """Raise ValueError if the request has too many sub-requests. Call before SGLang normalizes the request."""
     prompts, samples = batch_shape(request)
     if prompts * samples > MAX_SUB_REQUESTS:

@@ -137,7 +137,7 @@ def serve(
         fast_path_hooks.install()
     middleware.install(app, plugins)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
-    endpoints.tell_of_server(app, manager.count_ranks)
+    endpoints.patch_server_info(app, manager.count_ranks)
     if not args.only_routes:
         refused_routes.install(app)
     for plugin in plugins:

@@ -50,7 +50,7 @@ HOLD_BYTES = 1 << 20
 HOLD_MESSAGES = 64
 
 #: Retry-After for SGLang's own 503 responses, for example when its queue is full
-BUSY_RETRY_AFTER = 5
+BUSY_RETRY_AFTER_S = 5
 #: nginx's status for a request whose client disconnected before the response
 CLIENT_LEFT = 499
 #: A browser lets a page of another origin read these headers only if the server names them.
@@ -244,7 +244,7 @@ def _with_retry_header(start: Message) -> Message:
     if status < 500 or any(name.lower() in (b"retry-after", b"x-should-retry") for name, _ in headers):
         return start
     # SGLang returns 503 while busy or starting. After any other 5xx, a retry would fail again.
-    failure = Failure(status, "", "invalid", BUSY_RETRY_AFTER if status == 503 else None)
+    failure = Failure(status, "", "invalid", BUSY_RETRY_AFTER_S if status == 503 else None)
     name, value = retry_header(failure)
     return {**start, "headers": [*headers, (name.encode(), value.encode())]}
 

@@ -72,7 +72,7 @@ class RequestOutcome:
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
     #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them
-    direct: FastPathStream | None = None
+    fast_path: FastPathStream | None = None
 
     def fail(self, failure: Failure) -> bool:
         """Record a failure, unless there already is one.

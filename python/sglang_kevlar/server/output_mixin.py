@@ -175,7 +175,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         state = self.rid_to_state.get(rid)
         return "" if state is None else state.get_text()
 
-    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+    def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         state = self.rid_to_state.get(rid) if self.enable_trace else None
         try:
             if state is not None:

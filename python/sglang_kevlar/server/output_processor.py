@@ -101,7 +101,7 @@ class OutputProcessor:
                     written += 1
                 elif is_refused_resume(entry, reason):
                     failures.append(partial(self._refuse, request, reason, "not_continuable"))
-                elif not self._is_retried(request, batch, i):
+                elif not self._retry_if_failed(request, batch, i):
                     if not entry.had_token:
                         begun.append(request)
                         channel.lifecycle.has_delivered |= not request.is_probe
@@ -124,7 +124,7 @@ class OutputProcessor:
             for hook in self._hooks:
                 hook.on_first_output(request)
 
-    def _is_retried(self, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
+    def _retry_if_failed(self, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
         reason = batch.finished_reasons[i]
         if reason is None and request.retry is None:
             return False
@@ -159,7 +159,7 @@ class OutputProcessor:
             # The new group took the request for a new one, and so did not report what it recomputed.
             request.recomputed_now = entry.prompt_tokens - cached
             self._journal.mark_started(entry, request.recomputed_now)
-        steps = len(tokens) if request.holds_back else 1
+        steps = len(tokens) if request.has_stop_strings else 1
         if request.waits_since is not None and len(tokens):
             self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
             request.waits_since = now
@@ -175,7 +175,7 @@ class OutputProcessor:
             held_back_s = (now - request.begun_at) * (1 - 1 / steps)
             recomputed = request.recomputed_now
             if (redirect := self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s)) is not None:
-                self._clients.redirect_through(entry.rid, redirect)
+                self._clients.on_migration_complete(entry.rid, redirect)
 
     def _on_aborted(self, channel: Channel, request: SglangRequest, abort: AbortReq) -> None:
         entry, reason = request.entry, abort.finished_reason

@@ -91,7 +91,7 @@ class Rollout:
         """The operator's name of these weights, or None when no update is under way."""
         return None
 
-    def refuse_if_under_way(self) -> None:
+    def refuse_if_in_progress(self) -> None:
         """Raise HTTPException 409 while an update is under way."""
 
 

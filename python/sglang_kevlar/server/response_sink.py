@@ -30,5 +30,5 @@ class ResponseSink(Clients, Protocol):
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         """Take a group's reply to a control request."""
 
-    def redirect_through(self, rid: str, redirect: Redirect) -> None:
+    def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         """Called when a migrated request has got its first token from its new group."""

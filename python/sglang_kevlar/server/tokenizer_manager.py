@@ -54,14 +54,14 @@ from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.server import large_batches, schema_cache
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
-from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, WorkersAdapters
-from sglang_kevlar.server.client_errors import MISREAD, misread
-from sglang_kevlar.server.client_sessions import OPEN_AGAIN, OPEN_TIMEOUT
+from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapterRegistry
+from sglang_kevlar.server.client_errors import BAD_VALUE_ERRORS, misread
+from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
 from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_while_ending
-from sglang_kevlar.server.large_batches import LargeBatches, endings, refuse_too_many_answers
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_during_shutdown
+from sglang_kevlar.server.large_batches import LargeBatches, check_sub_request_count, endings
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
 from sglang_kevlar.server.message_validation import InvalidRequestError, check_request
@@ -70,7 +70,7 @@ from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
 from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, first_result, overriding
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
-from sglang_kevlar.server.tokenizer_threads import TokenizerOfThread
+from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.worker.messages import CloseSessionsReq
 
@@ -94,7 +94,7 @@ _current_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("cal
 class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     """SGLang's tokenizer manager, with `Failover` in place of the sockets to a scheduler."""
 
-    tokenizer = TokenizerOfThread()
+    tokenizer = ThreadLocalTokenizer()
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             plan.launch_id, plan.kevlar.media_memory << 20, server_args.mm_feature_transport, owner
         )
         self._attach_plugins()
-        registry = WorkersAdapters if plan.kevlar.only_routes else AdapterRegistry
+        registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry
         on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")
         self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, on_unused)
         if contract.holds_or_warn("endpoint-threads"):
@@ -242,7 +242,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         outcome = outcome_of(request)
         try:
             if request is not None:  # the limit does not apply to an offline Engine
-                refuse_too_many_answers(obj)
+                check_sub_request_count(obj)
             for plugin in self._call_checkers:
                 plugin.check_call(obj)
             check_call(obj, self.failover.sessions, self.lora_registry if self.enable_lora else None)
@@ -251,7 +251,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
                 outcome.is_unsafe = True
             raise
         self.keep_allowed_labels(obj)
-        refuse_while_ending(self._is_draining, outcome)
+        refuse_during_shutdown(self._is_draining, outcome)
         _current_outcome.set(outcome)
         if request is not None and outcome is not None and not obj.background:
             if outcome.end_with_client is not None:
@@ -268,10 +268,10 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         stream = super().generate_request(obj, request)
         if outcome is not None and outcome.kept is not None:
             stream = outcome.kept.watch(stream)
-        elif outcome is not None and outcome.direct is not None and not checks and not self.crash_dump_folder:
+        elif outcome is not None and outcome.fast_path is not None and not checks and not self.crash_dump_folder:
             repeats = not self.incremental_streaming_output
             journal = self.failover.journal
-            stream = outcome.direct.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
+            stream = outcome.fast_path.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
         if outcome is None or outcome.kept is None:
             self._generating[id(call)] = None if obj.background else outcome
         try:
@@ -280,7 +280,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
                 if checks:
                     self._check_output(checks, output, outcome)
                 yield output
-        except MISREAD as error:
+        except BAD_VALUE_ERRORS as error:
             if call.weights is not None:
                 raise
             # No request was submitted yet, so SGLang's code failed on a value in the client's request.
@@ -407,7 +407,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         """Like a request, this waits for a worker group, and retries on another group if the first one is lost."""
         session_id: str | None
         try:
-            async with asyncio.timeout(OPEN_TIMEOUT):
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
                 while True:
                     try:
                         session_id = await super().open_session(obj, request)
@@ -415,9 +415,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
                     except ConnectionError:
                         if not self.plan.kevlar.worker_groups:
                             raise
-                        await asyncio.sleep(OPEN_AGAIN)
+                        await asyncio.sleep(OPEN_RETRY_S)
         except TimeoutError:
-            raise fastapi.HTTPException(503, f"no worker group has opened it for {OPEN_TIMEOUT:g} s") from None
+            raise fastapi.HTTPException(503, f"no worker group has opened it for {OPEN_TIMEOUT_S:g} s") from None
 
     # ---- calls from `Failover` (`ResponseSink`) --------------------------------------------------------------------
 

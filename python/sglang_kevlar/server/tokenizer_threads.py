@@ -46,7 +46,7 @@ class _InThread(threading.local):
 _in_thread = _InThread()
 
 
-class TokenizerOfThread:
+class ThreadLocalTokenizer:
     """Descriptor for the tokenizer manager's ``tokenizer``. In a tokenizer thread it returns the thread-safe
     tokenizer."""
 

@@ -15,7 +15,7 @@ from sglang_kevlar.server.plugin import Frontend
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_state import RollingState
-from sglang_kevlar.weights.rolling_update import RollingWeights, WeightSiblings
+from sglang_kevlar.weights.rolling_update import RollingUpdater, WeightSiblings
 from sglang_kevlar.weights.trainer_groups import ProcessGroups
 from sglang_kevlar.weights.update_log import UpdateLog
 from sglang_kevlar.weights.version_gate import PolicyVersions
@@ -46,9 +46,9 @@ class WeightsAdmin:
         self.others: WeightSiblings | None = None
         self.rolling: RollingState = self._rolling_weights()
 
-    def _rolling_weights(self) -> RollingWeights:
+    def _rolling_weights(self) -> RollingUpdater:
         timeout = self.plan.kevlar.control_timeout
-        return RollingWeights(
+        return RollingUpdater(
             self._failover, self._groups, self.control, self.changes, timeout, self.name_weights, self.others
         )
 
@@ -119,10 +119,10 @@ class WeightsAdmin:
         )
 
     async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
-        """Start a rolling update from disk. Raises the errors of `RollingWeights.start`."""
+        """Start a rolling update from disk. Raises the errors of `RollingUpdater.start`."""
         self.manager.auto_create_handle_loop()
         control_guards.refuse_writing(request)
-        assert isinstance(self.rolling, RollingWeights), "only the first frontend runs rolling updates"
+        assert isinstance(self.rolling, RollingUpdater), "only the first frontend runs rolling updates"
         if self.others is not None and self.others.changing:
             raise HTTPException(409, "another weight update is in progress")
         if self.manager.is_pause:

@@ -59,7 +59,7 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
     async def checked(obj: Any, *args: Any, **kwargs: Any) -> Any:
         refuse_writing(obj)
         if name not in _WHILE_ROLLING:
-            admin.rolling.refuse_if_under_way()
+            admin.rolling.refuse_if_in_progress()
         if isinstance(obj, UpdateWeightFromDiskReqInput):
             obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network file system may be slow
         if admin.others is None or admin.others.is_first:

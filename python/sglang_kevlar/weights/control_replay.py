@@ -25,7 +25,13 @@ from sglang.srt.managers.io_struct import (
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server.control_requests import NO_ANSWER, UNANSWERED, ControlRequests, FlushStoredKv, spoiled
+from sglang_kevlar.server.control_requests import (
+    NO_REPLY_MARKER,
+    NO_REPLY_REQUESTS,
+    ControlRequests,
+    FlushStoredKv,
+    spoiled,
+)
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import GroupEpoch
 from sglang_kevlar.upstream.adapter import messages_api
@@ -42,7 +48,7 @@ POLL_INTERVAL_S = 0.1
 
 
 class _RollingUpdate(Protocol):
-    """The part of `RollingWeights` that decides which weights a starting group gets."""
+    """The part of `RollingUpdater` that decides which weights a starting group gets."""
 
     old: WeightsName
 
@@ -247,7 +253,7 @@ class ReplayingControlRequests(ControlRequests):
         while not channel.closed:
             if self.rolling is not rolling:
                 rolling, old = self.rolling, self._starts_with_old()
-            self._changes.look_for_files()
+            self._changes.check_weight_files()
             if self._changes.not_replayable is not None and fetched != self._changes.content:
                 fetched, reason = await self._transfers.bring(channel)
                 if reason is not None:
@@ -297,7 +303,7 @@ class ReplayingControlRequests(ControlRequests):
         if (reason := channel.refusal(change)) is not None:
             return f"{name} cannot be replayed to it: {reason}"
         logger.info("%s: replaying %s", channel.lifecycle, name)
-        if isinstance(change, UNANSWERED):
+        if isinstance(change, NO_REPLY_REQUESTS):
             self._groups.send(channel, change)
             return None
         reason = await self._ask(channel, change)
@@ -324,7 +330,7 @@ class ReplayingControlRequests(ControlRequests):
             async with asyncio.timeout(self.timeout):
                 answer = await self._replaying[member]
         except (TimeoutError, ConnectionError):
-            return NO_ANSWER
+            return NO_REPLY_MARKER
         finally:
             del self._replaying[member]
         return None if messages_api.succeeded(answer) else messages_api.error_message(answer)
@@ -347,7 +353,7 @@ class ReplayingControlRequests(ControlRequests):
             self._restart(group, epoch, f"{name} failed there: {why}")
         return True
 
-    def nobody_did(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
+    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
         """Roll back a request that no group is known to have applied, so that new groups do not get it.
 
         Groups that did not reply may have applied it anyway, and others may have a mix of old and new weights. Both are
@@ -357,7 +363,7 @@ class ReplayingControlRequests(ControlRequests):
         if is_change := self._changes.is_change(request):
             self._retract(request, name)
         for (group, epoch), why in failed.items():
-            if spoiled(why) or (is_change and why.startswith(NO_ANSWER)):
+            if spoiled(why) or (is_change and why.startswith(NO_REPLY_MARKER)):
                 self._restart(group, epoch, f"{name} failed there: {why}")
 
     def _restart(self, group: int, epoch: int, why: str) -> None:
@@ -377,7 +383,7 @@ class ReplayingControlRequests(ControlRequests):
             if any(change is request for change in replayed):
                 self._restart(group, epoch, f"{name} was replayed to it and then failed in the others")
 
-    def take_back(self, request: Any) -> None:
+    def roll_back(self, request: Any) -> None:
         """Roll back a failed rolling update. No up-to-date group may have its weights."""
         self._retract(request, "the weight update")
 

@@ -44,7 +44,7 @@ class RollingState(Rollout):
         """The weight version of these weights, or None when no update is in progress."""
         return self._versions.get(weights) if self.under_way else None
 
-    def refuse_if_under_way(self) -> None:
+    def refuse_if_in_progress(self) -> None:
         """Raise HTTPException 409 while a rolling update is in progress."""
         if self.under_way:
             raise HTTPException(409, ROLLING)

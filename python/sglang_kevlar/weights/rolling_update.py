@@ -20,7 +20,7 @@ from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
-from sglang_kevlar.server.control_requests import NO_ANSWER, spoiled
+from sglang_kevlar.server.control_requests import NO_REPLY_MARKER, spoiled
 from sglang_kevlar.server.plugin import Siblings
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_plan import (
@@ -69,7 +69,7 @@ class _UpdateError(Exception):
     """The update has failed and must be rolled back. No group serves the new weights."""
 
 
-class RollingWeights(RollingState):
+class RollingUpdater(RollingState):
     """Runs at most one rolling update at a time. Call its methods on the event loop's thread only."""
 
     def __init__(
@@ -115,7 +115,7 @@ class RollingWeights(RollingState):
         ``version`` is the current weight version, and ``grace`` is how many seconds running requests have to finish on
         it. Raises HTTPException 400 if the update is invalid, and 409 if it conflicts with the current state.
         """
-        self.refuse_if_under_way()
+        self.refuse_if_in_progress()
         channels = [self._connected.channels[group] for group in self._serving()]
         if self._control.changes_under_way() or self._changes.update_open:
             raise HTTPException(409, "another update of weights or adapters is in progress")
@@ -174,7 +174,7 @@ class RollingWeights(RollingState):
         except _UpdateError as failure:
             self._failure = str(failure)
             logger.error("rolling update to %s: rolled back: %s", self._request.model_path, failure)
-            self._control.take_back(self._request)
+            self._control.roll_back(self._request)
         finally:
             self._end()
             await self._sync_siblings()
@@ -235,14 +235,14 @@ class RollingWeights(RollingState):
         update = self._update
         if update is None or not self.under_way:
             return None
-        groups = {c.group: (c.epoch, c.lifecycle.weights, c.lifecycle.taken) for c in self._fit()}
+        groups = {c.group: (c.epoch, c.lifecycle.weights, c.lifecycle.is_updating_weights) for c in self._fit()}
         return Progress(update.old, update.new, self._versions, update.switched, groups)
 
     def _end(self) -> None:
         self._ended, self._activity = time.monotonic(), ""
         self._changes.end_rolling()
         for channel in self._connected.channels.values():
-            channel.lifecycle.taken = False
+            channel.lifecycle.is_updating_weights = False
         self._requests.journal.other_weights = None
         self._control.rolling, self.under_way = None, False
         self._failover.route()
@@ -259,15 +259,15 @@ class RollingWeights(RollingState):
         """
         self._activity = f"worker group {channel.group}: its requests finish" + ("" if last else " or migrate")
         # The last group with the old weights keeps accepting requests that need them, such as the rest of a batch.
-        channel.lifecycle.taken = not last
+        channel.lifecycle.is_updating_weights = not last
         self._failover.route()
         if not await self._drain(update, channel, last):
-            channel.lifecycle.taken = False
+            channel.lifecycle.is_updating_weights = False
             self._failover.route()
             return False
         self._activity = f"worker group {channel.group}: loading the weights"
-        channel.lifecycle.taken = False
-        channel.lifecycle.leave()
+        channel.lifecycle.is_updating_weights = False
+        channel.lifecycle.mark_out_of_date()
         self._connected.set_weights([channel], CHANGING)
         self._failover.route()
         await self._sync_siblings()
@@ -281,7 +281,7 @@ class RollingWeights(RollingState):
         update.proven |= reason is None
         if reason is None:
             pass
-        elif self._proven(update) or spoiled(reason) or NO_ANSWER in reason:
+        elif self._proven(update) or spoiled(reason) or NO_REPLY_MARKER in reason:
             # The group restarts, and then gets the weights like any new group.
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
         if reason is not None and not update.proven:
@@ -298,7 +298,7 @@ class RollingWeights(RollingState):
         member = channel.group, channel.epoch
         deadline = time.monotonic() + self._grace
         await self._sync_siblings()
-        await self._failover.drainer.move_away(channel.group)  # regardless of the grace period
+        await self._failover.drainer.migrate_away(channel.group)  # regardless of the grace period
         while True:
             await self._sync_siblings()
             if channel.lifecycle.is_over:

@@ -187,13 +187,13 @@ class UpdateLog:
         #: inode and modification time of the file when it was last read
         self._file_stamp: tuple[int, int] | None = None
         #: whether a previous or sibling frontend has left a log
-        self.inherited = self.read_again()
+        self.inherited = self.reload_from_disk()
         #: the state before the current rolling update; None outside a rolling update
         self._old: _Changes | None = None
         #: whether a rolling update is in progress that no group has applied yet
         self._unproven = False
 
-    def read_again(self) -> bool:
+    def reload_from_disk(self) -> bool:
         """Reload the file if it has changed since the last read. Returns whether the file exists.
 
         With several frontends, the first one writes the file and the others read it.
@@ -212,7 +212,7 @@ class UpdateLog:
         return True
 
     @property
-    def are_none(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the groups are still as the command line configured them."""
         return self._changes.content == AT_START and not self.replay()
 
@@ -294,7 +294,7 @@ class UpdateLog:
         while self._recent and all(self._recent[0][0] is not request for request in under_way):
             self._settled = self._after(self._settled, *self._recent.popleft())
 
-    def look_for_files(self) -> None:
+    def check_weight_files(self) -> None:
         """Check that the weight files still exist, before a starting group gets them. Trainers delete old checkpoints.
 
         If the files are gone, the group copies the weights from a peer, as after any update that cannot be replayed.

@@ -136,12 +136,12 @@ class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
     """SGLang's output streamer, which sends nothing for a request while its delivered tokens are decoded again."""
 
     def stream_output(self, reqs: list[Req], return_logprob: bool, skip_req: Req | None = None) -> None:
-        shown = [req for req in reqs if not _is_replaying(req)]
+        shown = [req for req in reqs if not _suppress_forced_output(req)]
         if shown or not reqs:
             super().stream_output(shown, return_logprob, skip_req)
 
 
-def _is_replaying(req: Req) -> bool:
+def _suppress_forced_output(req: Req) -> bool:
     delivered: array[int] | None = req.__dict__.get("kevlar_delivered")
     if delivered is None or len(req.output_ids) > len(delivered):
         return False

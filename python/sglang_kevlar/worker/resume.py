@@ -52,7 +52,7 @@ def refusal(message: ResumedGenerateReqInput, reason: str) -> AbortReq:
 
 
 def _cannot_resume(rid: str, reason: object) -> str:
-    return f"Request {rid} cannot be resumed after its worker group failed: {reason}."
+    return f"Request {rid} cannot be resumed on another worker group: {reason}."
 
 
 def move_last_to_front(queue: Any) -> None:

@@ -135,7 +135,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         depth = parallel.pp_size + parallel.pp_async_batch_depth if parallel.pp_size > 1 else 2
         #: The token counts of the batches that may be running now. A step's deadline is computed from their sum,
         #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
-        self._in_flight: deque[int] = deque(maxlen=depth)
+        self._running_batch_tokens: deque[int] = deque(maxlen=depth)
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard"):
@@ -299,8 +299,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         for feature in self._features:
             feature.after_messages()
         # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
-        if recv_reqs or (self._later_stage and self._in_flight):
-            self.heartbeat.forward(sum(self._in_flight))
+        if recv_reqs or (self._later_stage and self._running_batch_tokens):
+            self.heartbeat.forward(sum(self._running_batch_tokens))
 
     def _release_next_stage(self, messages: list[Any]) -> None:
         """Send the next pipeline stage all that it needs to reach this step's ``messages``.
@@ -421,8 +421,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._last_was_prefill = bool(batch.forward_mode.is_extend())
         if self._last_was_prefill:
             self._report_started(batch)
-        self._in_flight.append(self._tokens_of(batch))
-        self.heartbeat.forward(sum(self._in_flight))
+        self._running_batch_tokens.append(self._tokens_of(batch))
+        self.heartbeat.forward(sum(self._running_batch_tokens))
         for connector in self._connectors:
             connector.before_forward(batch)
         with self._forced.in_step(batch):
@@ -499,7 +499,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         super()._record_scheduler_state_for_paused_engine()
 
     def _report_idle(self) -> None:
-        self._in_flight.clear()
+        self._running_batch_tokens.clear()
         self.heartbeat.idle()
 
 

@@ -1,8 +1,8 @@
 """Incremental detokenization whose text does not depend on how the tokens are split into steps.
 
-Worker groups stream every response to the frontend, even if the client does not stream. After a failover, the new group
-sends the text again from the beginning, in different steps. So the text sent so far must always be a prefix of the text
-that all tokens decode to together.
+Worker groups stream every resumable response to the frontend, even if the client does not stream. After a failover, the
+new group sends the text again from the beginning, in different steps. So the text sent so far must always be a prefix
+of the text that all tokens decode to together.
 
 SGLang does not guarantee that. When a step ends inside a character, SGLang still sends part of the text, and that part
 may later shrink, change, or turn out to begin a stop string. Here such text is held back until a later step completes

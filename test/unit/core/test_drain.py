@@ -23,7 +23,7 @@ def test_drained_requests_resume_after_their_last_token_and_the_old_attempt_is_f
         await world.output(old.group, (old.wire_rid, [5], "x", None))
         world.drain(old.group, moves_at=0)
         world.actor.route()
-        assert await world.actor.drainer.move_away(old.group) == 0
+        assert await world.actor.drainer.migrate_away(old.group) == 0
         new = world.attempt()
         assert new.group == 1 - old.group
         assert [m.rid for m in world.inputs[old.group] if isinstance(m, AbortReq) and m.rid] == [old.wire_rid]
@@ -42,7 +42,7 @@ def test_requests_finish_on_a_draining_group_if_no_other_group_serves() -> None:
         wire = world.wire()
         world.drain(0, moves_at=0)
         world.actor.route()
-        assert await world.actor.drainer.move_away(0) == 1
+        assert await world.actor.drainer.migrate_away(0) == 1
         await world.output(0, (wire, [5], "x", LENGTH))
         assert world.text["a"] == "x" and not world.actor.dispatcher.in_flight
 
@@ -62,14 +62,14 @@ def test_non_resumable_request_stays_while_the_others_migrate() -> None:
         world.drain()
         world.actor.route()
         await world.output(group, *((world.wire(r), [5], "x", None) for r in ("c", "fixed") if _on(world, r, group)))
-        world.actor.dispatcher.in_flight["fixed"].entry.not_continuable = "it has no way to"
+        world.actor.dispatcher.in_flight["fixed"].entry.non_resumable_reason = "it has no way to"
         world.drain(group, moves_at=0)
         world.actor.route()
-        assert await world.actor.drainer.move_away(group) == 1 and _on(world, "fixed", group)
+        assert await world.actor.drainer.migrate_away(group) == 1 and _on(world, "fixed", group)
         assert all(world.attempt(rid).group != group for rid in ("a", "b", "c"))
         # It no longer drains: nothing is taken away, and nobody has to look again.
         world.drain()
-        assert await world.actor.drainer.move_away(1 - group) == 0
+        assert await world.actor.drainer.migrate_away(1 - group) == 0
         assert all(_on(world, rid, 1 - group) for rid in ("a", "b", "c"))
 
     play(script)
@@ -81,12 +81,12 @@ def test_started_request_without_partial_outputs_is_not_restarted_by_a_drain() -
         world.submit("a")
         old = world.attempt()
         entry = world.actor.dispatcher.in_flight["a"].entry
-        entry.not_continuable, entry.started = "it has no way to", True
+        entry.non_resumable_reason, entry.started = "it has no way to", True
         world.drain(old.group, moves_at=0)
         world.actor.route()
-        assert await world.actor.drainer.move_away(old.group) == 1 and _on(world, "a", old.group)
+        assert await world.actor.drainer.migrate_away(old.group) == 1 and _on(world, "a", old.group)
         entry.started = False  # it only waits there
-        assert await world.actor.drainer.move_away(old.group) == 0 and _on(world, "a", 1 - old.group)
+        assert await world.actor.drainer.migrate_away(old.group) == 0 and _on(world, "a", 1 - old.group)
 
     play(script)
 
@@ -97,7 +97,7 @@ def test_requests_leave_a_group_that_a_debugger_holds_up_and_it_serves_again_whe
         for rid in ("a", "fixed"):
             world.submit(rid)
         await world.output(0, (world.wire("a"), [5], "x", None), (world.wire("fixed"), [5], "x", None))
-        world.actor.dispatcher.in_flight["fixed"].entry.not_continuable = "it has no way to"
+        world.actor.dispatcher.in_flight["fixed"].entry.non_resumable_reason = "it has no way to"
         world.suspect(0, f"rank0 {HELD_UP}")
         await asyncio.sleep(10)
         assert _on(world, "a", 0) and _on(world, "fixed", 0), "no other group serves"
@@ -126,14 +126,14 @@ def test_drains_do_not_count_against_max_redirects() -> None:
     entry = journal.open("a", 3, 10)
     for epoch in range(5):
         journal.begin_attempt(entry, 0, epoch)
-        journal.take_away(entry)
+        journal.end_for_migration(entry)
         assert journal.refusal(entry) is None
     for epoch, kinds in ((6, "operator"), (7, "failure")):
         journal.begin_attempt(entry, 0, epoch)
-        journal.fence(0, epoch, planned=True, counted=kinds == "failure")
+        journal.fence(0, epoch, innocent=True, counted=kinds == "failure")
         assert journal.refusal(entry) is None
     journal.begin_attempt(entry, 0, 8)
-    journal.fence(0, 8, planned=True)
+    journal.fence(0, 8, innocent=True)
     refusal = journal.refusal(entry)
     assert refusal is not None and refusal.kind == "redirect_limit"
     check_books(journal)
@@ -187,7 +187,7 @@ def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> N
 def test_error_during_migration_ends_the_frontend() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
-        w.actor.drainer.move_away = None  # type: ignore[assignment, method-assign]
+        w.actor.drainer.migrate_away = None  # type: ignore[assignment, method-assign]
         w.known[0].moves_at = 0.0
         await asyncio.sleep(1)
 

@@ -83,11 +83,11 @@ def test_reserved_tokens_are_context_and_a_bounded_future(journal):
     assert running(journal, "b", max_new_tokens=10**6).reserved_tokens == 10 + RESERVE_NEW_TOKENS
 
 
-def lose(journal: Journal, entry: Entry, group: int, planned: bool = False):
+def lose(journal: Journal, entry: Entry, group: int, innocent: bool = False):
     if entry.attempt is None:
         journal.begin_attempt(entry, group, 1)
     entry.started = True
-    assert journal.fence(entry.attempt.group, entry.attempt.epoch, planned) == [entry]
+    assert journal.fence(entry.attempt.group, entry.attempt.epoch, innocent) == [entry]
     return journal.refusal(entry)
 
 
@@ -150,8 +150,8 @@ def test_progress_clears_the_suspicion_and_an_empty_delivery_does_not(journal):
 def test_planned_fences_are_no_crashes_but_count_as_migrations(journal):
     entry = running(journal)
     for group in range(ARGS.max_redirects):
-        assert lose(journal, entry, group, planned=True) is None
-    refusal = lose(journal, entry, 9, planned=True)
+        assert lose(journal, entry, group, innocent=True) is None
+    refusal = lose(journal, entry, 9, innocent=True)
     assert refusal.kind == "redirect_limit" and "request a" in refusal.message
 
 
@@ -233,14 +233,14 @@ class JournalMachine(RuleBasedStateMachine):
         expected = [rid for rid, model in self.model.items() if model.wire == wire and model.place == (group, epoch)]
         assert [entry.rid] == expected if entry is not None else not expected
 
-    @rule(group=st.sampled_from(GROUPS), planned=st.booleans())
-    def fence(self, group, planned):
+    @rule(group=st.sampled_from(GROUPS), innocent=st.booleans())
+    def fence(self, group, innocent):
         place = (group, self.epochs[group])
         self.epochs[group] += 1
         lost = {rid for rid, model in self.model.items() if model.place == place}
         for rid in lost:
             self.journal.get(rid).started = True
-        entries = self.journal.fence(*place, planned)
+        entries = self.journal.fence(*place, innocent)
         assert {entry.rid for entry in entries} == lost
         lengths = [entry.context_tokens for entry in entries]
         assert lengths == sorted(lengths, reverse=True)
@@ -249,7 +249,7 @@ class JournalMachine(RuleBasedStateMachine):
             self.retired.add(model.wire)
             model.place = model.wire = None
             model.redirects += 1
-            model.deaths += not planned
+            model.deaths += not innocent
 
     @rule(rid=st.sampled_from(RIDS))
     def close(self, rid):
@@ -285,7 +285,7 @@ class JournalMachine(RuleBasedStateMachine):
             assert (entry.resume_state() is None) == (not model.delivered)
             refusal = self.journal.refusal(entry)
             kinds = {
-                "poison": model.deaths >= ARGS.poison_deaths and entry.alone,
+                "poison": model.deaths >= ARGS.poison_deaths and entry.sole_suspect,
                 "redirect_limit": model.redirects > ARGS.max_redirects,
                 "not_continuable": bool(model.delivered) and not model.continuable,
                 "weights": bool(model.delivered)

@@ -42,7 +42,7 @@ def test_other_requests_resume_at_once_when_the_poison_request_is_known() -> Non
         for rid in ("a", "b"):
             entry = w.actor.dispatcher.in_flight[rid].entry
             assert entry.attempt and entry.attempt.group == 1 and not entry.suspect
-            assert not entry.deaths_without_progress
+            assert not entry.crashes_without_progress
 
     play(script)
 

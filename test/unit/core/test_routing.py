@@ -162,7 +162,7 @@ def test_prefixes_are_forgotten_after_a_weight_update():
 
 
 def test_memory_is_bounded_and_forgets_the_oldest(monkeypatch):
-    monkeypatch.setattr(prefix_index, "MOST_BLOCKS", 4)
+    monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 4)
     r = router()
     r.started(1, 1, prompt(2, seed=1))
     r.started(1, 1, prompt(2, seed=2))
@@ -280,7 +280,7 @@ def test_a_routing_key_stays_with_its_group(monkeypatch):
     r = router(4, policy="manual")
     first = {key: r.of_key(key) for key in "abcdefghijkl"}
     assert len({*first.values()}) > 2
-    assert {key: r.of_key(key) for key in first} == first and {key: r.for_unread(key) for key in first} == first
+    assert {key: r.of_key(key) for key in first} == first and {key: r.for_unparsed(key) for key in first} == first
     lost = first["a"]
     r.groups[lost].lifecycle.rest()
     moved = {key: r.of_key(key) for key in first}
@@ -288,7 +288,7 @@ def test_a_routing_key_stays_with_its_group(monkeypatch):
     r._loads[lost].lifecycle.serve()
     assert {key: r.of_key(key) for key in first} == moved, "nobody moves back"
     assert r.of_key(None) is None and router().of_key("a") is None and router(0, policy="manual").of_key("a") is None
-    monkeypatch.setattr(routing, "MOST_KEYS", len(first))
+    monkeypatch.setattr(routing, "MAX_ROUTING_KEYS", len(first))
     for number in range(100):
         r.of_key(str(number))
     assert len(r._keys) == len(first)

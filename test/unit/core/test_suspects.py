@@ -57,7 +57,7 @@ def test_only_the_poison_request_is_refused_and_it_crashes_two_groups() -> None:
 
 
 def suspect(rid: str, deaths: int) -> Entry:
-    return Entry(rid, 1, 1, weights="", deaths_without_progress=list(range(deaths)), suspect=True)
+    return Entry(rid, 1, 1, weights="", crashes_without_progress=list(range(deaths)), suspect=True)
 
 
 def test_after_a_first_crash_a_suspect_waits_a_second_at_most() -> None:
@@ -98,8 +98,8 @@ def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> N
         w.lose(0)
         await w.ready(1)
         requests, looks = w.actor.dispatcher, []
-        settled = requests._settled
-        requests._settled = lambda: bool(looks.append(0)) or settled()
+        settled = requests._all_have_resumed
+        requests._all_have_resumed = lambda: bool(looks.append(0)) or settled()
         assert len(requests.trials) > 30
         requests.pump()
         assert not looks, "one of them is tried"

@@ -54,7 +54,7 @@ class Rank(KevlarScheduler):
     def __init__(self, weights: float, backend: Any = None) -> None:
         self.model = torch.nn.Linear(4, 4)
         self.load(weights)
-        self.pp_group, self._in_flight = SimpleNamespace(is_last_rank=True), deque()
+        self.pp_group, self._running_batch_tokens = SimpleNamespace(is_last_rank=True), deque()
         self.connector = HiCacheStorageConnector((FetchWeightsReq,))
         self.connector._scheduler, self.connector._has_storage = self, True
         self.set_features([self.connector])

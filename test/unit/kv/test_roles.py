@@ -102,5 +102,5 @@ def test_handoff_picks_the_least_loaded_decode_group_with_capacity() -> None:
         assert to(stays) is None and role_for(stays) == P
     assert to(entry(new_tokens=0)) == 2, "it has no limit of its own"
     fixed = entry()
-    fixed.not_continuable = "it has no way to"
+    fixed.non_resumable_reason = "it has no way to"
     assert to(fixed) is None

@@ -27,7 +27,7 @@ class Channel:
     ours: bool = True
     lifecycle: Any = field(default_factory=lambda: SimpleNamespace(weights="w"), hash=False)
 
-    def tells_plans(self) -> bool:
+    def assigns_shadow(self) -> bool:
         return self.ours
 
 

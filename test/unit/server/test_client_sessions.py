@@ -87,7 +87,7 @@ def test_a_drained_group_finishes_its_session_requests_and_gets_no_more() -> Non
         turn(world, "waits")
         world.drain(group, moves_at=0)
         world.actor.route()
-        assert await world.actor.drainer.move_away(group) == 1
+        assert await world.actor.drainer.migrate_away(group) == 1
         with pytest.raises(InvalidRequestError, match="being emptied"):
             turn(world, "late")
 

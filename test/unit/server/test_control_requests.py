@@ -717,7 +717,7 @@ def test_rolled_back_update_leaves_the_groups_unchanged() -> None:
     async def script(w: World) -> None:
         w.channel(0).lifecycle.weights = w.channel(1).lifecycle.weights = "0"
         update = rolling(w)
-        w.control.take_back(update)
+        w.control.roll_back(update)
         assert w.changes.content == w.journal.weights == "0" and not w.killed
         assert all(channel.lifecycle.has_changes for channel in w.channels.values())
 

@@ -38,7 +38,7 @@ GENERATED = {
 class Manager(StubManager):
     """A stub with a real tokenizer, which notes on which threads it was used, and what it was given to generate."""
 
-    tokenizer = tokenizer_threads.TokenizerOfThread()
+    tokenizer = tokenizer_threads.ThreadLocalTokenizer()
 
     def __init__(self, tokenizer: Any) -> None:
         super().__init__()

@@ -19,7 +19,7 @@ from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
-from sglang_kevlar.server.endpoints import FRONTEND_READY, first_success, install, remove_routes, tell_of_server  # noqa: E402
+from sglang_kevlar.server.endpoints import FRONTEND_READY, first_success, install, patch_server_info, remove_routes  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 from sglang_kevlar.weights import trainer_routes  # noqa: E402
 
@@ -352,7 +352,7 @@ def test_server_info_redacts_the_servers_keys() -> None:
 
     for endpoint in (server_info, get_server_info):
         app.add_api_route(f"/{endpoint.__name__}", endpoint, methods=["GET"])
-    tell_of_server(app, lambda: 4)
+    patch_server_info(app, lambda: 4)
     for answer in call(app, ("GET", "/server_info"), ("GET", "/get_server_info")):
         hidden = {**flags, "api_key": "***", "admin_api_key": "***"}
         assert answer.json() == {

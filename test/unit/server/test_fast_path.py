@@ -56,13 +56,13 @@ class Manager(StubManager):
         self.directly = True
 
     async def outputs(self, obj: Any, outcome: RequestOutcome) -> AsyncGenerator[Any]:
-        if outcome.direct is None or not self.directly:
+        if outcome.fast_path is None or not self.directly:
             async for output in self._all(obj, outcome, State(text="", output_ids=[]), array("q")):
                 yield output
             return
         state, delivered = State(text="", output_ids=[]), array("q")
         entry = SimpleNamespace(delivered=delivered)
-        watched = outcome.direct.watch(self._all(obj, outcome, state, delivered), True, lambda: (state, entry))
+        watched = outcome.fast_path.watch(self._all(obj, outcome, state, delivered), True, lambda: (state, entry))
         async for output in watched:
             yield output
 
@@ -70,7 +70,7 @@ class Manager(StubManager):
         for i, word in enumerate(self.words):
             await asyncio.sleep(0)
             ends = i + 1 == len(self.words)
-            direct = outcome.direct
+            direct = outcome.fast_path
             if direct is not None and direct.ends is not None and not ends and i != self.back_at:
                 delivered.append(i)
                 direct.texts.append(word)
@@ -159,7 +159,7 @@ def test_request_with_a_weight_version_bypasses_the_fast_path(
         for wish in (None, VersionConstraint(exact="1")):
             monkeypatch.setattr(manager.policy_versions, "admit", AsyncMock(return_value=wish))
             client = Client(manager, text="a")
-            client.outcome.direct = direct = MagicMock(watch=MagicMock(side_effect=lambda outputs, *_: outputs))
+            client.outcome.fast_path = direct = MagicMock(watch=MagicMock(side_effect=lambda outputs, *_: outputs))
             await until(lambda: manager.failover.dispatcher.in_flight)
             assert direct.watch.called == (wish is None)
             await client.leave()
@@ -202,7 +202,7 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     journal.begin_attempt(entry, 0, 1)
     journal.deliver(entry, [1, 2])
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
-    request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), holds_back=False)
+    request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), has_stop_strings=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)
     assert not line.write(" d", [4], offset=3)  # the third one is on its way as a message
     assert line.write(" c", [3], offset=2) and line.write(" d", [4], offset=3)

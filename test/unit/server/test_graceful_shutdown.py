@@ -44,17 +44,17 @@ def test_a_request_that_exceeds_the_drain_timeout_ends_with_an_error(monkeypatch
 
 def test_a_new_request_gets_503_with_retry_after() -> None:
     outcome = RequestOutcome()
-    graceful_shutdown.refuse_while_ending(False, outcome)
+    graceful_shutdown.refuse_during_shutdown(False, outcome)
     assert outcome.failure is None
     with pytest.raises(InvalidRequestError, match="shutting down"):
-        graceful_shutdown.refuse_while_ending(True, outcome)
+        graceful_shutdown.refuse_during_shutdown(True, outcome)
     assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
 
 
 def test_the_last_request_of_an_older_connection_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "is_late", lambda: False)
     outcome = RequestOutcome()
-    graceful_shutdown.refuse_while_ending(True, outcome)
+    graceful_shutdown.refuse_during_shutdown(True, outcome)
     assert outcome.failure is None
 
 
@@ -73,7 +73,7 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
 
 def test_a_request_taken_over_from_another_frontend_is_not_refused() -> None:
     outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
-    graceful_shutdown.refuse_while_ending(True, outcome)
+    graceful_shutdown.refuse_during_shutdown(True, outcome)
     assert outcome.failure is None
 
 
@@ -146,7 +146,7 @@ def test_shutdown_does_not_wait_for_a_resumable_stream_without_a_reader() -> Non
         c["a"].say["p"].put_nowait("one")
         async with c.post("a") as response:
             await Events(response).next()
-        await eventually(lambda: c["a"].runs.needed_here == 0)
+        await eventually(lambda: c["a"].runs.draining_count == 0)
         async with asyncio.timeout(10):
             await end(c["a"], 1000.0, Groups(c["a"]))
         for word in ("two", None):

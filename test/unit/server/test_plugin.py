@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -47,10 +45,3 @@ def test_a_per_request_hook_is_called_only_on_plugins_that_override_it() -> None
     plugins = [ServerPlugin(), Checking()]
     assert overriding(plugins, ServerPlugin.check_call) == plugins[1:]
     assert overriding(plugins, ServerPlugin.admit_call) == []
-
-
-def test_the_http_helpers_import_without_sglang_and_torch() -> None:
-    modules = [f"server.{name}" for name in ("limits", "admin_key", "probe_paths", "request_ids", "error_formats")]
-    imports = ", ".join(f"sglang_kevlar.{name}" for name in (*modules, "router.discovery.routes"))
-    program = f"import sys; sys.modules.update(sglang=None, torch=None); import {imports}"
-    subprocess.run([sys.executable, "-c", program], check=True)

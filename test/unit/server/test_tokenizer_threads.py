@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.server.tokenizer_threads import TokenizerOfThread, TokenizerThreads
+from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads
 
 torchvision_shim.install()
 
@@ -26,7 +26,7 @@ def tokenizer(models: Path) -> Any:
 
 
 class Manager:
-    tokenizer = TokenizerOfThread()
+    tokenizer = ThreadLocalTokenizer()
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer

@@ -348,9 +348,9 @@ def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
     progress = Progress("a", record)
 
     async def outputs() -> AsyncGenerator[Any]:
-        progress.made_a_request()
+        progress.count_request()
         progress.messages.append(b"of the first")
-        progress.made_a_request()
+        progress.count_request()
         yield output(1)
 
     async def run() -> None:

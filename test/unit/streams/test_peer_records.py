@@ -36,7 +36,7 @@ class World:
     def __init__(self, name: str = "a", retention: float = 60.0, memory: int = 1 << 20) -> None:
         self.records = PeerRecords(name, f"{name}1", (), memory, retention)
         self.records.links = self  # type: ignore[assignment]
-        self.records.take_up = lambda taken: self.taken.extend(taken)
+        self.records.adopt = lambda taken: self.taken.extend(taken)
         self.records.abandon = lambda *gone: self.abandoned.append(gone)
         self.sent: dict[str, list[Any]] = {}
         self.taken: list[Adopt] = []

@@ -515,14 +515,14 @@ def test_adoption_is_skipped_if_the_client_or_the_owner_returns_first(caplog: py
             await events.next()
             node = c["b"]
             taken = []
-            node.records.take_up = taken.extend
+            node.records.adopt = taken.extend
             await c.lose("a")
         (found,) = taken
         say(c, "b", "two", None)
         rest = await c.answer("b", last_event_id=events.last_id)
         assert rest.status_code == 200
         await node.peers._adopt_all(taken)
-        assert node.peers.take_up(found) is node.runs.find("", "k")
+        assert node.peers.adopt(found) is node.runs.find("", "k")
         assert node.started == ["p"]
 
     play(script)

@@ -29,7 +29,7 @@ from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, mark_of
 from sglang_kevlar.server.body_limit import BodyBudget
-from sglang_kevlar.streams.peers.startup import start_beside
+from sglang_kevlar.streams.peers.startup import start_siblings
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port import siblings as siblings_module
@@ -65,7 +65,7 @@ def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
         entry.started = True
         assert journal.fence(0, epoch) == [entry] and journal.blamed[0] == (epoch, [entry])
         assert journal.refusal(entry) is None
-    entry.only_suspect = True  # the others were asked
+    entry.sole_suspect_confirmed = True  # the others were asked
     journal.begin_attempt(entry, 0, 4)
     entry.started = True
     journal.fence(0, 4)
@@ -103,7 +103,9 @@ def test_frontends_ask_each_other_for_suspects(
     monkeypatch.setattr(asking, "tell", tell)
     asyncio.run(asking.check_only_suspect(0, 3))
     suspects = asking._journal.blamed[0][1]
-    assert [one.only_suspect for one in suspects] == [to_blame] * here == [one.alone for one in suspects]
+    assert (
+        [one.sole_suspect_confirmed for one in suspects] == [to_blame] * here == [one.sole_suspect for one in suspects]
+    )
 
 
 @pytest.mark.parametrize("whole", [False, True])
@@ -393,31 +395,31 @@ async def _succeed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
 def test_followers_read_the_changes_that_the_first_frontend_logs(tmp_path: Path) -> None:
     file = str(tmp_path / "changes")
     first, other = UpdateLog(frozenset(), file), UpdateLog(frozenset(), file)
-    assert other.are_none and not other.read_again()
+    assert other.is_empty and not other.reload_from_disk()
     first.channels = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group, 3)) for group in (0, 1)}
     lives = [channel.lifecycle for channel in first.channels.values()]
     lives[0].has_changes = lives[1].has_changes = True
     first.save_groups()
-    assert other.read_again() and other.are_none and other.has_all(1, 3)
+    assert other.reload_from_disk() and other.is_empty and other.has_all(1, 3)
     lives[1].has_changes = False
     first.record(UpdateWeightFromDiskReqInput(model_path="m"))
-    other.read_again()
-    assert not other.are_none and other.content == first.content
+    other.reload_from_disk()
+    assert not other.is_empty and other.content == first.content
     assert other.has_all(0, 3) and not other.has_all(1, 3), "a group that did not get the change seems to have it"
     lives[0].end("it did not follow another change")
     first.save_groups()
-    other.read_again()
+    other.reload_from_disk()
     assert not other.has_all(0, 3)
 
 
 def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() -> None:
     reads = iter([OSError(errno.EMFILE, "Too many open files"), None])
 
-    def read_again() -> None:
+    def reload_from_disk() -> None:
         if (problem := next(reads)) is not None:
             raise problem
 
-    changes = SimpleNamespace(read_again=read_again, has_all=lambda group, epoch: True, content="new")
+    changes = SimpleNamespace(reload_from_disk=reload_from_disk, has_all=lambda group, epoch: True, content="new")
     follower = Follower(MagicMock(), MagicMock(changes=changes), "nowhere")
     channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, lifecycle=lifecycle(0, 1))
     asyncio.run(follower.prepare(channel))
@@ -429,7 +431,7 @@ def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: Path) 
 
     async def main() -> None:
         paths = [Paths(str(tmp_path), number) for number in range(3)]
-        peers = [start_beside(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
+        peers = [start_siblings(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
         async with asyncio.timeout(20):
             while [each["state"] for one in peers for each in one.records.status()] != ["current"] * 6:
                 await asyncio.sleep(0.01)

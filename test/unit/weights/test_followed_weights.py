@@ -18,7 +18,7 @@ from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.weights import rolling_update
 from sglang_kevlar.weights.rolling_plan import InUse
-from sglang_kevlar.weights.rolling_update import RollingWeights
+from sglang_kevlar.weights.rolling_update import RollingUpdater
 
 
 class Two:
@@ -27,7 +27,9 @@ class Two:
     def __init__(self, first: World) -> None:
         self.first, self.second = first, World(first.loop, KevlarArgs(worker_groups=2))
         self.control = Control(first)
-        changes = SimpleNamespace(content="old", has_all=lambda group, epoch: True, read_again=self.read_again)
+        changes = SimpleNamespace(
+            content="old", has_all=lambda group, epoch: True, reload_from_disk=self.reload_from_disk
+        )
         weights: Any = SimpleNamespace(
             manager=None, changes=changes, name_weights=lambda: None, take_over_changes=self.nothing
         )
@@ -35,10 +37,10 @@ class Two:
         rest: Any = SimpleNamespace(have_all_catch_up=self.catch_up, tell=self.tell)
         groups: Any = first.groups
         parts: Any = (first.actor, groups, self.control, self.control, 600.0, lambda: None, rest)
-        self.driver = RollingWeights(*parts)
+        self.driver = RollingUpdater(*parts)
         self.second.prepare_group = self.followed.prepare  # type: ignore[method-assign]
 
-    def read_again(self) -> None:
+    def reload_from_disk(self) -> None:
         self.changes.content = self.control.content
 
     async def nothing(self) -> None: ...

@@ -15,7 +15,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.weights import rolling_update as rolling_module
-from sglang_kevlar.weights.rolling_update import InUse, RollingWeights
+from sglang_kevlar.weights.rolling_update import InUse, RollingUpdater
 
 
 class Update:
@@ -44,7 +44,7 @@ class Control:
     def awaits(self, member: Any) -> bool:
         return False
 
-    def take_back(self, update: Any) -> None:
+    def roll_back(self, update: Any) -> None:
         self.content = "old"
 
     async def take_new_weights(self, channel: Any) -> str | None:
@@ -63,7 +63,7 @@ class Control:
         self.world.actor.on_event(GroupReady(begin(self.world.known[group], epoch), {"max_total_num_tokens": 10_000}))
 
 
-Script = Callable[[World, Control, RollingWeights], Awaitable[None]]
+Script = Callable[[World, Control, RollingUpdater], Awaitable[None]]
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def roll(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
             monkeypatch.setattr(rolling_module, "time", w.loop)
             control = Control(w, deadly)
             w.actor.journal.weights = "old"
-            driver = RollingWeights(w.actor, w.groups, control, control, patience, lambda: None)  # type: ignore
+            driver = RollingUpdater(w.actor, w.groups, control, control, patience, lambda: None)  # type: ignore
 
             async def prepare(channel: Any) -> None:
                 old = control.rolling is not None and driver.starts_with_old()
@@ -100,7 +100,7 @@ def ask(w: World, rid: str, prompt: int = 3, call: Call | None = None) -> None:
 
 
 def test_requests_held_for_one_version_do_not_block_the_other(roll: Any) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         for i in range(4):
             ask(w, f"r{i}", 300)
         driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
@@ -121,7 +121,7 @@ def test_requests_held_for_one_version_do_not_block_the_other(roll: Any) -> None
 
 @pytest.mark.parametrize("answered", [True, False])
 def test_stalled_client_does_not_block_the_update(roll: Any, answered: bool) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         w.groups.kill = lambda *kill: pytest.fail(f"killed: {kill}")  # type: ignore[method-assign]
         stalled = Call(answered=answered)
         ask(w, "a", call=stalled)
@@ -145,7 +145,7 @@ def test_stalled_client_does_not_block_the_update(roll: Any, answered: bool) -> 
 
 
 def test_weights_that_crash_groups_are_rolled_back(roll: Any) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
         await asyncio.sleep(60)
         status = driver.status()
@@ -158,10 +158,12 @@ def test_weights_that_crash_groups_are_rolled_back(roll: Any) -> None:
 
 
 def test_group_lost_while_siblings_catch_up_gets_no_weights(roll: Any) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         class Others:
             async def have_all_catch_up(self) -> InUse:
-                emptied = [known for known in w.known if known.lifecycle.taken and known.lifecycle.is_ready]
+                emptied = [
+                    known for known in w.known if known.lifecycle.is_updating_weights and known.lifecycle.is_ready
+                ]
                 if emptied and emptied[0].epoch == 1:
                     w.lose(emptied[0].id)
                     w.actor.spawn(control.world_back(emptied[0].id, 2))
@@ -177,7 +179,7 @@ def test_group_lost_while_siblings_catch_up_gets_no_weights(roll: Any) -> None:
 
 
 def test_requests_migrate_even_without_a_deadline(roll: Any) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         for i in range(4):
             ask(w, f"r{i}")
         driver.start(Update(), "v1", 0.0)  # type: ignore[arg-type]
@@ -189,7 +191,7 @@ def test_requests_migrate_even_without_a_deadline(roll: Any) -> None:
 
 
 def test_undrainable_groups_do_not_block_the_frontend(roll: Any) -> None:
-    async def script(w: World, control: Control, driver: RollingWeights) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         w.actor.groups.router.having = lambda weights: {}  # type: ignore[method-assign]  # nobody can take requests over
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
         await asyncio.sleep(90)

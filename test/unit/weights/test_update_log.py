@@ -309,12 +309,12 @@ def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) ->
     changes.record(update)
     content = changes.content
     published.rmdir()
-    changes.look_for_files()
+    changes.check_weight_files()
     assert changes.not_replayable is None, "it may still fail"
     changes.settle([])
     pause = PauseGenerationReqInput(mode="retract")
     changes.record(pause)
-    changes.look_for_files()
+    changes.check_weight_files()
     for each in (changes, UpdateLog(frozenset(), str(tmp_path / "changes"))):
         assert "is gone" in str(each.not_replayable) and each.content == content
         assert [getattr(change, "new_version", None) for change in each.replay()] == ["1", None]
@@ -322,5 +322,5 @@ def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) ->
     assert [change.new_version for change in changes.replay()] == ["1"] and "is gone" in str(changes.not_replayable)
     changes.record(UpdateWeightFromDiskReqInput(model_path="another/host"))
     changes.settle([])
-    changes.look_for_files()
+    changes.check_weight_files()
     assert changes.not_replayable is None

@@ -93,7 +93,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.model_config = SimpleNamespace(vocab_size=100, dtype=torch.float32)
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made._forced = ForcedDecode(idle_worker())
-    made._in_flight = deque(maxlen=2)
+    made._running_batch_tokens = deque(maxlen=2)
     made.sent = []
     made.ipc_channels = SimpleNamespace(
         send_to_tokenizer=SimpleNamespace(send_output=lambda message, _: made.sent.append(message))

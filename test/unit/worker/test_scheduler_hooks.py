@@ -38,7 +38,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     recorded: list[str] = []
 
     def init_failover(self: Any) -> None:
-        self._in_flight, self._forced = deque(), ForcedDecode(idle_worker())
+        self._running_batch_tokens, self._forced = deque(), ForcedDecode(idle_worker())
 
     monkeypatch.setattr(Scheduler, "__init__", lambda *_: recorded.append("SGLang.init"))
     monkeypatch.setattr(Scheduler, "on_idle", lambda _: recorded.append("SGLang.on_idle"))

@@ -44,7 +44,7 @@ def test_a_later_stage_waits_for_the_one_before(monkeypatch: pytest.MonkeyPatch,
     stage: Any = KevlarScheduler.__new__(KevlarScheduler)
     beats = Beats()
     monkeypatch.setattr(KevlarScheduler, "heartbeat", beats)
-    stage._later_stage, stage._in_flight = later, deque(maxlen=2)
+    stage._later_stage, stage._running_batch_tokens = later, deque(maxlen=2)
     stage._forced = ForcedDecode(idle_worker())
 
     stage.ingest_requests()

@@ -145,4 +145,4 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         g.lifecycle.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
         if g.link == "silent":
             g.lifecycle.watch.suspicions += ("its host is silent",)
-        return self._tell_suspicion(g)
+        return self._suspicion_event(g)

@@ -201,7 +201,7 @@ class Handoffs(RequestHooks):
     def _may_migrate(self, request: SglangRequest) -> bool:
         # During a flush the request's KV may predate the flush, which the decode group may have completed already.
         finds_kv = _shares_kv(request) and not self._groups.flushing
-        return finds_kv and self._requests.may_move(request)
+        return finds_kv and self._requests.may_migrate(request)
 
     def _retry_later(self, copy: _Copy, now: float) -> None:
         del self._copies[copy.attempt.wire_rid]

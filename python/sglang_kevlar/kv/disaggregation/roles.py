@@ -64,7 +64,7 @@ def successor(
     """
     if entry.attempt is None or roles.get(entry.attempt.group) != "prefill":
         return None
-    if not entry.delivered or entry.not_continuable is not None or not is_worth_handoff(entry):
+    if not entry.delivered or entry.non_resumable_reason is not None or not is_worth_handoff(entry):
         return None
     tokens = entry.reserved_tokens
     free = [

@@ -46,7 +46,7 @@ class ShadowPlans:
         wanted: dict[tuple[int, int], ShadowPlanReq] = {}
         news = []
         for group, channel in up.items():
-            if not channel.tells_plans():
+            if not channel.assigns_shadow():
                 continue  # another frontend sends plans to this group
             target = up.get(self.targets.get(group, -1))
             named = names[group] if channel.lifecycle.weights else ""

@@ -122,7 +122,7 @@ class ExternalWorkerChannel(QueuedChannel):
         #: The last load report of each of the worker's schedulers.
         self.loads: list[LoadSnapshot] = []
 
-    def tells_plans(self) -> bool:
+    def assigns_shadow(self) -> bool:
         return False
 
     def load(self) -> LoadSnapshot | None:

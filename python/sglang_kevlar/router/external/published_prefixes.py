@@ -13,10 +13,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from sglang_kevlar.core.prefix_index import BLOCK, MOST_BLOCKS, PrefixIndex, first_hash
+from sglang_kevlar.core.prefix_index import BLOCK, MAX_BLOCKS, PrefixIndex, first_hash
 
 #: Tokens tracked for each worker, as many as in `PrefixIndex`. The oldest are dropped first.
-MAX_TRACKED_TOKENS = MOST_BLOCKS * BLOCK
+MAX_TRACKED_TOKENS = MAX_BLOCKS * BLOCK
 
 
 class BlockStored(msgspec.Struct, tag=True):

@@ -114,7 +114,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
     def suspect(self, g: ExternalWorker, why: str) -> list[Event]:
         """Mark the worker as suspect for the reason ``why``, or clear the suspicion if ``why`` is empty."""
         g.lifecycle.watch.suspicions = (why,) if why else ()
-        return self._tell_suspicion(g)
+        return self._suspicion_event(g)
 
 
 #: After this fraction of the hang timeout a worker is suspect, and routing prefers others.

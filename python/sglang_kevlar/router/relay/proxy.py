@@ -24,10 +24,10 @@ from sglang_kevlar.router.relay.targets import (
     RelayTargets,
     headers_of,
 )
-from sglang_kevlar.server.middleware import BUSY_RETRY_AFTER
+from sglang_kevlar.server.middleware import BUSY_RETRY_AFTER_S
 from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
 from sglang_kevlar.server.routing_hints import routing_key
-from sglang_kevlar.streams.peers.forward import until_left
+from sglang_kevlar.streams.peers.forward import run_until_disconnect
 
 #: the header that marks a response without failover; its value is the reason
 UNPROTECTED = b"x-kevlar-unprotected"
@@ -74,7 +74,7 @@ class Relay:
             self._count(why)
 
         def relay(downstream: StartedResponse) -> Awaitable[None]:
-            return until_left(self._relay_with_retries(scope, body, downstream, why, chosen), receive)
+            return run_until_disconnect(self._relay_with_retries(scope, body, downstream, why, chosen), receive)
 
         await self.under_way.run(scope, receive, send, relay)
 
@@ -111,7 +111,7 @@ class Relay:
                         )
                         return await downstream.fail(Failure(502, text, "poison"))
             if loop.time() >= until or self._waiting >= self._hold_queue:
-                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", BUSY_RETRY_AFTER))
+                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", BUSY_RETRY_AFTER_S))
             self._waiting += 1
             try:
                 await asyncio.sleep(RETRY_INTERVAL_S)
@@ -161,7 +161,7 @@ class Relay:
             # The client must not mistake a truncated response for a complete one.
             text = "the response is cut off, because it was relayed without failover and its worker is lost"
             text += f" ({server.url}: {problem})"
-            await downstream.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER))
+            await downstream.fail(Failure(502, text, "not_continuable", BUSY_RETRY_AFTER_S))
         else:
             await downstream.send({"type": "http.response.body", "body": b"", "more_body": False})
 

@@ -81,7 +81,7 @@ class RelayTargets:
         pairs: PdPairs | None = None,
     ) -> None:
         """``known``: the current workers. ``load``: see `RelayTarget`. ``choose`` picks a worker for a routing key, see
-        `RequestRouter.for_unread`. ``pairs`` runs the prefill for decode workers (PD disaggregation)."""
+        `RequestRouter.for_unparsed`. ``pairs`` runs the prefill for decode workers (PD disaggregation)."""
         self._known = known
         self._load = load
         self._choose = choose

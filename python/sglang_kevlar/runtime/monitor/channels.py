@@ -57,11 +57,16 @@ class GroupChannel(Channel):
     """A channel to a group of this host."""
 
     def __init__(
-        self, sockets: EpochSockets, lifecycle: GroupLifecycle, place: Place, load: LoadFile, tells_plans: bool = True
+        self,
+        sockets: EpochSockets,
+        lifecycle: GroupLifecycle,
+        place: Place,
+        load: LoadFile,
+        assigns_shadow: bool = True,
     ) -> None:
         super().__init__(lifecycle, place)
         self._load = load
-        self._tells_plans = tells_plans
+        self._assigns_shadow = assigns_shadow
         self._sockets = sockets
         self._outputs, self._requests = sockets.outputs, sockets.requests
         # The sockets of `zmq.asyncio` would take several times as long per message.
@@ -69,8 +74,8 @@ class GroupChannel(Channel):
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._outputs.FD, self._on_readable)
 
-    def tells_plans(self) -> bool:
-        return self._tells_plans
+    def assigns_shadow(self) -> bool:
+        return self._assigns_shadow
 
     async def connected(self) -> bool:
         deadline = time.monotonic() + CONNECT_TIMEOUT

@@ -85,7 +85,7 @@ class LocalGroups(GroupMonitor):
         except zmq.ZMQError as error:
             raise OSError(error.errno, error.strerror) from error
         load = LoadFile(self._plan, lifecycle.group, lifecycle.epoch)
-        return GroupChannel(sockets, lifecycle, place, load, tells_plans=self._paths.frontend == 0)
+        return GroupChannel(sockets, lifecycle, place, load, assigns_shadow=self._paths.frontend == 0)
 
     def describe(self, group: Group) -> dict[str, Any]:
         status = {

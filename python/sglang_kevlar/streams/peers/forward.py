@@ -137,12 +137,12 @@ async def relay(
     connections.
     """
     try:
-        await until_left(_copy(response, send), receive, gone)
+        await run_until_disconnect(_copy(response, send), receive, gone)
     finally:
         response.close()
 
 
-async def until_left(
+async def run_until_disconnect(
     respond: Coroutine[Any, Any, None], receive: Receive, gone: asyncio.Future[None] | None = None
 ) -> None:
     """Run ``respond`` until it returns or the client disconnects. Raises CutOffError if ``gone`` is done first."""

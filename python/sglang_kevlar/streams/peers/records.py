@@ -52,12 +52,12 @@ SMALL_MESSAGE_BYTES = 128
 class PeerRecords:
     """The records of all frontends. `streams.peers.startup` sets the three attributes below before use.
 
-    ``take_up`` is called with the streams of a lost frontend that this frontend must adopt. ``abandon`` is called with
+    ``adopt`` is called with the streams of a lost frontend that this frontend must adopt. ``abandon`` is called with
     a principal, a request id and a reason, and ends that local run because a peer has the same request.
     """
 
     links: PeerLinks
-    take_up: Callable[[list[Adopt]], None]
+    adopt: Callable[[list[Adopt]], None]
     abandon: Callable[[str, str, str], None]
     #: Whether the peers shut down together with this frontend, as those of one launch do.
     peers_stop_together = False
@@ -175,7 +175,7 @@ class PeerRecords:
         for message in self._replication.joined(name):
             self._enqueue(name, message)
         self._wake()
-        self.take_up(adopted)
+        self.adopt(adopted)
 
     def left(self, name: str) -> None:
         del self._outboxes[name], self._received[name], self.urls[name]
@@ -191,7 +191,7 @@ class PeerRecords:
         asyncio.get_running_loop().call_later(self._retention, self.directory.expire, now)
         if adopted:
             logger.warning("Frontend %s is lost; adopting %d of its requests", name, len(adopted))
-        self.take_up(adopted)
+        self.adopt(adopted)
 
     def arrived(self, name: str, messages: list[PeerMessage]) -> None:
         for message in messages:

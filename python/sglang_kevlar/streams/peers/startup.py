@@ -69,7 +69,7 @@ def _digest_of(certificate: str) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
 
 
-def start_beside(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
+def start_siblings(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
     """Like `start`, for the frontends of one launch. They connect over Unix sockets, and share one configuration."""
     identity = Identity(
         kind="frontend",
@@ -135,6 +135,6 @@ def _connect(
     links = PeerLinks(identity, others, configuration, key, listener, records, tick, service)
     peers = PeerTakeover(runs, records, links, app)
     records.links = links
-    records.take_up, records.abandon = peers.take_up_all, runs.abandon
+    records.adopt, records.abandon = peers.adopt_all, runs.abandon
     runs.recorder, runs.elsewhere = records, peers
     return peers

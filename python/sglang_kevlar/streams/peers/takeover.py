@@ -121,7 +121,7 @@ class PeerTakeover:
                 found = self._runs.find_rid(principal, where.rid)
                 return found if isinstance(found, Run) else refuse(_JUST_ENDED)
             if isinstance(where, Adopt):
-                return self.take_up(where) or refuse(_NO_CAPACITY)
+                return self.adopt(where) or refuse(_NO_CAPACITY)
             if isinstance(where, Unknown):
                 missing = ", ".join(where.missing)
                 why = f"frontend {missing} may have this request but is not connected; retry"
@@ -177,7 +177,7 @@ class PeerTakeover:
 
     # -- requests of lost frontends
 
-    def take_up_all(self, taken: list[Adopt]) -> None:
+    def adopt_all(self, taken: list[Adopt]) -> None:
         """Adopt the streams of a lost frontend, one per event loop iteration, because each is tokenized again."""
         if taken:
             task = asyncio.get_running_loop().create_task(self._adopt_all(taken))
@@ -187,10 +187,10 @@ class PeerTakeover:
     async def _adopt_all(self, taken: list[Adopt]) -> None:
         for found in taken:
             if self.records.directory.may_be_adopted(found):
-                self.take_up(found)
+                self.adopt(found)
                 await asyncio.sleep(0)
 
-    def take_up(self, found: Adopt) -> Run | None:
+    def adopt(self, found: Adopt) -> Run | None:
         """Adopt one stream of a lost frontend. Returns its run, or None if there is no capacity or its id is in use."""
         opened, record, runs = found.record.opened, found.record, self._runs
         if isinstance(here := runs.find(opened.principal, opened.key), Run):

@@ -30,7 +30,7 @@ class ResumableStreamHooks(RequestHooks):
         assert isinstance(request, SglangRequest)
         if (progress := _progress_of(request)) is None:
             return False
-        progress.made_a_request()
+        progress.count_request()
         if (recorded := progress.recorded) is None:
             return False
         if recorded.outputs or recorded.ended:

@@ -69,7 +69,7 @@ class Progress:
     def is_recorded(self) -> bool:
         return self._record is not None
 
-    def made_a_request(self) -> None:
+    def count_request(self) -> None:
         self.requests += 1
         if self.requests > 1:
             # The messages of several requests interleave arbitrarily, and their ids are random, so a peer could not

@@ -100,7 +100,7 @@ class ResumableStreams:
         return [run for run in self._runs.values() if run.is_migratable]
 
     @property
-    def needed_here(self) -> int:
+    def draining_count(self) -> int:
         """The number of unfinished runs that a drain must wait for: those with a client, and those that cannot
         migrate."""
         running = [run for run in self._runs.values() if not run.endpoint_returned]

@@ -48,7 +48,7 @@ class ResumableStreamsPlugin(ServerPlugin):
         self._runs.drain()
 
     def count_draining(self) -> int:
-        return self._runs.needed_here
+        return self._runs.draining_count
 
     def hand_over(self) -> Sequence[str]:
         runs = self._runs.migratable_runs

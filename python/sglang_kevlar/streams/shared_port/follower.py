@@ -43,7 +43,7 @@ class Follower(RollingState):
         ``progress``: the state of the rolling update, if one is under way. ``paused``: whether generation is paused;
         None leaves it unchanged.
         """
-        self._changes.read_again()
+        self._changes.reload_from_disk()
         if progress is None:
             await self._weights.take_over_changes()
             begins_with, other = self._changes.content, None
@@ -70,8 +70,8 @@ class Follower(RollingState):
             if known is None:
                 # The first frontend either restarts a group that missed a change, or brings it up to date.
                 self._failover.check_again(channel)
-            elif known != (channel.lifecycle.weights, channel.lifecycle.taken):
-                channel.lifecycle.taken, changed = known[1], True
+            elif known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
+                channel.lifecycle.is_updating_weights, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
         return changed
 
@@ -85,7 +85,7 @@ class Follower(RollingState):
         if changes.has_all(channel.group, channel.epoch):
             return changes.content, False
         # Without logged changes, a group has the command line's weights and can serve while the first frontend is down.
-        as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.are_none
+        as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.is_empty
         as_started = as_started and (channel.lifecycle.is_up_to_date or not is_listening(self._first))
         return (changes.content, False) if as_started else None
 
@@ -93,9 +93,9 @@ class Follower(RollingState):
         """Wait until the first frontend has accepted a starting group."""
         while not channel.closed:
             with contextlib.suppress(OSError):  # client connections may have used up the file descriptors
-                self._changes.read_again()
+                self._changes.reload_from_disk()
                 if (known := self._state_in_first(channel)) is not None:
-                    channel.lifecycle.weights, channel.lifecycle.taken = known
+                    channel.lifecycle.weights, channel.lifecycle.is_updating_weights = known
                     return
             await asyncio.sleep(POLL_INTERVAL_S)
 
