@@ -15,6 +15,8 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
+import warm
+
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -145,8 +147,8 @@ class Pair:
     """Of such processes, from outside."""
 
     def __init__(self, backend: str) -> None:
-        # A process that has used the driver of its GPUs cannot be forked.
-        self._context: Any = multiprocessing.get_context("spawn" if backend == "nccl" else "fork")
+        # Never a fork of the test's own process: earlier tests may have left threads, locks or a GPU driver in it.
+        self._context: Any = multiprocessing.get_context("spawn") if backend == "nccl" else warm.fork_server()
         self._backend = backend
         self._peers = self._context.Barrier(2)
         self._members = [self._start(rank) for rank in range(2)]

@@ -173,6 +173,9 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
         with server.at(1) as client:
             return case.run("", client=client)
 
+    def versions(status: dict) -> set[str | None]:
+        return {group["weight_version"] for group in status["groups"]}
+
     for version in ("new", "old"):
         load(version)
         expected[version] = [run(case) for case in CASES]
@@ -192,8 +195,9 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
             ends.append(same[0] if same else answer.error)
             assert same or "weights" in answer.error, f"{answer.status} {answer.error} {answer.token_ids}"
         server.wait_whole()
-        server.wait(lambda status: len({group["weight_version"] for group in status["groups"]}) == 1, "one version")
-        (version,) = {group["weight_version"] for group in server.status()["groups"]}
+        # The status has None for a group that is not up to date yet.
+        agreed = server.wait(lambda status: versions(status) in ({"old"}, {"new"}), "one version")
+        (version,) = versions(agreed)
         assert [one.token_ids for one in run_at_both(server)[1::2]] == [one.token_ids for one in expected[version]]
         load("old")
     print(ends)

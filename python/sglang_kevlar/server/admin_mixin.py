@@ -55,9 +55,8 @@ class AdminMixin(frontend_api.TokenizerManager):
             group["running"] = running[group["id"]]
             group["queued"] = self._queued(group["id"])
             group["work"] = self.failover.groups.router.roles.get(group["id"]) or known.half or None
-            group["grace_left_s"] = group["moves_in_s"] = known.moves_in(
-                time.monotonic()
-            )  # the latter is a legacy name
+            group["grace_left_s"] = known.moves_in(time.monotonic())
+            group["moves_in_s"] = group["grace_left_s"]  # the former name
             outage = self.failover.outages.last.get(group["id"])
             group["last_outage"] = None if outage is None else outage.rounded()
         status = {

@@ -166,7 +166,7 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
 
     monkeypatch.setattr(main, "launch", launch)
     monkeypatch.setattr(main, "log", said.append)
-    monkeypatch.setattr(main.signals, "end_at_once", lambda: None)
+    monkeypatch.setattr(main.signals, "exit_on_signal", lambda: None)
     monkeypatch.setattr(main.engine_environment, "prepare", lambda *_: None)
     for _ in range(2):  # a port that is taken now may be free when it counts
         assert main.run([f"--config={file}", "--lease", "8"]) == 0

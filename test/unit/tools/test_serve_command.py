@@ -21,7 +21,7 @@ on_1_0 = only_on("v1_0", "SGLang 0.5 has no cookbook and no serve backends")
 
 @pytest.fixture
 def dry_run(monkeypatch, capsys):
-    monkeypatch.setattr(serve_command.signals, "end_at_once", lambda: None)
+    monkeypatch.setattr(serve_command.signals, "exit_on_signal", lambda: None)
     monkeypatch.setattr(os, "environ", dict(os.environ, MINE="kept"))
     recipe = (["--model-path", "org/model", "--tp", "8"], {"NEW": "1", "MINE": "theirs"})
     monkeypatch.setattr(flags_api, "cookbook_command", lambda model: recipe if model == "org/model" else None)
