@@ -21,10 +21,12 @@ def run(alias: str, *arguments: str, cwd: Path, **variables: str) -> subprocess.
 @pytest.mark.parametrize(
     ("alias", "expected"),
     [
+        ("cluster", "try"),
         ("differential.py", "--router"),
         ("make_models.py", "qwen3-next"),  # a model kind that is discovered in a file beside the program
         ("pack_for_gpu.py", "--piece"),
         ("record_session.py", "--output"),
+        ("try_release.py", "usage"),
         ("upstream_tests.py", "--markdown"),
     ],
 )

@@ -1,0 +1,1 @@
+../tools/try_release.py
