@@ -24,7 +24,7 @@ def test_no_client_notices_a_failure_of_observability(report, step):
     assert report[step] == report["none"] and len(report["none"][1]) == 12
 
 
-@pytest.mark.parametrize("step", ["add_logprob_to_meta_info", "append_text", "set_finished_time", "_write_down"])
+@pytest.mark.parametrize("step", ["add_logprob_to_meta_info", "append_text", "set_finished_time", "_journal_row"])
 def test_an_error_while_building_a_response_fails_only_that_request(report, step):
     before, faulty, after = report[step]
     assert before == after == report["none"][0]

@@ -56,7 +56,7 @@ def steps(manager):
         yield TokenizerManager, name, has_its_state
     yield ReqState, "append_text", has_its_state
     yield APIServerReqTimeStats, "set_finished_time", has_its_times  # which ends the trace
-    yield OutputProcessor, "_write_down", lambda _, request, *__: request.entry.rid == "faulty"
+    yield OutputProcessor, "_journal_row", lambda _, request, *__: request.entry.rid == "faulty"
 
 
 if __name__ == "__main__":
