@@ -1,0 +1,27 @@
+"""Chooses how the stream of a route is resumed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.resume.stream import RelayedStream, ResumeSettings
+
+_STREAMS: Mapping[str, type[RelayedStream]] = {}
+
+
+def is_resumable(path: str) -> bool:
+    return path in _STREAMS
+
+
+def is_reliable(path: str, request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> bool:
+    """See `RelayedStream.is_reliable`."""
+    return path in _STREAMS and _STREAMS[path].is_reliable(request, facts, settings)
+
+
+def open_stream(
+    path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
+) -> RelayedStream | None:
+    """The stream of a streamed request; None if the route is unknown. See `RelayedStream` for the parameters."""
+    return _STREAMS[path](path, body, request, facts, settings) if path in _STREAMS else None
