@@ -4,7 +4,7 @@
     python benchmark/roles.py [--quick] [--model DIR]
 
 It takes about 15 minutes on two idle cores, and nothing else may run. Some of the ways need Mooncake, which
-docs/tuning.md installs.
+docs/guides/tuning.md installs.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 #   version=$(scripts/project_version.py)
 #   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version-sglang1.0 .
 #
-# docs/docker.md says how to run it, and why it is as it is.
+# docs/getting-started/docker.md says how to run it, and why it is as it is.
 
 # the SGLang release
 ARG UPSTREAM=1.0.1

@@ -7,7 +7,7 @@
 #   python3 -m sglang_kevlar.cluster.keys >cluster.key && chmod 400 cluster.key && sudo chown 1000 cluster.key
 #   MODELS=/srv/models CLUSTER_KEY=$PWD/cluster.key docker compose -f docker/compose.yaml --profile cluster up
 #
-# The model is $MODELS/model. docs/docker.md says more.
+# The model is $MODELS/model. docs/getting-started/docker.md says more.
 name: sglang-kevlar
 
 x-process: &process

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generate docs/flags.md from the argument parsers of all commands.
+"""Generate docs/reference/flags.md from the argument parsers of all commands.
 
 Run `python scripts/flag_reference.py`. test/unit/test_flag_reference.py checks that the page is up to date.
 """
@@ -22,12 +22,13 @@ from sglang_kevlar.install_engine import __main__ as install_engine
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import note_of
 
-PAGE = Path(__file__).resolve().parents[1] / "docs/flags.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs/reference/flags.md"
 _INTRODUCTION = """# Flags
 
 `python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their `--help`.
-[Operations](operations.md) shows how to use the flags. The YAML file of `--config` can hold both SGLang's flags and
-ours. A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
+[Operations](../guides/run-a-server.md) shows how to use the flags.
+The YAML file of `--config` can hold both SGLang's flags and ours.
+A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
 """
 
 
@@ -39,9 +40,10 @@ class Command(NamedTuple):
 
 _ROUTER = """## launch_router
 
-`python -m sglang_kevlar.launch_router` [routes to unmodified SGLang servers](router.md). It accepts the flags of
-`launch_server` that do not concern worker groups, and [sglang-router's flags](from-sglang-router.md), which may be
-abbreviated. `--check` reports how each flag in your command is handled, and exits.
+`python -m sglang_kevlar.launch_router` [routes to unmodified SGLang servers](../guides/router.md).
+It accepts the flags of `launch_server` that do not concern worker groups, and
+[sglang-router's flags](../guides/migrate-from-sglang-router.md), which may be abbreviated.
+`--check` reports how each flag in your command is handled, and exits.
 """
 
 _SGLANG = """## SGLang's flags
@@ -78,18 +80,19 @@ COMMANDS = {
     ),
     "chaos": Command(
         chaos.main,
-        "[injects faults into a staging server](operations.md#faults-on-purpose). It exits with status 0 (all checks "
-        "passed), 1 (a check failed or was inconclusive) or 2 (the scenario is invalid or cannot run here).",
+        "[injects faults into a staging server](../guides/run-a-server.md#faults-on-purpose). "
+        "It exits with status 0 (all checks passed), 1 (a check failed or was inconclusive) or 2 (the scenario is "
+        "invalid or cannot run here).",
     ),
-    "install-engine": Command(install_engine.main, "[installs SGLang](install.md)."),
+    "install-engine": Command(install_engine.main, "[installs SGLang](../getting-started/install.md)."),
     "shadow_sizing": Command(
         shadow_sizing.main,
         "estimates the memory and bandwidth that KV cache replication needs. It reads only the model's `config.json`.",
     ),
     "cluster.serving": Command(
         serving.main,
-        "exits with status 0 if a frontend is routing requests to the group, for [readiness probes](placement.md). "
-        "It reads the server's `--api-key` from `SGLANG_KEVLAR_API_KEY`.",
+        "exits with status 0 if a frontend is routing requests to the group, for "
+        "[readiness probes](../guides/kubernetes.md). It reads the server's `--api-key` from `SGLANG_KEVLAR_API_KEY`.",
     ),
 }
 #: Matches the description of the default at the end of a help text.

@@ -1,4 +1,4 @@
-# Fails when a new SGLang release changes something that SGLang-Kevlar depends on. docs/upgrading.md says what to do.
+# Fails when a new SGLang release changes something that SGLang-Kevlar depends on. docs/guides/upgrade-sglang.md says what to do.
 name: New SGLang releases
 
 on:

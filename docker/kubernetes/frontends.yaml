@@ -1,5 +1,5 @@
 # Frontends: HTTP for clients, and where worker groups join. Two, so that one may go; each needs CPU and no GPU.
-# docs/placement.md says more.
+# docs/guides/kubernetes.md says more.
 apiVersion: v1
 kind: Service
 metadata:

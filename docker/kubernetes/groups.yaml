@@ -1,5 +1,5 @@
 # Worker groups: a pod each, with the GPUs of one model replica. They join all frontends.
-# docs/placement.md says more.
+# docs/guides/kubernetes.md says more.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

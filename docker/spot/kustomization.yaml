@@ -1,5 +1,5 @@
-# Groups on spot machines, and frontends and a standby on others. docs/spot.md says more. For your cloud change the label in
-# the two files with a node's affinity, and: kubectl apply -k docker/spot
+# Groups on spot machines, and frontends and a standby on others. docs/guides/spot-instances.md says more.
+# For your cloud change the label in the two files with a node's affinity, and: kubectl apply -k docker/spot
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../kubernetes, standby]

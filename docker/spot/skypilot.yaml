@@ -1,5 +1,6 @@
-# A worker group on a spot machine, which SkyPilot replaces: docs/spot.md has the command. The model has the name on the
-# Hugging Face hub that the frontends were given. For a folder add file_mounts, and --volume to the last command.
+# A worker group on a spot machine, which SkyPilot replaces: docs/guides/spot-instances.md has the command.
+# The model has the name on the Hugging Face hub that the frontends were given. For a folder add file_mounts, and
+# --volume to the last command.
 envs:
   FRONTENDS: null
   IMAGE: registry.example.com/sglang-kevlar:TAG    # the image that you pushed

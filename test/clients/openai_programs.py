@@ -93,7 +93,7 @@ def chat_stream(url: str) -> Any:
             texts.append(choice.delta.content or "")
             finish = choice.finish_reason or finish
             tokens += _tokens(choice.logprobs)
-    # Of a server without any parser they are not all given (docs/clients.md).
+    # Of a server without any parser they are not all given (docs/guides/clients.md).
     assert len(tokens) == usage[1]
     return "".join(texts), finish, tokens, usage
 

@@ -34,7 +34,8 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     flags = ("--served-model-name", "tiny", "--restart-backoff", "0.1", "--restart-backoff-max", "0.5")
-    # Without any parser SGLang leaves out log-probabilities of streaming chat, more or less by time (docs/clients.md).
+    # Without any parser SGLang leaves out log-probabilities of streaming chat, depending on timing
+    # (docs/guides/clients.md).
     flags += ("--tool-call-parser", "qwen")
     with Server(models / "llama-f32", tmp_path_factory.mktemp("worker") / "log", *flags) as server:
         yield server

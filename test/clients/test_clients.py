@@ -1,6 +1,7 @@
 """Unmodified clients get the responses of a failure-free run although their worker group crashes.
 
-Each program runs once as a baseline, and again with a rank killed at a random moment. docs/clients.md lists them.
+Each program runs once as a baseline, and again with a rank killed at a random moment.
+docs/guides/clients.md lists them.
 
     ./scripts/test test/clients/test_clients.py -m "slow or not slow"
 """

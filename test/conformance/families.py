@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Run the conformance suite against servers of ours with other models and with draft tokens, and write the table.
 
-    python test/conformance/families.py --update docs/conformance.md
+    python test/conformance/families.py --update docs/reference/conformance.md
     python test/conformance/families.py --run EAGLE images        only these, and what `--out` has of the others
 
 Each server has two groups, of which the one that runs the requests is killed. More options go to `run.py`, such as

@@ -2,7 +2,7 @@
 """Start systems on this machine, run the conformance suite against each, and write the table.
 
     python3 -m venv /tmp/routers && /tmp/routers/bin/pip install sglang-router==0.3.2 smg==1.13.0
-    python test/conformance/systems.py --routers /tmp/routers --update docs/conformance.md
+    python test/conformance/systems.py --routers /tmp/routers --update docs/reference/conformance.md
 
 The same tiny model and flags everywhere: SGLang-Kevlar with two groups; two workers of plain SGLang behind
 SGLang-Kevlar's own router, behind sglang-router, and behind smg; and NVIDIA Dynamo with two of its SGLang workers.
@@ -317,7 +317,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run", nargs="*", choices=SYSTEMS, default=list(SYSTEMS), help="default: all")
     parser.add_argument("--routers", type=Path, help="virtual environment with sglang-router and smg")
-    parser.add_argument("--dynamo", type=Path, help="virtual environment with NVIDIA Dynamo: see docs/conformance.md")
+    parser.add_argument(
+        "--dynamo", type=Path, help="virtual environment with NVIDIA Dynamo: see docs/reference/conformance.md"
+    )
     parser.add_argument(
         "--models", type=Path, default=ROOT / "models", help="as tools/tiny_models/make_models.py makes them"
     )

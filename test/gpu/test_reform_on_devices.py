@@ -15,7 +15,7 @@ from losing_ranks import MANY, World
 from on_devices import KERNELS, POOL
 from server import Server
 
-#: Whatever waits on a device for another rank past NCCL has to be off (docs/limits.md).
+#: Whatever waits on a device for another rank past NCCL has to be off (docs/reference/limits.md).
 FLAGS = [*KERNELS, "--disable-custom-all-reduce", "--enforce-disable-flashinfer-allreduce-fusion", *MANY]
 #: MiB that may be in use on a device more after many re-forms than after the first
 GROWTH = 64

@@ -60,7 +60,7 @@ def test_a_python_program_starts_a_server(models: Path, tmp_path: Path) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_a_fresh_installation_serves(source: str, wheel: Path, models: Path, tmp_path: Path) -> None:
-    """The commands of docs/install.md, with downloads of what pip has not in its cache."""
+    """The commands of docs/getting-started/install.md, with downloads of what pip has not in its cache."""
     environment = Environment(tmp_path / "venv")
     wanted = str(wheel) if source == "wheel" else f"git+file://{REPOSITORY}"
     done = environment.run("pip", "install", wanted, timeout=900)

@@ -1,4 +1,4 @@
-"""docs/flags.md matches the commands' parsers."""
+"""docs/reference/flags.md matches the commands' parsers."""
 
 from __future__ import annotations
 

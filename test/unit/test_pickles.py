@@ -1,4 +1,4 @@
-"""Reading a pickle runs the code in it: docs/security.md says where this project does so, and no other place may."""
+"""Reading a pickle runs the code in it: docs/guides/security.md lists the only places that may do so."""
 
 from __future__ import annotations
 

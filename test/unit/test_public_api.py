@@ -1,4 +1,4 @@
-"""What docs/api.md lists exists, and no name that a documented module has offered disappears."""
+"""What docs/reference/api.md lists exists, and no name that a documented module has offered disappears."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
 from sglang_kevlar.weights import trainer_routes
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/api.md").read_text()
+PAGE = (ROOT / "docs/reference/api.md").read_text()
 PINNED = [line for line in Path(__file__).with_name("public_names.txt").read_text().splitlines() if line[0] != "#"]
 
 
@@ -34,7 +34,7 @@ def section(heading: str) -> str:
 def table(heading: str) -> list[list[list[str]]]:
     """The code spans in each cell of each row of the section's table."""
     rows = [line for line in section(heading).splitlines() if line.startswith("|")][2:]
-    assert rows, f"docs/api.md has no table under {heading}"
+    assert rows, f"docs/reference/api.md has no table under {heading}"
     return [[re.findall(r"`([^`]+)`", cell) for cell in row.split("|")[1:-1]] for row in rows]
 
 

@@ -1,4 +1,5 @@
-# Two routers in front of SGLang servers that run already, such as those of a Deployment. docs/router.md says more.
+# Two routers in front of SGLang servers that run already, such as those of a Deployment.
+# docs/guides/router.md says more.
 # Set --selector to the labels of their pods, and --service-discovery-port to their port.
 apiVersion: v1
 kind: ServiceAccount

@@ -1,5 +1,5 @@
 # One model over two nodes, by SGLang's own flags, as a LeaderWorkerSet (https://lws.sigs.k8s.io has to be installed).
-# The first pod of each replica has the frontend. docs/several-hosts.md says more.
+# The first pod of each replica has the frontend. docs/guides/multi-host.md says more.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet
 metadata:

@@ -1,8 +1,8 @@
 """Queries and renders the support table (`config.support_table`).
 
 Every flag of a supported SGLang version is refused by name, supported with a remark, or passed through. ``python -m
-sglang_kevlar.support_matrix --markdown`` prints the tables in docs/flags.md, and ``--update FILE`` writes them into a
-document.
+sglang_kevlar.support_matrix --markdown`` prints the tables in docs/reference/flags.md, and ``--update FILE``
+writes them into a document.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def model_refusals(model_config: Any) -> list[str]:
 
 
 def markdown() -> str:
-    """The tables of SGLang's flags, as docs/flags.md shows them."""
+    """The tables of SGLang's flags, as docs/reference/flags.md shows them."""
     refused = [(_option_with_versions(row.field), row.when, _sentence(row.reason)) for row in REFUSED]
     refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
     served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]

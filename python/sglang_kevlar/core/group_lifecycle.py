@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.core.group_messages import KillGroupMessage
 
 Role = Literal["active", "standby"]
-#: docs/recovery.md has the table of these states, and of what leads from one to the next.
+#: docs/design/recovery.md has the table of these states, and of what leads from one to the next.
 State = Literal["starting", "joining", "resting", "serving", "over"]
 #: The role of an external worker under SGLang's PD disaggregation. Empty: it does both prefill and decode.
 Half = Literal["", "prefill", "decode"]

@@ -1,6 +1,6 @@
 """The flags of sglang-router, and how this router handles each.
 
-The parser, `RouterArgs`, the translation and docs/flags.md are all derived from this table.
+The parser, `RouterArgs`, the translation and docs/reference/flags.md are all derived from this table.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 processes inherit both. Ours have a different parent, so both are saved next to the arguments.
 
 The file is a pickle, and loading a pickle can run code. Only the user who wrote it can write to its directory.
-`docs/security.md` lists the places where we load pickles.
+`docs/guides/security.md` lists the places where we load pickles.
 """
 
 from __future__ import annotations
