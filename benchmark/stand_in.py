@@ -283,7 +283,7 @@ def serve(argv: list[str]) -> int:
                 return [*own, str(number)]
             argv = real(role, number)
             if role == "frontend" and "STAND_IN_TURNS" in os.environ:
-                argv = [sys.executable, str(Path(__file__).with_name("turn_meter.py")), *argv[3:]]
+                argv = [sys.executable, str(Path(__file__).parent / "extra/turn_meter.py"), *argv[3:]]
             return argv
 
         return command

@@ -28,14 +28,19 @@ ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmark"
 ROUTER_PYTHON = Path(os.environ.get("KEVLAR_ROUTERS", ROOT / ".venv/routers")) / "bin/python"
 #: Programs that benchmarks start, and that measure nothing themselves.
-HELPERS = {"plain_stand_in.py", "stand_in.py", "turn_meter.py"}
+HELPERS = {"plain_stand_in.py", "stand_in.py", "extra/turn_meter.py"}
 PROGRAMS = sorted(
     name
     for file in BENCHMARKS.rglob("*.py")
-    if '__name__ == "__main__"' in file.read_text() and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS
+    if not file.is_symlink()
+    and '__name__ == "__main__"' in file.read_text()
+    and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS
 )
 #: What the benchmarks print that have no table. All others have to print a Markdown table with at least one row.
-RESULT_PATTERNS = {"group_memory.py": r"group\(s\): \d+\.\d+ GB", "lone_group.py": r"\d+ answers, all exact"}
+RESULT_PATTERNS = {
+    "extra/group_memory.py": r"group\(s\): \d+\.\d+ GB",
+    "extra/lone_group.py": r"\d+ answers, all exact",
+}
 TABLE_ROW_PATTERN = r"\| --- \|\n\| .*\d"
 RUN_TIMEOUT_S = 900
 #: Benchmarks listen on this port and some above it. Other tests choose their ports from 18,000 upwards.
@@ -58,11 +63,11 @@ def missing_requirement(program: str, arguments: Sequence[str]) -> str | None:
         return f"no sglang-router in {ROUTER_PYTHON.parents[1]}: install it there, or set KEVLAR_ROUTERS"
     if program == "experiment/run.py" and importlib.util.find_spec("matplotlib") is None:
         return "no matplotlib: pip install matplotlib"
-    if program == "shadow_share.py" and shutil.which("py-spy") is None:
+    if program == "extra/shadow_share.py" and shutil.which("py-spy") is None:
         return "no py-spy on PATH: pip install py-spy"
-    if program in ("network_failover.py", "frontend_failover.py"):
+    if program in ("extra/network_failover.py", "extra/frontend_failover.py"):
         return unavailable(wire=True)
-    if program == "roles.py":
+    if program == "extra/roles.py":
         try:
             transport.require("mooncake")
         except transport.TransportError as error:
@@ -129,3 +134,11 @@ def test_a_quick_run_prints_results(program: str, tmp_path: Path) -> None:
 def test_a_quick_run_with_stand_in_engines_prints_results(tmp_path: Path) -> None:
     """This mode shares no measuring code with the default one."""
     check_quick_run("frontend_cost.py", ["--stand-ins", "--router", str(ROUTER_PYTHON)], tmp_path)
+
+
+@pytest.mark.parametrize("alias", sorted(file.name for file in BENCHMARKS.glob("*.py") if file.is_symlink()))
+def test_a_benchmark_starts_by_its_alias(alias: str) -> None:
+    """Published commands name these symbolic links. The program has to find its imports through them."""
+    result = subprocess.run([sys.executable, BENCHMARKS / alias, "--help"], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert "--quick" in result.stdout

@@ -367,7 +367,7 @@ def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_pa
         moved = [answer for answer in answers if answer.redirects]
         assert moved and max(answer.recomputed for answer in moved) <= RECOMPUTED
         # `run` has checked that nothing that was delivered was changed. Whether a near-tie went the other way is for
-        # benchmark/shadow_rounding.py to say: in bf16 that depends on who else is in the batch.
+        # benchmark/extra/shadow_rounding.py to say: in bf16 that depends on who else is in the batch.
         for case, answer in zip(cases, answers, strict=True):
             assert answer.done and not answer.error
             count = len(answer.token_ids[0])

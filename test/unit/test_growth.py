@@ -1,6 +1,6 @@
 """What the frontend does for one message does not grow with the requests that run, and little with the groups.
 
-`benchmark/growth.py` measures the same in seconds. The work for sessions, cache salts, kept requests and shadow
+`benchmark/extra/growth.py` measures the same in seconds. The work for sessions, cache salts, kept requests and shadow
 partners is looked at beside their other tests.
 """
 
@@ -144,7 +144,7 @@ def test_a_look_for_requests_that_waited_too_long_does_not_look_at_all() -> None
 
 
 def test_the_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmark")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmark/extra")
     import growth as benchmark
     import growth_world
 

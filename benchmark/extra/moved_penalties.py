@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """How near a drawn answer comes to its penalty when it goes on in another plain SGLang server.
 
-    python benchmark/moved_penalties.py [--quick]
+    python benchmark/extra/moved_penalties.py [--quick]
 
 A small real model writes an answer with the penalty. For each of its later tokens, this compares the chances that all
 tokens have with the right penalty with those that they have behind a move: half the sum of the differences, so 0 is the
@@ -11,12 +11,16 @@ same and 1 has nothing in common. "without" is what a plain server does if it on
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from options import parse_with_quick
 from sglang_kevlar.router.external import penalties

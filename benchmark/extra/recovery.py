@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure how long a group of two ranks is gone when one of them dies: see README.md beside this file.
+"""Measure how long a group of two ranks is gone when one of them dies: see benchmark/README.md.
 
-    python benchmark/recovery.py [--quick] [--rounds N] [--kills N] [--model DIR] [-- FLAGS of the servers]
+    python benchmark/extra/recovery.py [--quick] [--rounds N] [--kills N] [--model DIR] [-- FLAGS of the servers]
 
 Three ways back, in turn: SGLang itself, started again at once; and a server of ours with that one group, whose next
 epoch was made ahead, or which is started again whole.
@@ -15,6 +15,7 @@ import os
 import random
 import signal
 import statistics
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -23,6 +24,8 @@ from urllib.request import Request, urlopen
 
 import numpy as np
 import psutil
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick

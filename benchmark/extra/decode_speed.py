@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Compare one stream of tokens with transformers' own `generate`, on a CPU: see README.md beside this file.
+"""Compare one stream of tokens with transformers' own `generate`, on a CPU: see benchmark/README.md.
 
-    python benchmark/decode_speed.py [--quick] [--model DIR]
+    python benchmark/extra/decode_speed.py [--quick] [--model DIR]
 
 Starts SGLang-Kevlar with one worker group. The server and `generate`, which runs in this process, continue the same
 text in turn, each with one thread.
@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Stream, client_session, request_body

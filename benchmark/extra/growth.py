@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure how the frontend's work grows with requests in flight, contexts and groups: see README.md beside this file.
+"""Measure how the frontend's work grows with requests in flight, contexts and groups: see benchmark/README.md.
 
-    python benchmark/growth.py [--quick]
+    python benchmark/extra/growth.py [--quick]
 
 The actor, its journal and its sockets are the server's; the groups are stand-ins, so any number fits any machine.
 """
@@ -27,6 +27,8 @@ from typing import Any
 import msgspec
 import numpy as np
 import uvloop
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 

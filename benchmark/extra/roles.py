@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Long prompts beside short chats: groups with roles, groups without, SGLang's own pair. README.md here says more.
 
-    python benchmark/roles.py [--quick] [--model DIR]
+    python benchmark/extra/roles.py [--quick] [--model DIR]
 
 It takes about 15 minutes on two idle cores, and nothing else may run. Some of the ways need Mooncake, which
 docs/guides/tuning.md installs.
@@ -25,6 +25,8 @@ from typing import Any, Self
 
 import aiohttp
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Stream, client_session, random_prompt

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure which share of CPU time goes into keeping KV for others: see README.md beside this file.
+"""Measure which share of CPU time goes into keeping KV for others: see benchmark/README.md.
 
-    python benchmark/shadow_share.py [--copies] [--quick] [--model DIR]
+    python benchmark/extra/shadow_share.py [--copies] [--quick] [--model DIR]
 
 Two groups under load that fills all cores. py-spy (``pip install py-spy``) samples what their ranks do.
 """
@@ -22,6 +22,8 @@ from typing import Any
 
 import aiohttp
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from copy_cost import Pair

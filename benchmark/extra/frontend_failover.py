@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when one of several frontends dies, hangs or is cut off: see README.md beside this file.
+"""Measure what clients notice when one of several frontends dies, hangs or is cut off: see benchmark/README.md.
 
-    python benchmark/frontend_failover.py [--quick] [--model DIR]
+    python benchmark/extra/frontend_failover.py [--quick] [--model DIR]
 
 Two frontends, the group that both share, and the clients, on a host each: network namespaces (as root, with iproute2).
 """
@@ -26,6 +26,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import random_prompt, request_body

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when a worker group dies: see README.md beside this file.
+"""Measure what clients notice when a worker group dies: see benchmark/README.md.
 
-    python benchmark/failover.py [--quick] [--model DIR] [-- FLAGS of the server]
+    python benchmark/extra/failover.py [--quick] [--model DIR] [-- FLAGS of the server]
 
 Starts a server with two worker groups, kills one of them again and again under load, and prints Markdown tables.
 """
@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Load, Stream, client_session, random_prompt, request_body

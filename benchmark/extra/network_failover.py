@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when a group on another host dies, or its network does: see README.md beside this file.
+"""Measure what clients notice when a group on another host dies, or its network does: see benchmark/README.md.
 
-    python benchmark/network_failover.py [--quick] [--model DIR]
+    python benchmark/extra/network_failover.py [--quick] [--model DIR]
 
 A frontend with the clients, and two worker groups, on a host each: network namespaces (as root, with iproute2).
 """
@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import failover
 import report

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how long streams stand still when their group is killed, by context length: see README.md beside this file.
 
-    python benchmark/shadow_resume.py [--quick] [--model DIR] [--ways pool copies computed before] [--before CHECKOUT]
+    python benchmark/stall.py [--quick] [--model DIR] [--ways pool copies computed before] [--before CHECKOUT]
 
 Servers of two groups take turns. In each the group that lives gets the lost one's KV in another way.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure the first token for a prefix that only another group has computed: see README.md beside this file.
+"""Measure the first token for a prefix that only another group has computed: see benchmark/README.md.
 
-    python benchmark/neighbour_prefix.py [--quick] [--model DIR]
+    python benchmark/extra/neighbour_prefix.py [--quick] [--model DIR]
 
 One group computes a prompt. Then the other one gets it, and copies the KV from the first one's pool.
 """
@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Stream, client_session, random_prompt, request_body

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure the longest turns of the frontend's event loop with everything at its limit: see README.md beside this file.
+"""Measure the longest turns of the frontend's event loop with everything at its limit: see benchmark/README.md.
 
-    python benchmark/long_turns.py [--quick] [--model DIR]
+    python benchmark/extra/long_turns.py [--quick] [--model DIR]
 
 Starts a server whose worker groups compute nothing (`stand_in`), and reads what `turn_meter` writes in its frontend.
 """
@@ -19,11 +19,12 @@ from typing import Any
 
 import aiohttp
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import report
 from options import parse_with_quick
-from servers import Launch, exit_on_sigterm, make_model
+from servers import ROOT, Launch, exit_on_sigterm, make_model
 
-ROOT = Path(__file__).resolve().parents[1]
 #: seconds that each scenario may take
 TIMEOUT = 1200.0
 #: more tokens than a stream gets to

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure the line that a rank's shadow travels over: see README.md beside this file.
+"""Measure the line that a rank's shadow travels over: see benchmark/README.md.
 
-    python benchmark/shadow_link.py [--quick] [--transports tcp] [--rates 0 1000 100] [--delays 0 10 50]
+    python benchmark/extra/shadow_link.py [--quick] [--transports tcp] [--rates 0 1000 100] [--delays 0 10 50]
 
 The sender and the store of a rank, each in a process of its own, as two hosts have them; no engine. With --rates or
 --delays they are on hosts of their own (`test/net`), with such a line between them, which needs root, ip and tc.
@@ -30,7 +30,8 @@ from typing import Any
 import numpy as np
 import torch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "test"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "test"))
 
 from net.hosts import Host, Hosts, unavailable
 from net.link_faults import Faults

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure what the shadow costs while nothing fails: see README.md beside this file.
+"""Measure what the shadow costs while nothing fails: see benchmark/README.md.
 
-    python benchmark/shadow_cost.py [--copies] [--lone] [--quick] [--model DIR]
+    python benchmark/extra/shadow_cost.py [--copies] [--lone] [--quick] [--model DIR]
 
 Two groups that can read each other's KV pools, or one alone, which keeps its KV for the rank after it. The same load in
 turn with and without: every request without asks to be left out.
@@ -20,6 +20,8 @@ from typing import Any
 
 import aiohttp
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Load, client_session, random_prompt, request_body

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure how long all other clients wait for one client's heavy request: see README.md beside this file.
+"""Measure how long all other clients wait for one client's heavy request: see benchmark/README.md.
 
-    python benchmark/others_wait.py [--quick] [--stock] [--only NAME...] [--model DIR]
+    python benchmark/extra/others_wait.py [--quick] [--stock] [--only NAME...] [--model DIR]
 
 Starts a server, keeps some streams running, and sends heavy requests from a process of their own.
 """
@@ -26,6 +26,8 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import aiohttp
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Load, client_session, random_prompt, request_body

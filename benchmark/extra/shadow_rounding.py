@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure whether failovers change answers in bf16: see README.md beside this file.
+"""Measure whether failovers change answers in bf16: see benchmark/README.md.
 
-    python benchmark/shadow_rounding.py [--quick] [--model DIR]
+    python benchmark/extra/shadow_rounding.py [--quick] [--model DIR]
 
 Runs the same greedy streams undisturbed, undisturbed again, and with their group killed at a random token; once with
 the shadow and once without it.
@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Load, Stream, client_session

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure how long streams stand still when the only group dies: see README.md beside this file.
+"""Measure how long streams stand still when the only group dies: see benchmark/README.md.
 
-    python benchmark/lone_group.py [--quick] [--kills N] [--every SECONDS] [--streams N] [--model DIR] [-- FLAGS]
+    python benchmark/extra/lone_group.py [--quick] [--kills N] [--every SECONDS] [--streams N] [--model DIR] [-- FLAGS]
 
 The rank that serves gets SIGKILL whenever the next epoch waits. Each answer has to be the undisturbed one.
 With ``--every`` the kills do not wait for the warm standby, and the server has its default restart backoff.
@@ -16,6 +16,7 @@ import json
 import os
 import random
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -24,6 +25,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure how much memory worker groups take on a CPU, with the next epoch of each: see README.md beside this file.
+"""Measure how much memory worker groups take on a CPU, with the next epoch of each: see benchmark/README.md.
 
-    python benchmark/group_memory.py [--quick] [--model DIR] [--groups 1 2] [-- FLAGS of the server]
+    python benchmark/extra/group_memory.py [--quick] [--model DIR] [--groups 1 2] [-- FLAGS of the server]
 
 Memory that several processes share counts once.
 """
@@ -10,12 +10,15 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
 import psutil
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measure what copies of KV to another host cost: see README.md beside this file.
+"""Measure what copies of KV to another host cost: see benchmark/README.md.
 
-    python benchmark/copy_cost.py [--quick] [--model DIR]
+    python benchmark/extra/copy_cost.py [--quick] [--model DIR]
 
 Two groups, each of a launch of its own, keep copies of each other's KV. The same load in turn with and without: every
 request without asks to be left out. All of that twice, one after the other: processes of their own copy, or threads of
@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Load, client_session, random_prompt, request_body
