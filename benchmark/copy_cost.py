@@ -1,0 +1,1 @@
+extra/copy_cost.py

@@ -1,0 +1,1 @@
+extra/decode_speed.py

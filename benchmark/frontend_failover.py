@@ -1,0 +1,1 @@
+extra/frontend_failover.py

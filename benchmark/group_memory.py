@@ -1,0 +1,1 @@
+extra/group_memory.py

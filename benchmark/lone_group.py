@@ -1,0 +1,1 @@
+extra/lone_group.py

@@ -1,0 +1,1 @@
+extra/long_turns.py

@@ -1,0 +1,1 @@
+extra/moved_penalties.py

@@ -1,0 +1,1 @@
+extra/neighbour_prefix.py

@@ -1,0 +1,1 @@
+extra/network_failover.py

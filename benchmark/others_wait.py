@@ -1,0 +1,1 @@
+extra/others_wait.py

@@ -1,0 +1,1 @@
+extra/shadow_link.py
