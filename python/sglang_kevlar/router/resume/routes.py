@@ -6,9 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.resume.messages import MessagesStream
+from sglang_kevlar.router.resume.ollama import OllamaStream
+from sglang_kevlar.router.resume.responses import ResponsesStream
 from sglang_kevlar.router.resume.stream import RelayedStream, ResumeSettings
 
-_STREAMS: Mapping[str, type[RelayedStream]] = {}
+_STREAMS: Mapping[str, type[RelayedStream]] = {
+    "/v1/messages": MessagesStream,
+    "/v1/responses": ResponsesStream,
+    "/api/chat": OllamaStream,
+    "/api/generate": OllamaStream,
+}
 
 
 def is_resumable(path: str) -> bool:
