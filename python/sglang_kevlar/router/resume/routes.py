@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.resume.chat import ChatStream
 from sglang_kevlar.router.resume.messages import MessagesStream
 from sglang_kevlar.router.resume.ollama import OllamaStream
 from sglang_kevlar.router.resume.responses import ResponsesStream
 from sglang_kevlar.router.resume.stream import RelayedStream, ResumeSettings
 
 _STREAMS: Mapping[str, type[RelayedStream]] = {
+    "/v1/chat/completions": ChatStream,
+    "/invocations": ChatStream,
     "/v1/messages": MessagesStream,
     "/v1/responses": ResponsesStream,
     "/api/chat": OllamaStream,

@@ -59,6 +59,19 @@ class Client(Protocol):
         """
 
 
+@dataclass(frozen=True)
+class ReasoningMarkers:
+    """The text around a model's reasoning, which the worker's reasoning parser removes from the response."""
+
+    start: str
+    end: str
+    #: whether the model writes `start` where the generation prompt does not end with it
+    model_writes_start: bool = True
+    #: the reasoning parser and the served model name for which the markers were verified
+    parser: str = ""
+    model: str = ""
+
+
 @dataclass
 class ResumeSettings:
     """What all streams of a router share."""
@@ -69,7 +82,7 @@ class ResumeSettings:
     #: --hold-tool-calls: send a tool call only when it is complete
     holds_tool_calls: bool = False
     #: how the model's chat template marks reasoning; None until `reasoning_probe` has found and verified that
-    reasoning_markers: tuple[str, str] | None = None
+    reasoning_markers: ReasoningMarkers | None = None
 
 
 class RelayedStream(ABC):
