@@ -74,11 +74,16 @@ def knows_no_qwen_tools() -> None:
 
 
 def on_simulated_gpu() -> None:
-    """All processes of the server have the device of `test/gpu_simulated`. While the file KEVLAR_TEST_FULL_GPU is
-    there, hardly any memory of it is free."""
+    """All processes of the server use the device of `test/gpu_simulated`.
+
+    While the file KEVLAR_TEST_FULL_GPU exists, a warm standby finds hardly any free memory. Other ranks are not
+    affected, so a test can create the file before the server starts: the first standby starts as soon as its group is
+    ready, which is before the server's status says so.
+    """
     sys.path.append(str(Path(__file__).parents[1] / "gpu_simulated"))
     import simulated_sglang
 
+    from sglang_kevlar.runtime.bootstrap import Incarnation
     from sglang_kevlar.weights.rank import persistent_gpu
 
     simulated_sglang.prepare()
@@ -88,5 +93,11 @@ def on_simulated_gpu() -> None:
         free, total = measured(device)
         return 1 << 20 if os.path.exists(full) else free, total
 
-    torch.cuda.mem_get_info = memory
+    begin_ahead = Incarnation.begin_ahead
+
+    def begin_standby(incarnation: Incarnation) -> None:
+        torch.cuda.mem_get_info = memory
+        begin_ahead(incarnation)
+
+    Incarnation.begin_ahead = begin_standby  # type: ignore[method-assign]
     persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny

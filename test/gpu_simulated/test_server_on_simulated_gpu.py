@@ -78,12 +78,11 @@ def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
         pytest.skip(reason)
     compiled.library()
     full = tmp_path / "full"
+    full.touch()
     flags = [*FLAGS, "--keep-kv", "on", "--next-epoch", "on"]
     env = {warm.BROKEN: "on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(full)}
     server = Server(models / "llama-bf16", tmp_path / "log", *flags, groups=1, env=env)
     try:
-        server.wait(lambda s: s["groups"][0]["state"] == "ready", "a group")
-        full.touch()
         server.wait_ready()
         no_room = "no warm standby for now: it may take 1.0 GiB of its GPU, of which 0.0 are free"
         server.wait(lambda _: no_room in server.log.read_text(), "word of the full GPU", 60)
