@@ -31,35 +31,40 @@ not_in_nav: /upstream/
 nav:
   - Overview: README.md
   - Getting started:
-      - getting-started/install.md
-      - getting-started/docker.md
+      - Quick start: getting-started/quickstart.md
+      - Concepts: getting-started/concepts.md
+      - Install: getting-started/install.md
+      - Docker: getting-started/docker.md
   - How-to guides:
-      - guides/clients.md
-      - guides/hybrid-models.md
-      - guides/kubernetes.md
-      - guides/migrate-from-sglang-router.md
-      - guides/multi-host.md
-      - guides/multimodal.md
-      - guides/pd-disaggregation.md
-      - guides/rl-rollouts.md
-      - guides/router.md
-      - guides/run-a-server.md
-      - guides/security.md
-      - guides/speculative-decoding.md
-      - guides/spot-instances.md
-      - guides/troubleshooting.md
-      - guides/tuning.md
-      - guides/upgrade-sglang.md
+      - Run a server: guides/run-a-server.md
+      - Use the router: guides/router.md
+      - Migrate from sglang-router: guides/migrate-from-sglang-router.md
+      - Run on multiple hosts: guides/multi-host.md
+      - Deploy on Kubernetes or Ray: guides/kubernetes.md
+      - Gateways and multiple models: guides/gateways.md
+      - Serve on spot instances: guides/spot-instances.md
+      - Secure a deployment: guides/security.md
+      - Test failover: guides/test-failover.md
+      - Monitor a server: guides/monitoring.md
+      - Troubleshoot: guides/troubleshooting.md
+      - Drain and roll out updates: guides/rolling-updates.md
+      - Upgrade SGLang: guides/upgrade-sglang.md
+      - Tune: guides/tuning.md
+      - Connect clients: guides/clients.md
+      - PD disaggregation: guides/pd-disaggregation.md
+      - Speculative, multimodal and hybrid models: guides/model-features.md
+      - Serve RL rollouts: guides/rl-rollouts.md
   - Reference:
-      - reference/api.md
-      - reference/conformance.md
-      - reference/flags.md
-      - reference/gpu-status.md
-      - reference/limits.md
-      - reference/performance.md
-      - reference/router-failover.md
-      - reference/signals.md
+      - Flags: reference/flags.md
+      - Public API: reference/api.md
+      - Status, metrics and events: reference/metrics.md
+      - Limits: reference/limits.md
+      - Router failover: reference/router-failover.md
+      - Signals and debuggers: reference/signals.md
+      - Performance: reference/performance.md
+      - Conformance: reference/conformance.md
+      - GPU status: reference/gpu-status.md
   - Design:
-      - design/architecture.md
-      - design/kv-cache.md
-      - design/recovery.md
+      - Architecture: design/architecture.md
+      - Recovery: design/recovery.md
+      - KV cache: design/kv-cache.md

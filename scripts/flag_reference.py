@@ -26,7 +26,7 @@ PAGE = Path(__file__).resolve().parents[1] / "docs/reference/flags.md"
 _INTRODUCTION = """# Flags
 
 `python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their `--help`.
-[Operations](../guides/run-a-server.md) shows how to use the flags.
+[Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can hold both SGLang's flags and ours.
 A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
 """
@@ -53,7 +53,7 @@ second shows what happens to in-flight requests when their worker group fails:
 
 * **continued exactly**: the client gets the same response as without the failure. In half precision this requires the
   failed group's KV cache; see `--dtype`.
-* **continued by computing again**: the response resumes after the last delivered token. KV cache is recomputed rather
+* **continued by recomputation**: the response resumes after the last delivered token. KV cache is recomputed rather
   than copied between groups, so in half precision a near-tie between tokens may be decided differently.
 * **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
   Other requests are retried from the start.
@@ -80,7 +80,7 @@ COMMANDS = {
     ),
     "chaos": Command(
         chaos.main,
-        "[injects faults into a staging server](../guides/run-a-server.md#faults-on-purpose). "
+        "[injects faults into a staging server](../guides/test-failover.md#fault-injection). "
         "It exits with status 0 (all checks passed), 1 (a check failed or was inconclusive) or 2 (the scenario is "
         "invalid or cannot run here).",
     ),

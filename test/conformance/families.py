@@ -75,7 +75,7 @@ FAMILIES = {
 
 
 def run_family(name: str, models: Path, out: Path, options: list[str]) -> None:
-    """Its results are then in ``out``: those of each request, and what was computed again."""
+    """Its results are then in ``out``: those of each request, and what was recomputed."""
     family = FAMILIES[name]
     flags = family.flags.format(models=models).split() + (adapter(models) if family.lora else [])
     logs = out / name
@@ -109,7 +109,7 @@ def report(out: Path) -> str:
                 said = f": `{result['detail'][:240]}`" if result["detail"] else ""
                 line = f"{result['endpoint']} {how}, {result['feature']}: {result['verdict']}{said}"
                 others.setdefault(line, []).append(family.says)
-    head = ["server", Verdict.EXACT, "other verdicts", "tokens found", "computed again"]
+    head = ["server", Verdict.EXACT, "other verdicts", "tokens reused", "tokens recomputed"]
     lines = [f"* {line} ({'all' if len(names) == len(rows) else '; '.join(names)})" for line, names in others.items()]
     if missing:
         lines.append(f"* Not run: {'; '.join(missing)}")
