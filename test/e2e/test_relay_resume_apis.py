@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import anthropic
@@ -11,13 +14,17 @@ import httpx
 import httpx2
 import openai
 import pytest
-from cut_streams import LiveWorker, cut_and_resume, resume_settings
+from cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from typed_events import normalized, parse
+
+from sglang_kevlar.router.resume import chat_prompt, reasoning_probe
+from sglang_kevlar.router.resume.stream import ResumeSettings
 
 worker = cut_streams.worker
 
 TOKENS = 12
 CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
+TEXT_BLOCK = [{"type": "text", "text": "Be brief."}]
 SCHEMA = {
     "type": "object",
     "properties": {"color": {"enum": ["red and green", "blue"]}},
@@ -46,7 +53,24 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "responses-text": ("/v1/responses", RESPONSES_TEXT),
     "responses-tool": ("/v1/responses", RESPONSES_TEXT | RESPONSES_TOOL | {"max_output_tokens": 48}),
 }
+HISTORY = [
+    {"role": "user", "content": [{"type": "text", "text": "Paint it."}]},
+    {"role": "assistant", "content": [{"type": "tool_use", "id": "a", "name": "paint", "input": {"color": "blue"}}]},
+    {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "a", "content": "Done."}, *TEXT_BLOCK]},
+]
+AGENT = {"system": TEXT_BLOCK, "messages": HISTORY, "tools": [{"name": "paint", "input_schema": SCHEMA}]}
+PARTS = [{"role": "user", "content": [{"type": "input_text", "text": "Sort a list."}]}]
+#: These continue from their text.
+TEXT_CASES = {name: CASES[name] for name in ("messages-thinking", "messages-text", "responses-summary")} | {
+    "messages-agent": ("/v1/messages", MESSAGES_TEXT | AGENT),
+    "responses-reasoning": ("/v1/responses", RESPONSES | {"input": "Sort a list."}),
+    "responses-instructions": ("/v1/responses", RESPONSES_TEXT | {"input": PARTS, "instructions": "Be brief."}),
+}
 OLLAMA_CASES = {"/api/chat": OLLAMA | {"messages": CHAT}, "/api/generate": OLLAMA | {"prompt": "def f(", "system": "A"}}
+
+
+def slow_except(cases: Iterable[str], *default: str) -> list[Any]:
+    return [pytest.param(case, marks=() if case in default else pytest.mark.slow) for case in cases]
 
 
 def read_with_sdk(path: str, stream: bytes) -> Any:
@@ -72,7 +96,7 @@ def check_replay(worker: LiveWorker, case: str, step: int, later_cuts: tuple[int
         assert read_with_sdk(path, client.received).id in events[0].decode()
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", slow_except(CASES, "messages-thinking", "responses-tool"))
 def test_a_replay_gives_the_failure_free_events_through_three_crashes(worker: LiveWorker, case: str) -> None:
     check_replay(worker, case, step=5, later_cuts=(2, 9))
 
@@ -114,3 +138,84 @@ def test_a_sampled_stream_without_output_resumes_exactly(worker: LiveWorker, cas
     client = cut_and_resume(worker, path, request, start_events, resume_settings(exact_only=True))
     assert normalized(client.received)[len(start_events)]["type"].endswith(("block_start", "item.added"))
     assert read_with_sdk(path, client.received).id in start_events[0].decode()
+
+
+@pytest.fixture(scope="module")
+def probed(worker: LiveWorker) -> ResumeSettings:
+    settings = resume_settings()
+    asyncio.run(reasoning_probe.probe(worker, settings))
+    return settings
+
+
+def through_first_token(worker: LiveWorker, path: str, request: dict[str, Any]) -> list[bytes]:
+    """The first events of a response. In a longer response, the first delta may have several tokens."""
+    limit = {"max_tokens": 1, "max_output_tokens": 3 if worker.facts.version.startswith("0.") else 1}
+    events = worker.record(path, request | limit)
+    start = b"".join(events[: next(index for index, event in enumerate(events) if b"delta" in event) + 1])
+    return split_events(re.sub(rb'"max_output_tokens":\d', b'"max_output_tokens":%d' % TOKENS, start))
+
+
+@pytest.mark.parametrize("case", slow_except(TEXT_CASES, "messages-agent", "responses-summary"))
+def test_text_continues_as_a_chat(worker: LiveWorker, probed: ResumeSettings, case: str) -> None:
+    path, request = TEXT_CASES[case]
+    client = cut_and_resume(worker, path, request, through_first_token(worker, path, request), probed)
+    assert worker.requests[-1][0] == "/v1/chat/completions"
+    received = normalized(client.received)
+    assert [event.pop("kevlar") for event in received if "kevlar" in event] == [{"approximate": client.approximate[0]}]
+    assert received == normalized(b"".join(worker.record(path, request)))
+    read_with_sdk(path, client.received)
+
+
+class SteeredWorker(LiveWorker):
+    """Its model ends the reasoning of a chat at once, and then writes `OUTPUT`."""
+
+    OUTPUT = 'Painting.<tool_call>\n{"name": "paint", "arguments": {"color": "blue"}}\n</tool_call>'
+
+    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+        if path == "/v1/chat/completions":
+            ((end,),) = await chat_prompt.tokenize(self, ["</think>"])
+            body = {**body, "regex": re.escape(self.OUTPUT), "logit_bias": {str(end): 100}}
+        await super().stream(path, body, take)
+
+
+def test_a_sampled_message_continues_from_thinking_to_text_and_a_tool_call(
+    worker: LiveWorker, probed: ResumeSettings
+) -> None:
+    request = MESSAGES | AGENT | {"temperature": 1.0, "max_tokens": 100}
+    start = through_first_token(worker, "/v1/messages", request | {"temperature": 0})
+    client = cut_and_resume(SteeredWorker(worker.url), "/v1/messages", request, start, probed)
+    message = read_with_sdk("/v1/messages", client.received)
+    thinking, text, call = message.content
+    assert (thinking.thinking, text.text) == (parse(start[-1])[0]["delta"]["thinking"], "Painting.")
+    assert (call.name, call.input, message.stop_reason) == ("paint", {"color": "blue"}, "tool_use")
+
+
+def test_a_sampled_response_continues_from_reasoning_to_a_message(worker: LiveWorker, probed: ResumeSettings) -> None:
+    request = RESPONSES | {"temperature": 1.0, "max_output_tokens": 100}
+    start = through_first_token(worker, "/v1/responses", request | {"temperature": 0})
+    client = cut_and_resume(SteeredWorker(worker.url), "/v1/responses", request, start, probed)
+    response = read_with_sdk("/v1/responses", client.received)
+    assert (response.status, response.output_text) == ("completed", SteeredWorker.OUTPUT)
+    assert response.output[0].content[0].text == parse(start[-1])[0]["delta"]
+    assert response.usage.output_tokens_details.reasoning_tokens == 2
+    assert [event["type"] for event in normalized(client.received)[8:]] == [
+        event["type"] for event in normalized(b"".join(worker.record("/v1/responses", RESPONSES_TEXT)))[2:-1]
+    ] + ["response.completed"]
+
+
+@pytest.mark.parametrize("case", slow_except(["messages-text", "responses-instructions"], "messages-text"))
+def test_a_continued_text_survives_another_crash(worker: LiveWorker, probed: ResumeSettings, case: str) -> None:
+    path, request = TEXT_CASES[case]
+    start = through_first_token(worker, path, request)
+    # For the Responses API, the request that counts the prompt is cut first.
+    for later_cuts in ((3,), (13,)):
+        client = cut_and_resume(worker, path, request, start, probed, later_cuts)
+        assert len(normalized(client.received)) == len(normalized(b"".join(worker.record(path, request))))
+        assert read_with_sdk(path, client.received).usage.output_tokens <= TOKENS
+
+
+def test_a_chat_with_another_prompt_is_not_used(worker: LiveWorker, probed: ResumeSettings) -> None:
+    first, *others = through_first_token(worker, "/v1/messages", MESSAGES)
+    start = [first.replace(b'"input_tokens":', b'"input_tokens":1'), *others]
+    client = cut_and_resume(worker, "/v1/messages", MESSAGES, start, probed)
+    assert (worker.requests[-1], client.approximate) == (("/v1/messages", MESSAGES), [])

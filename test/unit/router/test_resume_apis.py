@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,10 +12,11 @@ import pytest
 from typed_events import normalized, parse
 
 from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import routes, sse
+from sglang_kevlar.router.resume import messages_as_chat, responses_as_chat, routes, sse
 from sglang_kevlar.router.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
 from sglang_kevlar.router.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.resume.via_chat import UntranslatableError
 
 MESSAGES, RESPONSES, OLLAMA = "/v1/messages", "/v1/responses", "/api/generate"
 
@@ -199,3 +201,35 @@ def test_only_deterministic_workers_make_a_replay_reliable(path: str) -> None:
     assert routes.is_reliable(path, {}, deterministic, settings())
     assert not routes.is_reliable(path, {"temperature": 0}, ScriptedWorker().facts, settings())
     assert not routes.is_reliable(RESPONSES, {"previous_response_id": "resp_a"}, deterministic, settings())
+
+
+@pytest.mark.parametrize(("path", "start_events"), [(MESSAGES, 1), (RESPONSES, 2)])
+def test_after_only_start_events_any_sample_is_accepted(path: str, start_events: int) -> None:
+    other = SCRIPTS[path]("b", 2, "Another sample")
+    received = resumed(path, SCRIPTS[path]("a", 2)[:start_events], ScriptedWorker(other))
+    assert normalized(received) == normalized(b"".join(other))
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        (MESSAGES, {"later_field": 1}),
+        (MESSAGES, {"messages": [{"role": "user", "content": [{"type": "image"}]}]}),
+        (MESSAGES, {"output_config": {"format": {"type": "json_schema"}}}),
+        (MESSAGES, {"tools": [{"name": "a", "input_schema": {}}], "tool_choice": {"type": "any"}}),
+        (MESSAGES, {"tools": [{"name": "web_search", "type": "web_search_20250305"}]}),
+        (RESPONSES, {"later_field": 1}),
+        (RESPONSES, {"previous_response_id": "resp_a"}),
+        (RESPONSES, {"tools": [{"type": "function", "name": "a"}]}),
+        (RESPONSES, {"include": ["reasoning.encrypted_content"]}),
+        (RESPONSES, {"text": {"format": {"type": "json_object"}}}),
+        (RESPONSES, {"input": [{"type": "function_call_output"}]}),
+    ],
+)
+def test_a_request_without_a_known_equivalent_is_not_translated(path: str, fields: dict[str, Any]) -> None:
+    translate = (messages_as_chat if path == MESSAGES else responses_as_chat).chat_request
+    facts = dataclasses.replace(ScriptedWorker().facts, fields={path: frozenset(fields)})
+    request = {"messages": [{"role": "user", "content": "Hi"}], "input": "Hi", "ignored_by_the_worker": 1}
+    assert translate(request, facts)["messages"] == request["messages"]
+    with pytest.raises(UntranslatableError):
+        translate(request | fields, facts)

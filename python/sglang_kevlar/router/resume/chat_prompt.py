@@ -130,8 +130,8 @@ async def continuation(
     body = with_final_message(request, text)
     closed = next((at + 1 for at, one in enumerate(texts) if markers and markers.end in one), 0)
     if await _takes_input_ids(worker, request):
-        reasoning = await _tokens_by_piece(worker, texts[:closed])
-        tokens = reasoning + await _tokens_by_piece(worker, texts[closed:])
+        reasoning = await tokens_by_piece(worker, texts[:closed])
+        tokens = reasoning + await tokens_by_piece(worker, texts[closed:])
         body["input_ids"], count = prompt + tokens, len(tokens)
         if closed and chat_request.has_tools(request):
             # With thinking on, the tools' grammar would wait for an end marker. The template is not rendered again.
@@ -162,7 +162,7 @@ async def _takes_input_ids(worker: Worker, request: Request) -> bool:
     return True
 
 
-async def _tokens_by_piece(worker: Worker, texts: list[str]) -> list[int]:
+async def tokens_by_piece(worker: Worker, texts: list[str]) -> list[int]:
     if not texts:
         return []
     whole = "".join(texts)
