@@ -1,22 +1,24 @@
-"""A streaming client that disturbs what it measures little: it notes when events arrive and reads them later."""
+"""A low-overhead streaming client: it records when events arrive, and parses them after the measurement."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import random
+import re
 import time
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import aiohttp
 
-#: the lowest ids are special tokens
+#: Lower ids may be special tokens.
 FIRST_ORDINARY_TOKEN = 64
+_COMPLETION_TOKENS = re.compile(rb'"completion_tokens": ?(\d+)')
 
 
 def random_prompt(chance: random.Random, tokens: int, vocabulary: int) -> list[int]:
-    """Token ids that share no prefix with any other prompt, so that nothing of them is cached."""
+    """Token ids that share no prefix with any other prompt, so that they never hit the prefix cache."""
     return [chance.randrange(FIRST_ORDINARY_TOKEN, vocabulary) for _ in range(tokens)]
 
 
@@ -32,14 +34,14 @@ class Stream:
     def __init__(self, body: dict[str, Any]) -> None:
         self.body = body
         self.sent = 0.0
-        #: arrival of every event; one token each, as the server streams every token
+        #: The arrival of every event. An event has one token, unless the server is overloaded.
         self.times: list[float] = []
         self.done = False
         self.error = ""
         self._raw: list[bytes] = []
 
     async def run(self, session: aiohttp.ClientSession, url: str) -> Stream:
-        """Until the server ends the stream, or until cancelled, which disconnects. Failures are in ``error``."""
+        """Read the stream to its end. Cancelling disconnects. A failure is stored in ``error``."""
         self.sent = time.monotonic()
         try:
             async with self._response(session, url) as response:
@@ -50,12 +52,15 @@ class Stream:
                 async for chunk in response.content.iter_any():
                     now = time.monotonic()
                     *events, partial = (partial + chunk).split(b"\n\n")
-                    self._raw += events
-                    self.times += [now] * len(events)
+                    self._record([event for event in events if event], now)  # an empty event is a keep-alive
         except (aiohttp.ClientError, TimeoutError) as error:
             self.error = repr(error)
         self._finish()
         return self
+
+    def _record(self, events: list[bytes], now: float) -> None:
+        self._raw += events
+        self.times += [now] * len(events)
 
     def _response(
         self, session: aiohttp.ClientSession, url: str
@@ -76,27 +81,49 @@ class Stream:
 
     @property
     def meta_info(self) -> dict[str, Any]:
-        """Of the last event; empty before the first."""
+        """The ``meta_info`` of the last event. Empty before the first event."""
         return self.event(-1)["meta_info"] if self._raw else {}
 
+    def token_times(self) -> list[float]:
+        """The arrival of every token. An event may have several tokens, and an error event has none."""
+        times: list[float] = []
+        for when, event in zip(self.times, self._raw, strict=True):
+            if count := _COMPLETION_TOKENS.search(event):
+                times += [when] * (int(count[1]) - len(times))
+        return times
+
     def first_token_seconds(self) -> float:
-        """From sending the request to its first token."""
+        """The TTFT."""
         return self.times[0] - self.sent
 
     def seconds_per_token(self) -> float:
-        """Mean over all tokens after the first."""
+        """The mean ITL."""
         return (self.times[-1] - self.times[0]) / (len(self.times) - 1)
 
     def first_token_seconds_of_batch(self) -> dict[int, float]:
-        """The same for every prompt of a batch, by its index."""
+        """The TTFT of every prompt of a batch, by its index."""
         first: dict[int, float] = {}
         for position, at in enumerate(self.times):
             first.setdefault(self.event(position).get("index", 0), at - self.sent)
         return first
 
 
+class CompactStream(Stream):
+    """Keeps only the token count of earlier events, so `event` works for the last event alone.
+
+    Every event of SGLang repeats the whole output so far. At a GPU's throughput, all events would not fit in memory.
+    """
+
+    def _record(self, events: list[bytes], now: float) -> None:
+        super()._record(events, now)
+        # The last two events stay whole, because the very last one may be [DONE].
+        for index in range(max(0, len(self._raw) - len(events) - 2), len(self._raw) - 2):
+            count = _COMPLETION_TOKENS.search(self._raw[index])
+            self._raw[index] = count[0] if count else b""
+
+
 class Load:
-    """Streams that run in the background. As a context manager it disconnects those that are left."""
+    """Streams that run in the background. Leaving the context disconnects the unfinished streams."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self._session = session
@@ -111,7 +138,7 @@ class Load:
         return stream
 
     async def wait_for_tokens(self, tokens: int, timeout: float = 60.0) -> None:
-        """Until every stream has ``tokens``. Raises RuntimeError when one ended before, TimeoutError."""
+        """Wait until every stream has ``tokens``. Raises TimeoutError, or RuntimeError if a stream fails first."""
         async with asyncio.timeout(timeout):
             while any(len(stream.times) < tokens for stream in self.streams):
                 if ended := [stream.error for stream in self.streams if stream.error]:
@@ -119,7 +146,7 @@ class Load:
                 await asyncio.sleep(0.01)
 
     async def wait_for_progress(self, timeout: float = 120.0) -> None:
-        """Until every stream has received further tokens, or has ended. Raises TimeoutError."""
+        """Wait until every stream has received further tokens, or has ended. Raises TimeoutError."""
         wanted = [len(stream.times) + 2 for stream in self.streams]
         async with asyncio.timeout(timeout):
             for stream, task, tokens in zip(self.streams, self._tasks, wanted, strict=True):
@@ -127,7 +154,7 @@ class Load:
                     await asyncio.sleep(0.01)
 
     async def finished(self, timeout: float = 120.0) -> None:
-        """Until every stream has ended."""
+        """Wait until every stream has ended."""
         async with asyncio.timeout(timeout):
             await asyncio.gather(*self._tasks)
 

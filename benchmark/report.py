@@ -1,4 +1,4 @@
-"""Numbers to tables: percentiles, bootstrap intervals, the machine, Markdown, and the JSON that keeps everything."""
+"""Reporting: percentiles, bootstrap intervals, the hardware, Markdown tables, and the JSON file of raw results."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import os
 import platform
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -34,14 +35,14 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 def ratio_of_medians(ours: np.ndarray, theirs: np.ndarray, resamples: int = 4000) -> tuple[float, float, float]:
     """``(median(ours) / median(theirs), low, high)`` with the 95 % bootstrap interval.
 
-    Both are (pairs, values): a row of ours and the same row of theirs were measured one after the other, and are
-    drawn together, so what drifts over the run does not widen the interval.
+    Both arrays have the shape (pairs, values). The two rows of a pair were measured one after the other and are
+    resampled together, so that drift during the run does not widen the interval.
     """
     return _bootstrap(ours, theirs, np.median, resamples)
 
 
 def ratio_of_sums(ours: np.ndarray, theirs: np.ndarray, resamples: int = 4000) -> tuple[float, float, float]:
-    """The same of the sums: for costs that add up, such as CPU time."""
+    """Like `ratio_of_medians`, but of sums: for costs that add up, such as CPU time."""
     return _bootstrap(ours, theirs, np.sum, resamples)
 
 
@@ -53,8 +54,18 @@ def _bootstrap(ours: np.ndarray, theirs: np.ndarray, statistic: Any, resamples: 
     return float(statistic(ours) / statistic(theirs)), float(low), float(high)
 
 
+def _gpus() -> str:
+    """The NVIDIA GPUs of this host, such as "2 x NVIDIA H100". Empty if there are none."""
+    command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
+    try:
+        names = subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout.splitlines()
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return ", ".join(f"{count} x {name}" for name, count in Counter(names).items())
+
+
 def machine() -> dict[str, Any]:
-    """What the numbers were measured on."""
+    """The time, commit, hardware and load average of the measurement."""
     root = Path(__file__).resolve().parents[1]
     commit = subprocess.run(["git", "describe", "--always", "--dirty"], cwd=root, capture_output=True, text=True)
     models = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
@@ -63,19 +74,21 @@ def machine() -> dict[str, Any]:
         "commit": commit.stdout.strip(),
         "cpu": models[0].partition(":")[2].strip() if models else platform.machine(),
         "cores": len(os.sched_getaffinity(0)),
+        "gpus": _gpus(),
         "load": os.getloadavg(),
     }
 
 
 def describe(before: dict[str, Any]) -> str:
-    """One line for above the tables."""
+    """The line that is printed above the tables."""
     load = f"load before {before['load'][0]:.1f}, at the end {os.getloadavg()[0]:.1f}"
-    return f"{before['at']}, commit {before['commit']}, {before['cores']} x {before['cpu']}, {load}"
+    hardware = ", ".join(filter(None, [f"{before['cores']} x {before['cpu']}", before["gpus"]]))
+    return f"{before['at']}, commit {before['commit']}, {hardware}, {load}"
 
 
 @contextlib.contextmanager
 def keeping(name: str, options: argparse.Namespace, values: Any) -> Iterator[dict[str, Any]]:
-    """Yields what the numbers are measured on; at the end, however it comes, ``values`` are saved, if there are any."""
+    """Yield `machine`, and save ``values`` at the end if there are any, also after an error."""
     before = machine()
     try:
         yield before
@@ -83,7 +96,7 @@ def keeping(name: str, options: argparse.Namespace, values: Any) -> Iterator[dic
         if values:
             plain = {option: str(value) for option, value in vars(options).items()}
             path = save(name, {"machine": before, "options": plain, "values": values})
-            print(f"everything: {path}", file=sys.stderr)
+            print(f"raw results: {path}", file=sys.stderr)
 
 
 def save(name: str, content: dict[str, Any]) -> Path:

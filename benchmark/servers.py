@@ -1,4 +1,4 @@
-"""Real servers under measurement: started as a user starts them, and gone at the end whatever happens."""
+"""Real servers under measurement: started as a user starts them, and always stopped at the end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 from urllib.request import Request, urlopen
@@ -23,30 +23,32 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[1]
 START_TIMEOUT = 300.0
-#: how the processes of a server are called on their command lines
+#: What identifies each process of a server on its command line.
 _ROLES = {
     "frontend": "sglang_kevlar.entrypoints.frontend",
     "scheduler": "sglang::scheduler",
     "detokenizer": "sglang::detokenizer",
 }
 SHARED_MEMORY = Path("/dev/shm")
-#: how the files begin that SGLang's processes leave there when they are killed
+#: Prefixes of the files that killed SGLang processes leave in shared memory.
 _LEFT = ("sglang_loads_", "sgl_shm_mq_", "sem.mp-")
+#: On a CPU, `--dtype auto` makes float16 of a float32 model, which is slower.
+TINY_MODEL_FLAGS = ("--dtype", "float32", "--random-seed", "7")
 #: Starts each launcher. The tests of the quick runs replace it, to fork launchers that have SGLang imported already.
 start_process: Callable[..., Any] = subprocess.Popen
 
 
 class Launch:
-    """A launcher and what it starts, on this host or another (`test/net`). A context manager."""
+    """A launcher and its descendants, on this host or another (`test/net`). A context manager."""
 
     def __init__(
         self, command: list[str], log: Path, host: Host | None = None, variables: Mapping[str, str] | None = None
     ) -> None:
-        """``variables``: of its environment, beside those of this process."""
+        """``variables`` are added to the environment of this process."""
         self.log = log
         self._shared_before = {*SHARED_MEMORY.iterdir()}
         self._output = log.open("wb")
-        # Engines with tiny models: more threads than one each only get in each other's way.
+        # With tiny models, several threads per engine only compete for the cores.
         environment = {"OMP_NUM_THREADS": "1", **os.environ, **(variables or {})}
         start = start_process if host is None else functools.partial(host.popen, start=start_process)
         self.process = start(
@@ -57,12 +59,12 @@ class Launch:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """SIGTERM, then SIGKILL for whatever is left."""
+        """Send SIGTERM, then SIGKILL to the remaining processes."""
         family = self._family()
         self.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(30)
-        # The last of ours cleans up after the others.
+        # SGLang-Kevlar's last process cleans up after the others, so give it time.
         for process in psutil.wait_procs(family, 10)[1]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
@@ -71,7 +73,7 @@ class Launch:
         self._sweep()
 
     def _sweep(self) -> None:
-        """Remove what was left in shared memory since the start, unless somebody has it mapped."""
+        """Remove the files left in shared memory since the start, unless a process has them mapped."""
         mapped = ""
         for pid in psutil.pids():
             with contextlib.suppress(OSError):
@@ -81,7 +83,7 @@ class Launch:
                 file.unlink(missing_ok=True)
 
     def cpu_seconds(self) -> float:
-        """CPU time that all of its processes have had."""
+        """The total CPU time of all processes."""
         total = 0.0
         for process in self._family():
             with contextlib.suppress(OSError):
@@ -92,7 +94,7 @@ class Launch:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-40:])
 
     def _family(self) -> list[psutil.Process]:
-        """The process and all its descendants; nobody when it has ended."""
+        """The launcher and all its descendants. Empty after the launcher has exited."""
         if self.process.poll() is not None:
             return []
         try:
@@ -102,7 +104,7 @@ class Launch:
             return []
 
     def pids_of(self, name: str) -> list[int]:
-        """The youngest first. ``name``: a part of their command lines."""
+        """The processes that have ``name`` in their command line, newest first."""
         found = []
         for process in sorted(self._family(), key=psutil.Process.create_time, reverse=True):
             with contextlib.suppress(psutil.Error):
@@ -119,11 +121,11 @@ class WorkerGroup(Launch):
 
 
 class Server(Launch):
-    """One ``python -m sglang_kevlar.launch_server``, ours or (``stock``) upstream's."""
+    """One ``python -m sglang_kevlar.launch_server``, SGLang-Kevlar or, with ``stock``, unmodified SGLang."""
 
     def __init__(
         self,
-        model: Path,
+        model: Path | str,
         port: int,
         log: Path,
         *flags: str,
@@ -132,21 +134,21 @@ class Server(Launch):
         joined: int = 0,
         host: Host | None = None,
         variables: Mapping[str, str] | None = None,
+        default_flags: Sequence[str] = TINY_MODEL_FLAGS,
     ) -> None:
-        """``groups``: of its own; ``joined``: that it is to have beside them before it is ready."""
+        """``groups``: the number of local groups. ``joined``: remote groups that must join before it is ready."""
         self.url = f"http://127.0.0.1:{port}"
         self.stock = stock
         self._groups = groups + joined
         command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(model)]
-        # On a CPU float16 is what `auto` makes of a float32 model, and slower.
-        command += ["--port", str(port), "--dtype", "float32", "--random-seed", "7", *flags]
+        command += ["--port", str(port), *default_flags, *flags]
         command += ["--stock"] if stock else ["--worker-groups", str(groups)]
         super().__init__(command, log, host, variables)
 
     # ---- state
 
     def get(self, path: str, timeout: float = 10.0) -> bytes:
-        """Raises OSError when there is no 200."""
+        """Raises OSError unless the status is 200."""
         with urlopen(self.url + path, timeout=timeout) as response:
             return response.read()
 
@@ -159,7 +161,7 @@ class Server(Launch):
         return json.loads(self.get("/kevlar/status"))
 
     def ready(self) -> bool:
-        """All groups serve."""
+        """Whether all groups are ready."""
         try:
             self.get("/health")
             return self.stock or [group["state"] for group in self.status()["groups"]] == ["ready"] * self._groups
@@ -167,7 +169,7 @@ class Server(Launch):
             return False
 
     def wait_ready(self, timeout: float = START_TIMEOUT) -> None:
-        """Raises RuntimeError, with the end of the log, when it ends or is not ready in time."""
+        """Raises RuntimeError, with the end of the log, if the server exits or is not ready in time."""
         deadline = time.monotonic() + timeout
         while not self.ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
@@ -177,16 +179,16 @@ class Server(Launch):
     # ---- processes
 
     def pids(self) -> dict[str, int]:
-        """Of frontend, scheduler and detokenizer of a server with one group. What waits for its turn is younger."""
+        """The frontend, scheduler and detokenizer of a server with one group. A warm standby's processes are newer."""
         found = {role: pids[-1] for role, name in _ROLES.items() if (pids := self.pids_of(name))}
         return {"frontend": self.process.pid, **found} if self.stock else found
 
 
 class Restarted:
-    """A stock server that a process manager starts again when it has ended."""
+    """An unmodified SGLang server that is restarted as soon as it exits, as by a process manager."""
 
     def __init__(self, start: Callable[[int], Server]) -> None:
-        """``start`` gets how often it was started before."""
+        """``start`` is called with the number of earlier starts."""
         self._start = start
         self._starts = 0
         self.server = start(0)
@@ -212,7 +214,7 @@ class Restarted:
 
 
 class StandIn(Launch):
-    """A server whose group computes nothing (`stand_in`), ours or (``stock``) upstream's. ``frontends``: how many."""
+    """A server with a mock worker group (`stand_in`): SGLang-Kevlar or, with ``stock``, unmodified SGLang."""
 
     def __init__(self, model: Path, port: int, log: Path, frontends: int, stock: bool) -> None:
         self.url = f"http://127.0.0.1:{port}"
@@ -224,12 +226,12 @@ class StandIn(Launch):
         super().__init__(command, log)
 
     def frontends(self) -> list[int]:
-        """Their pids. With SGLang's own the process that all requests go through, too."""
+        """The frontends' pids. For SGLang, also the main process, which every request passes through."""
         found = self.pids_of("sglang::tokenizer_worker" if self._stock else _ROLES["frontend"])
         return [self.process.pid, *found] if self._stock else found
 
     def wait_ready(self, timeout: float = 2 * START_TIMEOUT) -> None:
-        """Raises RuntimeError, with the end of the log, when it ends or is not ready in time."""
+        """Raises RuntimeError, with the end of the log, if the server exits or is not ready in time."""
         deadline = time.monotonic() + timeout
         while not self._ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
@@ -257,7 +259,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def make_model() -> Path:
-    """The random-weight float32 Llama of tools/tiny_models/make_models.py with four layers, made if it is not there."""
+    """The four-layer random-weight float32 Llama of tools/tiny_models/make_models.py. Created if it is missing."""
     script = [sys.executable, str(ROOT / "tools/tiny_models/make_models.py"), str(ROOT / "models/four-layers")]
     made = subprocess.run([*script, "--kind", "llama", "--layers", "4"], check=True, capture_output=True, text=True)
     return Path(made.stdout.split()[-1])
@@ -268,5 +270,5 @@ def vocabulary(model: Path) -> int:
 
 
 def exit_on_sigterm() -> None:
-    """So that ``with Server(...)`` ends its server also when the benchmark is told to end."""
+    """Turn SIGTERM into SystemExit, so that ``with Server(...)`` stops its server."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

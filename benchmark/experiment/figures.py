@@ -1,4 +1,4 @@
-"""From what clients saw to numbers."""
+"""The statistics of the paper's experiment, computed from the clients' records."""
 
 from __future__ import annotations
 
@@ -8,46 +8,37 @@ from dataclasses import asdict, dataclass, field
 
 import numpy as np
 
-from persistent_client import Answered
+from experiment.driver import Kill
+from retrying_client import RequestRecord
 
-#: seconds; of the rolling curves
-WINDOW = 5.0
-
-
-@dataclass(frozen=True)
-class Kill:
-    """Times are CLOCK_MONOTONIC seconds."""
-
-    at: float
-    #: seconds
-    detected_after: float | None
-    whole: float | None
+#: The window of the rolling curves.
+WINDOW_S = 5.0
 
 
 @dataclass
 class Run:
-    """One system at one rate, through one kill. Times are seconds after the first arrival could have come."""
+    """One system at one rate, with at most one kill. Times are seconds since the load began."""
 
     system: str
     rate: float
-    #: None: nothing was killed
+    #: None in a failure-free run.
     killed_at: float | None
-    #: from the kill until the loss was known; None: nobody says it
+    #: From the kill to its detection. None if the system does not report it.
     detected_after: float | None
-    #: from the kill until all workers served again; None: they did not
+    #: From the kill until the killed replica was ready again. None if it did not recover.
     whole_after: float | None
     arrived: list[float] = field(default_factory=list)
-    #: to the first token and to the last one, from the arrival; None where it never came
+    #: From each request's arrival to its first and its last token. None if that token never came.
     ttft: list[float | None] = field(default_factory=list)
     latency: list[float | None] = field(default_factory=list)
-    #: seconds per token of the attempt that ended well
+    #: The time per output token of each successful attempt.
     tpot: list[float] = field(default_factory=list)
-    #: of requests that the kill hit: the longest wait for a token that the client did not have, from the kill on
+    #: For each request that the kill interrupted: the longest wait for a new token after the kill.
     stalled: list[float | None] = field(default_factory=list)
-    #: by kind, of all attempts
+    #: Failed attempts, by how they ended.
     failures: dict[str, int] = field(default_factory=dict)
     changed: int = 0
-    #: when tokens came
+    #: The arrival of every token.
     tokens: list[float] = field(default_factory=list)
 
     def to_json(self) -> dict[str, object]:
@@ -57,7 +48,7 @@ class Run:
 def collect(
     system: str,
     rate: float,
-    answers: Sequence[Answered],
+    records: Sequence[RequestRecord],
     reference: Sequence[list[int]],
     begin: float,
     kill: Kill | None,
@@ -65,32 +56,36 @@ def collect(
     run = Run(system, rate, None, None, None)
     if kill is not None:
         run.killed_at, run.detected_after = kill.at - begin, kill.detected_after
-        run.whole_after = None if kill.whole is None else kill.whole - kill.at
+        run.whole_after = kill.recovered_after
     failures: Counter[str] = Counter()
-    for one in answers:
-        failures.update(one.failures)
-        run.arrived.append(one.arrived - begin)
-        first = one.first_token
-        run.ttft.append(None if first is None else first - one.arrived)
-        run.latency.append(None if one.finished is None else one.finished - one.arrived)
-        run.tokens += [at - begin for at in one.token_times()]
-        if one.finished is None:
-            failures["never answered"] += 1
+    for record in records:
+        failures.update(record.failures)
+        run.arrived.append(record.arrived - begin)
+        first = record.first_token
+        run.ttft.append(None if first is None else first - record.arrived)
+        run.latency.append(None if record.finished is None else record.finished - record.arrived)
+        run.tokens += [at - begin for at in record.token_times()]
+        if record.finished is None:
+            failures["never completed"] += 1
             continue
-        last = one.attempts[-1]
-        if len(one.tokens) > 1:
-            run.tpot.append((last.times[-1] - last.times[0]) / (len(one.tokens) - 1))
-        run.changed += one.tokens != reference[one.number]
+        last = record.attempts[-1]
+        if len(record.tokens) > 1:
+            run.tpot.append((last.times[-1] - last.times[0]) / (len(record.tokens) - 1))
+        run.changed += record.tokens != reference[record.number]
     if kill is not None:
-        hit = [one for one in answers if one.stands_at(kill.at) and (one.redirects > 0 or len(one.attempts) > 1)]
-        run.stalled = [one.longest_wait(kill.at) for one in hit]
+        hit = [
+            record
+            for record in records
+            if record.is_in_flight_at(kill.at) and (record.redirects > 0 or len(record.attempts) > 1)
+        ]
+        run.stalled = [record.longest_wait(kill.at) for record in hit]
     run.failures = dict(failures)
     run.tokens.sort()
     return run
 
 
 def mean_p99(values: Sequence[float | None]) -> tuple[float, float]:
-    """What never came counts as infinitely late."""
+    """A missing value counts as infinite."""
     known = [np.inf if value is None else value for value in values]
     if not known:
         return float("nan"), float("nan")
@@ -98,17 +93,17 @@ def mean_p99(values: Sequence[float | None]) -> tuple[float, float]:
 
 
 def rolling_ttft(run: Run, step: float = 0.5) -> tuple[np.ndarray, np.ndarray]:
-    """Mean over the requests that arrived in the `WINDOW` seconds before; NaN where there were none."""
+    """The mean TTFT of the requests that arrived in the preceding `WINDOW_S`. NaN where no request arrived."""
     arrived = np.array(run.arrived)
     ttft = np.array([np.nan if value is None else value for value in run.ttft])
-    at = np.arange(WINDOW, arrived.max() if len(arrived) else WINDOW, step)
+    at = np.arange(WINDOW_S, arrived.max() if len(arrived) else WINDOW_S, step)
     known = ~np.isnan(ttft)
-    inside = [known & (arrived > when - WINDOW) & (arrived <= when) for when in at]
+    inside = [known & (arrived > when - WINDOW_S) & (arrived <= when) for when in at]
     return at, np.array([ttft[some].mean() if some.any() else np.nan for some in inside])
 
 
 def throughput(run: Run, bin_seconds: float = 1.0) -> tuple[np.ndarray, np.ndarray]:
-    """Tokens a second that clients got, those that they had got before included."""
+    """Tokens per second that clients received, including the tokens that a retry sent again."""
     edges = np.arange(0, (run.tokens[-1] if run.tokens else 0) + bin_seconds, bin_seconds)
     counts, _ = np.histogram(run.tokens, edges)
     return edges[:-1] + bin_seconds / 2, counts / bin_seconds

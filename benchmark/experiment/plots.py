@@ -1,4 +1,4 @@
-"""Time to first token and throughput through the loss of a worker, all systems in one picture for each rate."""
+"""Plots of the systems' metrics over time, around the kill."""
 
 from __future__ import annotations
 
@@ -6,14 +6,20 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import matplotlib
-from figures import WINDOW, Run, rolling_ttft, throughput
+
+from experiment.figures import WINDOW_S, Run, rolling_ttft, throughput
+from experiment.summary import LatencyTarget, SystemResult, throughput_over_time
 
 matplotlib.use("Agg")
 from matplotlib import pyplot
+from matplotlib.axes import Axes
+from matplotlib.ticker import MaxNLocator
+
+THROUGHPUT_BINS = 40
 
 
 def draw(runs: Sequence[Run], path: Path) -> None:
-    """All of one rate, each with a kill."""
+    """The paper's plot: TTFT and throughput. All ``runs`` have the same request rate, and a kill."""
     figure, (above, below) = pyplot.subplots(2, 1, sharex=True, figsize=(9, 6.5), layout="constrained")
     for run in runs:
         assert run.killed_at is not None
@@ -21,16 +27,61 @@ def draw(runs: Sequence[Run], path: Path) -> None:
         above.plot(at - run.killed_at, ttft, label=run.system)
         at, tokens = throughput(run)
         below.plot(at - run.killed_at, tokens, label=run.system)
-    for axes in (above, below):
-        axes.axvline(0, color="black", linewidth=0.8, linestyle="--")
-        axes.grid(alpha=0.3)
+    _mark_kill([above, below])
     # A run that is shorter than the window has no points, which matplotlib cannot put on a logarithmic axis.
     if any(len(line.get_ydata()) for line in above.lines[: len(runs)]):
         above.set_yscale("log")
-    above.set_ylabel(f"time to first token, s\n(mean of {WINDOW:g} s of arrivals)")
+    above.set_ylabel(f"TTFT, s\n(mean of {WINDOW_S:g} s of arrivals)")
     above.legend(loc="upper right")
     below.set_ylabel("tokens/s received")
-    below.set_xlabel("seconds after a worker was killed")
-    figure.suptitle(f"{runs[0].rate:g} requests a second")
+    figure.suptitle(f"{runs[0].rate:g} requests per second")
     figure.savefig(path)
     pyplot.close(figure)
+
+
+def draw_comparison(results: Sequence[SystemResult], target: LatencyTarget, title: str, path: Path) -> None:
+    """The plot of `compare.py`: TTFT, ITL, throughput, failed requests and missed latency targets."""
+    figure, panels = pyplot.subplots(
+        5, 1, sharex=True, figsize=(9, 10), height_ratios=(3, 3, 3, 2, 2), layout="constrained"
+    )
+    ttft, itl, tokens, failed, missed = panels
+    begin = min(result.began for result in results)
+    end = max(max([0.0, *result.token_times(), *(r.arrived for r in result.requests)]) for result in results)
+    for number, result in enumerate(results):
+        line = {"color": f"C{number}", "linestyle": "--" if number else "-"}
+        dots = {"color": f"C{number}", "marker": "x" if number else "o", "s": 16, "alpha": 0.8}
+        started = [request for request in result.requests if request.tokens]
+        ttft.scatter([r.arrived for r in started], [r.ttft for r in started], label=result.name, **dots)
+        longest = [max(zip(r.itls, r.tokens, strict=False)) for r in started if r.itls]
+        itl.scatter([when for _, when in longest], [gap for gap, _ in longest], **dots)
+        edges, rates = throughput_over_time(result, (end - begin) / THROUGHPUT_BINS)
+        tokens.stairs(rates, edges, linewidth=1.5, **line)
+        for panel, arrivals in (
+            (failed, [r.arrived for r in result.requests if r.failures]),
+            (missed, [r.arrived for r in result.requests if r.misses(target)]),
+        ):
+            counts = [*range(len(arrivals) + 1), len(arrivals)]
+            panel.step([begin, *sorted(arrivals), end], counts, where="post", **line)
+    for panel, limit_s in ((ttft, target.ttft_s), (itl, target.itl_s)):
+        panel.axhline(limit_s, color="red", linewidth=0.8, linestyle=":", label="latency target")
+        panel.set_yscale("log")
+    for panel in (failed, missed):
+        panel.yaxis.set_major_locator(MaxNLocator(4, integer=True))
+        panel.set_ylim(-0.2, max(1.2, panel.get_ylim()[1]))
+    ttft.set_ylabel("TTFT of each request, s\n(at its arrival)")
+    itl.set_ylabel("longest ITL of\neach request, s")
+    tokens.set_ylabel("output tokens/s")
+    failed.set_ylabel("failed requests\n(cumulative)")
+    missed.set_ylabel("missed the target\n(cumulative)")
+    _mark_kill(panels)
+    figure.legend(*ttft.get_legend_handles_labels(), loc="outside lower center", ncols=3)
+    figure.suptitle(title)
+    figure.savefig(path)
+    pyplot.close(figure)
+
+
+def _mark_kill(panels: Sequence[Axes]) -> None:
+    for panel in panels:
+        panel.axvline(0, color="black", linewidth=0.8, linestyle="--")
+        panel.grid(alpha=0.3)
+    panels[-1].set_xlabel("seconds after a replica was killed")

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""The paper's experiment: a worker is killed under Poisson load, and clients ask until they have their answers.
+"""The paper's experiment: a replica is killed under Poisson load, and clients retry until they succeed.
 
     python benchmark/experiment/run.py [--rates 0.5 1 1.5] [--router-python PATH] [--quick]
 
-See README.md one folder up. Plots and every value go to benchmark/results.
+See benchmark/README.md. Plots and raw results go to benchmark/results.
 """
 
 from __future__ import annotations
@@ -13,137 +13,64 @@ import asyncio
 import random
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import aiohttp
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from figures import Kill, Run, collect, mean_p99
-from plots import draw
-from systems import Ours, Restarting, Router, System
-from workload import Ask, conversation, poisson, read_trace
-
 import report
-from load import Load, client_session, request_body
+from experiment.driver import run_in_batches, run_load
+from experiment.figures import Run, collect, mean_p99
+from experiment.plots import draw
+from experiment.systems import Deployment, Kevlar, RestartedSglang, SglangRouter, System
+from experiment.workload import conversation, poisson, read_trace
 from options import parse_with_quick
-from persistent_client import Answered, answer
+from retrying_client import RequestSpec
 from servers import exit_on_sigterm, make_model, vocabulary
 
 RATES = (0.5, 1.0, 1.5)
-#: seconds: of arrivals, until the kill, and for answers that are late
-LENGTH, KILL_AT, PATIENCE = 60.0, 20.0, 120.0
+DURATION_S, KILL_AT_S, DRAIN_TIMEOUT_S = 60.0, 20.0, 120.0
 #: A quick run has so many requests, with so many output tokens at most, and the kill comes after so many seconds.
 QUICK_REQUESTS, QUICK_TOKENS, QUICK_KILL_AT_S = 6, 50, 1.0
+KEVLAR = "SGLang-Kevlar"
 
 
-def systems(args: argparse.Namespace) -> dict[str, Callable[[Path], System]]:
-    """By name, in the order of the tables."""
-    chosen: dict[str, Callable[[Path], System]] = {
-        "SGLang, restarted": lambda directory: Restarting(args.model, args.port, directory)
-    }
+def systems(args: argparse.Namespace) -> dict[str, Callable[[Deployment], System]]:
+    """The systems by name, in the order of the tables."""
+    chosen: dict[str, Callable[[Deployment], System]] = {"SGLang, restarted": RestartedSglang}
     if args.router_python:
-        chosen["SGLang behind sglang-router"] = lambda directory: Router(
-            args.model, args.port, directory, args.router_python
-        )
+        chosen["SGLang behind sglang-router"] = lambda deployment: SglangRouter(deployment, args.router_python)
     if not args.quick:
-        chosen["ours, no shadow"] = lambda directory: Ours(args.model, args.port, directory, "--shadow-memory", "0")
-    chosen["ours"] = lambda directory: Ours(args.model, args.port, directory)
+        chosen[f"{KEVLAR}, --shadow-memory 0"] = lambda deployment: Kevlar(deployment, "--shadow-memory", "0")
+    chosen[KEVLAR] = Kevlar
     return chosen
 
 
-async def undisturbed(url: str, asks: list[Ask], at_once: int = 8) -> list[list[int]]:
-    """What the answers are: greedy and float32, so they do not depend on who else is served."""
-    answers: list[list[int]] = []
-    async with client_session() as session:
-        for start in range(0, len(asks), at_once):
-            async with Load(session, url) as load:
-                for ask in asks[start : start + at_once]:
-                    load.start(request_body(ask.prompt, ask.new_tokens))
-                await load.finished(300)
-            if failed := [stream.error for stream in load.streams if stream.error]:
-                raise RuntimeError(f"a reference answer failed: {failed[0]}")
-            answers += [stream.event(-1)["output_ids"] for stream in load.streams]
-            print(f"reference: {len(answers)} of {len(asks)} answers", file=sys.stderr, flush=True)
-    return answers
-
-
-async def measure(
-    system: System,
-    name: str,
-    rate: float,
-    asks: list[Ask],
-    times: list[float],
-    reference: list[list[int]],
-    kill_at: float | None,
-) -> Run:
-    """``kill_at``: seconds until a worker is killed; None for a failure-free run."""
-    begin = time.monotonic()
-    deadline = begin + times[-1] + PATIENCE
-    answers: list[Answered] = []
-    kill = None
-    async with client_session() as session:
-        clients = [
-            asyncio.create_task(_client(session, system.url, number, ask, begin + at, deadline, answers))
-            for number, (ask, at) in enumerate(zip(asks, times, strict=True))
-        ]
-        if kill_at is not None:
-            await asyncio.sleep(kill_at)
-            kill = await _kill(system, deadline)
-        await asyncio.gather(*clients)
-    answers.sort(key=lambda one: one.number)
-    return collect(name, rate, answers, reference, begin, kill)
-
-
-async def _kill(system: System, deadline: float) -> Kill:
-    """Returns when all workers serve again, or at the deadline."""
-    await asyncio.to_thread(system.kill)
-    at, wall = time.monotonic(), time.time()
-    await asyncio.sleep(1.0)  # until it has been noticed that they do not
-    detected = await asyncio.to_thread(system.detected)
-    detected_after = None if detected is None else max(0.0, detected - wall)
-    while time.monotonic() < deadline:
-        if await asyncio.to_thread(system.whole):
-            return Kill(at, detected_after, time.monotonic())
-        await asyncio.sleep(0.1)
-    return Kill(at, detected_after, None)
-
-
-async def _client(
-    session: aiohttp.ClientSession,
-    url: str,
-    number: int,
-    ask: Ask,
-    at: float,
-    deadline: float,
-    answers: list[Answered],
-) -> None:
-    await asyncio.sleep(max(0.0, at - time.monotonic()))
-    answered = Answered(number, ask, at)
-    answers.append(answered)
-    await answer(session, url, answered, deadline)
+def baseline_outputs(url: str, specs: list[RequestSpec]) -> list[list[int]]:
+    """The failure-free outputs. They are greedy and in float32, so they do not depend on the batch."""
+    print(f"computing {len(specs)} failure-free outputs", file=sys.stderr, flush=True)
+    streams = asyncio.run(run_in_batches(url, specs, batch_size=8, timeout_s=300))
+    return [stream.event(-1)["output_ids"] for stream in streams]
 
 
 def table(runs: list[Run]) -> str:
     head = ["requests/s", "system", "latency, s", "TTFT, s", "time per token, ms", "failed attempts"]
-    head += ["never answered", "other answers"]
+    head += ["never completed", "changed outputs"]
     rows = []
     for run in runs:
-        failures = {kind: count for kind, count in run.failures.items() if kind != "never answered"}
+        failures = {kind: count for kind, count in run.failures.items() if kind != "never completed"}
         cells = [_pair(mean_p99(run.latency)), _pair(mean_p99(run.ttft)), _pair(mean_p99(run.tpot), 1e3, 1)]
         cells += [", ".join(f"{count} {kind}" for kind, count in sorted(failures.items())) or "0"]
         rows.append(
-            [f"{run.rate:g}", run.system, *cells, run.failures.get("never answered", 0), run.changed],
+            [f"{run.rate:g}", run.system, *cells, run.failures.get("never completed", 0), run.changed],
         )
     return report.markdown(head, rows)
 
 
 def recovery(runs: list[Run]) -> str:
-    """From the kill on."""
-    head = ["requests/s", "system", "loss known, ms", "requests hit", "first of them goes on, s", "last, s"]
+    """The table of what happened after the kill."""
+    head = ["requests/s", "system", "detection, ms", "requests interrupted", "shortest stall, s", "longest stall, s"]
     rows = []
     for run in runs:
         stalled = [float("inf") if one is None else one for one in run.stalled]
@@ -151,12 +78,12 @@ def recovery(runs: list[Run]) -> str:
         cells += [f"{min(stalled):.2f}", f"{max(stalled):.2f}"] if stalled else ["-", "-"]
         back = "never" if run.whole_after is None else f"{run.whole_after:.1f}"
         rows.append([f"{run.rate:g}", run.system, *cells, back])
-    return report.markdown([*head, "all workers serve, s"], rows)
+    return report.markdown([*head, "all replicas ready, s"], rows)
 
 
 def ratios(runs: list[Run]) -> str:
-    """How many times as much as ours."""
-    ours = next(run for run in runs if run.system == "ours")
+    """The table of each system's latencies, relative to SGLang-Kevlar's."""
+    ours = next(run for run in runs if run.system == KEVLAR)
     rows = []
     for run in runs:
         if run is not ours:
@@ -165,7 +92,7 @@ def ratios(runs: list[Run]) -> str:
                 theirs, own = mean_p99(getattr(run, name)), mean_p99(getattr(ours, name))
                 values += [f"{a / b:.1f}x" if b > 0 and a >= 0 else "-" for a, b in zip(theirs, own, strict=True)]
             rows.append([f"{run.rate:g}", run.system, *values])
-    head = ["requests/s", "system", "latency", "p99", "TTFT", "p99", "stalled", "p99"]
+    head = ["requests/s", "system", "latency", "p99", "TTFT", "p99", "stall", "p99"]
     return report.markdown(head, rows)
 
 
@@ -178,7 +105,7 @@ def main() -> None:
     parser.add_argument(
         "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
     )
-    parser.add_argument("--rates", type=float, nargs="+", default=list(RATES), help="requests a second")
+    parser.add_argument("--rates", type=float, nargs="+", default=list(RATES), help="requests per second")
     parser.add_argument("--trace", type=Path, help="recorded arrivals in place of synthetic ones (--rates is ignored)")
     parser.add_argument("--router-python", help="interpreter that has sglang-router; without it the router is left out")
     parser.add_argument("--port", type=int, default=30540, help="below net.ipv4.ip_local_port_range")
@@ -188,47 +115,50 @@ def main() -> None:
     args.model = args.model or make_model()
     chance = random.Random(args.seed)
     if args.trace:
-        asks, times = read_trace(args.trace, chance, vocabulary(args.model))
+        specs, times = read_trace(args.trace, chance, vocabulary(args.model))
         plans = {len(times) / times[-1]: times}
     else:
-        counts = {rate: QUICK_REQUESTS if args.quick else round(rate * LENGTH) for rate in args.rates}
-        asks = conversation(max(counts.values()), chance, vocabulary(args.model))
+        counts = {rate: QUICK_REQUESTS if args.quick else round(rate * DURATION_S) for rate in args.rates}
+        specs = conversation(max(counts.values()), chance, vocabulary(args.model))
         plans = {rate: poisson(counts[rate], rate, random.Random(args.seed)) for rate in args.rates}
     if args.quick:
-        asks = [Ask(ask.prompt, min(ask.new_tokens, QUICK_TOKENS)) for ask in asks]
+        specs = [RequestSpec(spec.prompt, min(spec.new_tokens, QUICK_TOKENS)) for spec in specs]
     values: dict[str, Any] = {}
     runs: list[Run] = []
     with report.keeping("experiment", args, values) as machine:
         reference: list[list[int]] = []
 
-        def run_once(name: str, make: Callable[[Path], System], rate: float, killing: bool) -> Run:
+        def run_once(name: str, make: Callable[[Deployment], System], rate: float, killing: bool) -> Run:
             with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
-                system = make(Path(directory))
+                system = make(Deployment(args.model, args.port, Path(directory)))
                 try:
-                    system.wait_whole()
+                    system.wait_ready()
                     if not reference:
-                        reference.extend(asyncio.run(undisturbed(system.url, asks)))
+                        reference.extend(baseline_outputs(system.url, specs))
                     times = plans[rate]
-                    kill_at = (QUICK_KILL_AT_S if args.quick else KILL_AT) if killing else None
-                    run = asyncio.run(measure(system, name, rate, asks[: len(times)], times, reference, kill_at))
+                    kill_at = (QUICK_KILL_AT_S if args.quick else KILL_AT_S) if killing else None
+                    load = asyncio.run(run_load(system, specs[: len(times)], times, kill_at, DRAIN_TIMEOUT_S))
                 finally:
                     system.close()
-            values[f"{name}, {rate:g}/s{'' if killing else ', nothing killed'}"] = run.to_json()
+            run = collect(name, rate, load.records, reference, load.began, load.kill)
+            values[f"{name}, {rate:g}/s{'' if killing else ', failure-free'}"] = run.to_json()
             print(table([run]), file=sys.stderr, flush=True)
             return run
 
         made = systems(args)
         runs = [run_once(name, make, rate, True) for name, make in made.items() for rate in plans]
         middle = sorted(plans)[len(plans) // 2]
-        calm = [run_once(name, make, middle, False) for name, make in made.items() if name == "ours" or not args.quick]
+        failure_free = [
+            run_once(name, make, middle, False) for name, make in made.items() if name == KEVLAR or not args.quick
+        ]
     runs.sort(key=lambda run: run.rate)
-    print(f"{report.describe(machine)}\n\nMean / p99; a worker is killed.\n\n{table(runs)}\n")
-    print(f"From the kill on:\n\n{recovery(runs)}\n\nNothing is killed:\n\n{table(calm)}\n")
+    print(f"{report.describe(machine)}\n\nMean / p99; a replica is killed.\n\n{table(runs)}\n")
+    print(f"After the kill:\n\n{recovery(runs)}\n\nFailure-free:\n\n{table(failure_free)}\n")
     for rate in plans:
         at_rate = [run for run in runs if run.rate == rate]
         path = report.RESULTS / f"experiment-{rate:g}.png"
         draw(at_rate, path)
-        print(f"How many times as much as ours:\n\n{ratios(at_rate)}\n\n{path}\n")
+        print(f"Relative to {KEVLAR}:\n\n{ratios(at_rate)}\n\n{path}\n")
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ import report
 from load import Stream, client_session, random_prompt
 from network_failover import new_key
 from options import parse_with_quick
-from persistent_client import Answered, Ask, answer
+from retrying_client import RequestRecord, RequestSpec, send_with_retries
 from servers import START_TIMEOUT, Launch, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.kv import transport
 from stock_pair import StockPair
@@ -115,16 +115,16 @@ class Bench:
         self._chats = self._asks(args.seconds / args.chat_interval, CHAT, CHAT_ANSWER)
         self._longs = self._asks(args.seconds / args.interval, args.long, LONG_ANSWER)
 
-    def _asks(self, count: float, prompt: int, new_tokens: int) -> list[Ask]:
-        return [Ask(random_prompt(self._chance, prompt, self._tokens), new_tokens) for _ in range(round(count))]
+    def _asks(self, count: float, prompt: int, new_tokens: int) -> list[RequestSpec]:
+        return [RequestSpec(random_prompt(self._chance, prompt, self._tokens), new_tokens) for _ in range(round(count))]
 
-    async def _answer(self, ask: Ask) -> Answered:
-        answered = Answered(0, ask, time.monotonic())
+    async def _answer(self, ask: RequestSpec) -> RequestRecord:
+        answered = RequestRecord(0, ask, time.monotonic())
         deadline = answered.arrived + self._args.patience
-        await answer(self._session, self._way.url, answered, deadline, self._way.stream)
+        await send_with_retries(self._session, self._way.url, answered, deadline, self._way.stream)
         return answered
 
-    async def alone(self) -> list[Answered]:
+    async def alone(self) -> list[RequestRecord]:
         """Long prompts, one after the other."""
         return [await self._answer(ask) for ask in self._asks(self._args.alone, self._args.long, LONG_ANSWER)]
 
@@ -144,7 +144,7 @@ class Bench:
         cores = (self._way.cpu_seconds() - cpu) / (time.monotonic() - began)
         return {"chats": chats.result(), "longs": longs.result(), "cores": cores, "killed": killed}
 
-    async def _arrive(self, asks: Sequence[Ask], interval: float) -> list[Answered]:
+    async def _arrive(self, asks: Sequence[RequestSpec], interval: float) -> list[RequestRecord]:
         async with asyncio.TaskGroup() as group:
             tasks = []
             for ask in asks:
@@ -153,7 +153,7 @@ class Bench:
         return [task.result() for task in tasks]
 
 
-def speed(answers: Sequence[Answered]) -> dict[str, list[float]]:
+def speed(answers: Sequence[RequestRecord]) -> dict[str, list[float]]:
     """Seconds to the first token, all gaps between tokens, and the longest of each answer."""
     whole = [one for one in answers if not one.failures and one.finished]
     gaps = [np.diff(one.token_times()) for one in whole]

@@ -36,9 +36,11 @@ PROGRAMS = sorted(
     and '__name__ == "__main__"' in file.read_text()
     and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS
 )
-#: What the benchmarks print that have no table. All others have to print a Markdown table with at least one row.
+#: What a benchmark has to print. Those that are not listed have to print a Markdown table with at least one row.
 RESULT_PATTERNS = {
-    "extra/group_memory.py": r"group\(s\): \d+\.\d+ GB",
+    # SGLang-Kevlar (the last column) fails no request, both systems complete all and recover, and there is a plot.
+    "compare.py": r"(?s)had to retry\) \| [^|]+ \| 0 \(.*never completed \| 0 \S+ \| 0 \("
+    r".*ready again, s \| [\d.]+ \| [\d.]+ .*timeline.png",
     "extra/lone_group.py": r"\d+ answers, all exact",
 }
 TABLE_ROW_PATTERN = r"\| --- \|\n\| .*\d"
@@ -59,9 +61,9 @@ def one_benchmark_at_a_time() -> Iterator[None]:
 
 
 def missing_requirement(program: str, arguments: Sequence[str]) -> str | None:
-    if (program == "two_routers.py" or str(ROUTER_PYTHON) in arguments) and not ROUTER_PYTHON.exists():
+    if (program in ("compare.py", "two_routers.py") or str(ROUTER_PYTHON) in arguments) and not ROUTER_PYTHON.exists():
         return f"no sglang-router in {ROUTER_PYTHON.parents[1]}: install it there, or set KEVLAR_ROUTERS"
-    if program == "experiment/run.py" and importlib.util.find_spec("matplotlib") is None:
+    if program in ("compare.py", "experiment/run.py") and importlib.util.find_spec("matplotlib") is None:
         return "no matplotlib: pip install matplotlib"
     if program == "extra/shadow_share.py" and shutil.which("py-spy") is None:
         return "no py-spy on PATH: pip install py-spy"

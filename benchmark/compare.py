@@ -1,0 +1,225 @@
+#!/usr/bin/env python3
+"""Compare SGLang behind sglang-router with SGLang-Kevlar: your model, your flags, the same load, and one kill.
+
+    python benchmark/compare.py --model MODEL [--rate 4] [-- SERVER FLAGS, such as --tp-size 2]
+
+The systems run one after the other on this host, on the same GPUs. Requests arrive at random times. After --kill-at
+seconds, the scheduler of the busiest replica gets SIGKILL. Each system restarts that replica, and clients retry a
+failed request from the beginning.
+
+Prints TTFT, inter-token latency (ITL), throughput, failed requests and requests that miss the latency target, and
+plots them over time. Needs matplotlib and sglang-router: benchmark/README.md has the commands, and defines the metrics.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+import importlib.metadata
+import importlib.util
+import math
+import random
+import shlex
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+import report
+from experiment import summary
+from experiment.driver import run_in_batches, run_load
+from experiment.systems import Deployment, Kevlar, SglangRouter, System
+from experiment.workload import Workload, shared_prefix_workload
+from load import CompactStream
+from options import ROUTER_PYTHON, parse_with_quick
+from servers import TINY_MODEL_FLAGS, exit_on_sigterm, make_model
+from sglang_kevlar.config import given_flags
+
+#: Server flags that the benchmark sets itself, or that its clients cannot work with, and what to do instead.
+RESERVED_FLAGS = {
+    "--model-path": "use --model before the --",
+    "--port": "use --port before the --",
+    "--worker-groups": "use --replicas before the --",
+    "--dp-size": "use --replicas before the --",
+    "--stock": "the benchmark runs both systems",
+    "--host": "the servers listen on 127.0.0.1",
+    "--api-key": "the servers listen on 127.0.0.1, and the clients send no key",
+    "--admin-port": "the benchmark reads /kevlar/status on the clients' port",
+}
+#: Above this share of one core, the client's own delays show in the latencies.
+CLIENT_CPU_LIMIT = 0.7
+
+
+def measure(name: str, system: System, workload: Workload, args: argparse.Namespace) -> summary.SystemResult:
+    """Warm the system up and run the load. The system is stopped on return."""
+    with contextlib.closing(system):
+        _progress(f"{name}: starting {args.replicas} replicas")
+        system.wait_ready()
+        _progress(f"{name}: warming up with {len(workload.warm_up)} requests")
+        asyncio.run(run_in_batches(system.url, workload.warm_up, 2 * args.replicas, args.start_timeout))
+        _progress(f"{name}: {len(workload.specs)} requests in {args.duration:g} s, a kill after {args.kill_at:g} s")
+        began, cpu_before = time.monotonic(), time.thread_time()
+        timeouts = args.drain_timeout, args.client_timeout
+        load = asyncio.run(run_load(system, workload.specs, workload.arrivals, args.kill_at, *timeouts, CompactStream))
+        client_cpu = (time.thread_time() - cpu_before) / (time.monotonic() - began)
+        _progress(f"{name}: stopping")
+    if client_cpu > CLIENT_CPU_LIMIT:
+        print(f"Warning: with {name} the client used {client_cpu:.0%} of a core, which adds latency. Lower --rate.")
+    return summary.summarize(name, load)
+
+
+def _progress(text: str) -> None:
+    print(f"{datetime.datetime.now():%H:%M:%S} {text}", file=sys.stderr, flush=True)
+
+
+def _number(kind: type[int | float], at_least: float) -> Callable[[str], Any]:
+    def number(text: str) -> float:
+        value = kind(text)
+        if not (math.isfinite(value) and value >= at_least):
+            raise argparse.ArgumentTypeError(f"must be at least {at_least:g}, got {text}")
+        return value
+
+    return number
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    positive = _number(float, 0.001)
+
+    def add(group: Any, flag: str, kind: Callable[[str], Any], default: float, text: str) -> None:
+        group.add_argument(flag, type=kind, default=default, metavar="N", help=f"{text} (default: %(default)s)")
+
+    servers = parser.add_argument_group("servers")
+    servers.add_argument("--model", help="a directory or a Hugging Face name (default: a tiny random-weight Llama)")
+    add(servers, "--replicas", _number(int, 2), 2, "model replicas of each system")
+    servers.add_argument(
+        "--router",
+        metavar="PYTHON",
+        default=str(ROUTER_PYTHON) if ROUTER_PYTHON.exists() else sys.executable,
+        help="an interpreter that has sglang-router (default: %(default)s)",
+    )
+    servers.add_argument(
+        "--router-flags", type=shlex.split, default=[], metavar="FLAGS", help='as in --router-flags="--policy random"'
+    )
+    add(servers, "--start-timeout", positive, 1800, "seconds for a server to start")
+    servers.add_argument("--port", type=int, default=30600, help="the first of the ports (default: %(default)s)")
+    servers.add_argument("flags", nargs="*", help="after --: flags of SGLang, for both systems, and of SGLang-Kevlar")
+    load = parser.add_argument_group("load")
+    add(load, "--rate", positive, 1.0, "requests per second")
+    add(load, "--duration", positive, 180, "seconds during which requests arrive")
+    add(load, "--kill-at", positive, 45, "seconds until the kill, which then waits for a running stream")
+    add(load, "--prefixes", _number(int, 1), 16, "shared prefixes, such as system prompts or documents")
+    add(load, "--prefix-len", _number(int, 0), 2048, "tokens of each shared prefix; 0 for none")
+    add(load, "--input-len", _number(int, 1), 256, "unique prompt tokens of each request, after its prefix")
+    add(load, "--output-len", _number(int, 2), 256, "output tokens of each request")
+    add(load, "--client-timeout", positive, 60, "seconds without a token after which a client retries")
+    add(load, "--drain-timeout", positive, 300, "seconds after the last arrival until clients stop retrying")
+    add(load, "--seed", int, 0, "seed of the prompts and the arrival times")
+    target = parser.add_argument_group("latency target")
+    add(target, "--ttft-target", positive, 2.0, "seconds to the first token")
+    add(target, "--itl-target", positive, 1.0, "seconds between any two tokens of a response")
+    return parser
+
+
+def reserved_flag(flags: list[str]) -> str | None:
+    """An error message for the first server flag that cannot be used, or None."""
+    given = given_flags.given(given_flags.with_canonical_names(flags))
+    if "--enable-dp-attention" in given:
+        given.discard("--dp-size")  # it then divides one replica
+    return next(
+        (f"the server flag {flag} cannot be used: {why}" for flag, why in RESERVED_FLAGS.items() if flag in given), None
+    )
+
+
+def router_version(python: str) -> str | None:
+    """The version of sglang-router that the interpreter has, or None."""
+    script = "import importlib.metadata as m; print(m.version('sglang-router'))"
+    try:
+        return subprocess.run([python, "-c", script], check=True, capture_output=True, text=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return None
+
+
+def is_port_free(port: int) -> bool:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except (OSError, OverflowError):
+        return False
+    return True
+
+
+def describe_load(args: argparse.Namespace) -> str:
+    prefix = f"{args.prefix_len} shared (one of {args.prefixes}) + " if args.prefix_len else ""
+    return (
+        f"{args.replicas} replicas, {args.rate:g} requests/s for {args.duration:g} s, "
+        f"{prefix}{args.input_len} input tokens, {args.output_len} output tokens"
+    )
+
+
+def main() -> None:
+    parser = _parser()
+    args = parse_with_quick(parser, rate=1, duration=4, kill_at=1, prefixes=2, prefix_len=128, input_len=16)
+    # Check everything first: a run takes minutes, and a server that already has one of the ports would be measured and
+    # killed.
+    if args.kill_at >= args.duration:
+        parser.error(f"--kill-at must be less than --duration ({args.duration:g}), got {args.kill_at:g}")
+    if problem := reserved_flag(args.flags):
+        parser.error(problem)
+    if (version := router_version(args.router)) is None:
+        parser.error(f"{args.router} has no sglang-router; install it, or name another interpreter with --router")
+    output_dir = report.RESULTS / f"compare-{datetime.datetime.now():%Y%m%d-%H%M%S}"
+    flags = args.flags if args.model else [*TINY_MODEL_FLAGS, *args.flags]
+    model = args.model or make_model()
+    deployment = Deployment(model, args.port, output_dir, flags, args.replicas, args.start_timeout)
+    if taken := [port for port in deployment.ports() if not is_port_free(port)]:
+        parser.error(f"port {taken[0]} is not available; choose other ports with --port")
+    if importlib.util.find_spec("matplotlib") is None:
+        parser.error("the plot needs matplotlib: pip install matplotlib")
+
+    exit_on_sigterm()
+    output_dir.mkdir(parents=True)
+    workload = shared_prefix_workload(
+        random.Random(args.seed),
+        requests=max(1, round(args.rate * args.duration)),
+        duration_s=args.duration,
+        prefixes=args.prefixes,
+        prefix_len=args.prefix_len,
+        input_len=args.input_len,
+        output_len=args.output_len,
+    )
+    systems: dict[str, Callable[[], System]] = {
+        f"SGLang + sglang-router {version}": lambda: SglangRouter(deployment, args.router, args.router_flags),
+        "SGLang-Kevlar": lambda: Kevlar(deployment),
+    }
+    results: list[summary.SystemResult] = []
+    values: list[dict[str, Any]] = []
+    with report.keeping("compare", args, values) as machine:
+        for name, start in systems.items():
+            try:
+                results.append(measure(name, start(), workload, args))
+            except (RuntimeError, TimeoutError) as error:
+                sys.exit(f"{name}: {str(error) or 'the warm-up timed out'}\nThe logs are in {output_dir}.")
+            values.append(dataclasses.asdict(results[-1]))
+
+    from experiment.plots import draw_comparison  # imports matplotlib
+
+    target = summary.LatencyTarget(args.ttft_target, args.itl_target)
+    text = (
+        f"{report.describe(machine)}\n\n"
+        f"SGLang {importlib.metadata.version('sglang')}, {shlex.join([str(model), *flags])}\n\n"
+        f"{describe_load(args)}. Latency target: TTFT {target.ttft_s:g} s, every ITL {target.itl_s:g} s.\n\n"
+        f"{summary.table(results, target)}\n"
+    )
+    (output_dir / "report.md").write_text(f"{text}\n![The metrics over time](timeline.png)\n")
+    print(text)
+    draw_comparison(results, target, describe_load(args), output_dir / "timeline.png")
+    print(f"The report, the plot (timeline.png) and the servers' logs are in {output_dir}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,130 @@
+"""The serving metrics that `compare.py` reports, computed from the clients' records."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+import report
+from experiment.driver import LoadResult
+from retrying_client import RequestRecord
+
+
+@dataclass(frozen=True)
+class LatencyTarget:
+    ttft_s: float
+    #: No single gap between two tokens may be longer. A mean would hide a stall in a long response.
+    itl_s: float
+
+
+@dataclass(frozen=True)
+class RequestTimeline:
+    """What one client saw, over all its attempts. Times are seconds relative to the kill."""
+
+    arrived: float
+    #: The first arrival of each output token. A retry's tokens count only beyond those that the client has.
+    tokens: list[float]
+    #: How each failed attempt ended.
+    failures: list[str]
+    is_complete: bool
+    #: Of the attempt that completed; 0 without one.
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+
+    @property
+    def ttft(self) -> float | None:
+        return self.tokens[0] - self.arrived if self.tokens else None
+
+    @property
+    def itls(self) -> list[float]:
+        return [end - begin for begin, end in itertools.pairwise(self.tokens)]
+
+    def misses(self, target: LatencyTarget) -> bool:
+        if not self.is_complete or self.ttft is None:
+            return True
+        return self.ttft > target.ttft_s or max(self.itls, default=0.0) > target.itl_s
+
+
+@dataclass(frozen=True)
+class SystemResult:
+    """One system's run. Times are seconds relative to the kill."""
+
+    name: str
+    began: float
+    #: None if the killed replica was not ready again by the end of the run.
+    recovered: float | None
+    requests: list[RequestTimeline]
+
+    def token_times(self) -> list[float]:
+        return [when for request in self.requests for when in request.tokens]
+
+
+def summarize(name: str, load: LoadResult) -> SystemResult:
+    assert load.kill is not None
+    requests = [_timeline(record, load.kill.at) for record in load.records]
+    return SystemResult(name, load.began - load.kill.at, load.kill.recovered_after, requests)
+
+
+def _timeline(record: RequestRecord, killed_at: float) -> RequestTimeline:
+    is_complete = record.finished is not None
+    meta_info = record.attempts[-1].meta_info if is_complete else {}
+    return RequestTimeline(
+        arrived=record.arrived - killed_at,
+        tokens=[when - killed_at for when in record.new_token_times()],
+        failures=record.failures,
+        is_complete=is_complete,
+        prompt_tokens=meta_info.get("prompt_tokens", 0),
+        cached_tokens=meta_info.get("cached_tokens", 0),
+    )
+
+
+def metrics(result: SystemResult, target: LatencyTarget) -> dict[str, str]:
+    """One column of the table, by the names of its rows."""
+    requests = result.requests
+    started = [request for request in requests if request.tokens]
+    gaps = [(end, itl) for request in requests for end, itl in zip(request.tokens[1:], request.itls, strict=True)]
+    tokens = result.token_times()
+    failures = Counter(failure for request in requests for failure in request.failures)
+    prompt_tokens = sum(request.prompt_tokens for request in requests)
+    cached_tokens = sum(request.cached_tokens for request in requests)
+
+    def share(applies: Callable[[RequestTimeline], bool]) -> str:
+        count = sum(map(applies, requests))
+        return f"{count} ({count / len(requests):.1%})"
+
+    return {
+        "requests": str(len(requests)),
+        "mid-stream at the kill, all replicas": str(sum(r.tokens[0] < 0 and _ends_after_kill(r) for r in started)),
+        "failed requests (the client had to retry)": share(lambda request: bool(request.failures)),
+        "failed attempts": ", ".join(f"{count} {how}" for how, count in sorted(failures.items())) or "0",
+        "requests that never completed": share(lambda request: not request.is_complete),
+        "requests that missed the latency target": share(lambda request: request.misses(target)),
+        "TTFT, ms (p50 / p99 / max)": report.milliseconds([r.tokens[0] - r.arrived for r in started]),
+        "TTFT before the kill": report.milliseconds([r.tokens[0] - r.arrived for r in started if r.tokens[0] < 0]),
+        "ITL, ms (p50 / p99 / max)": report.milliseconds([itl for _, itl in gaps]),
+        "ITL before the kill": report.milliseconds([itl for end, itl in gaps if end < 0]),
+        "output throughput, tokens/s": f"{len(tokens) / (max(tokens) - result.began):.1f}" if tokens else "0",
+        "prefix cache hit rate": f"{cached_tokens / prompt_tokens:.1%}" if prompt_tokens else "-",
+        "killed replica ready again, s": "not in this run" if result.recovered is None else f"{result.recovered:.1f}",
+    }
+
+
+def _ends_after_kill(request: RequestTimeline) -> bool:
+    return not request.is_complete or request.tokens[-1] > 0
+
+
+def table(results: Sequence[SystemResult], target: LatencyTarget) -> str:
+    columns = [metrics(result, target) for result in results]
+    rows = [[name, *(column[name] for column in columns)] for name in columns[0]]
+    return report.markdown(["metric", *(result.name for result in results)], rows)
+
+
+def throughput_over_time(result: SystemResult, bin_s: float) -> tuple[np.ndarray, np.ndarray]:
+    """The edges of the bins, one of which is the kill, and the output tokens per second in each bin."""
+    tokens = result.token_times()
+    edges = np.arange(np.floor(result.began / bin_s), np.floor(max([0.0, *tokens]) / bin_s) + 2) * bin_s
+    return edges, np.histogram(tokens, edges)[0] / bin_s
