@@ -6,75 +6,75 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Frontend {{ $labels.instance }} cannot be asked for its metrics"
-          description: It is restarted by its launcher; its groups live on. See the launcher's log.
+          summary: "Frontend {{ $labels.instance }} is down: Prometheus cannot scrape it"
+          description: The launcher restarts the frontend, and its worker groups keep running. Check the launcher's log.
 
       - alert: KevlarNoGroupServes
         expr: max by (instance) (sglang_kevlar_group_ready) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "No worker group of {{ $labels.instance }} serves"
-          description: Requests wait for --hold-timeout, then get 503. `cause` in /kevlar/status says why each group is down.
+          summary: "No worker group (model replica) of {{ $labels.instance }} is ready"
+          description: Requests are held for --hold-timeout, then fail with 503. `cause` in /kevlar/status says why each group is down.
 
       - alert: KevlarCapacityLost
-        # Not of each group: a standby does not serve while nothing is lost.
+        # A sum instead of one alert per group, because a standby group does not serve until another group fails.
         expr: sum by (instance) (sglang_kevlar_group_ready) < sum by (instance) (sglang_kevlar_wanted_groups)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} groups of {{ $labels.instance }} serve, fewer than before"
-          description: A group does not come back by itself, or is drained. /kevlar/status says which, and why.
+          summary: "Only {{ $value }} worker groups of {{ $labels.instance }} are ready, fewer than expected"
+          description: A group fails to restart, or is drained. /kevlar/status names the group and the cause.
 
       - alert: KevlarGroupsKeepDying
         expr: sum by (instance, group) (increase(sglang_kevlar_failovers_total{cause!="operator"}[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} of {{ $labels.instance }} was lost {{ $value | humanize }} times in 15 minutes"
-          description: Clients do not notice; the hardware or the model may. /kevlar/status has the causes.
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} failed over {{ $value | humanize }} times in 15 minutes"
+          description: Failover hides the crashes from clients, but the hardware or the model may be faulty. /kevlar/status has the causes.
 
       - alert: KevlarRequestsRefused
         expr: sum by (instance, kind) (increase(sglang_kevlar_refused_requests_total[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} requests ended with an error ({{ $labels.kind }}) in 5 minutes"
-          description: The log has a line for each, with its id and the reason (logger sglang_kevlar.events).
+          summary: "{{ $value | humanize }} requests failed ({{ $labels.kind }}) in 5 minutes"
+          description: The log has the id and the reason of each failed request (logger sglang_kevlar.events).
 
       - alert: KevlarRequestsWait
         expr: sglang_kevlar_held_requests > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} requests wait for a group of {{ $labels.instance }}"
-          description: There is less capacity than is asked for, or none. Beyond --hold-queue or --hold-timeout they get 503.
+          summary: "{{ $value }} requests are held at {{ $labels.instance }}, waiting for a worker group"
+          description: The load exceeds the capacity, or no group is ready. Requests beyond --hold-queue or --hold-timeout fail with 503.
 
       - alert: KevlarRedirectsAreSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(sglang_kevlar_redirect_stall_seconds_bucket[15m]))) > 5
         labels: {severity: warning}
         annotations:
-          summary: "Moved requests stood still for {{ $value | humanizeDuration }} (p99)"
-          description: Much is computed again (no shadow, see KevlarNoShadow), or the groups that are left have no room.
+          summary: "Migrated requests stalled for {{ $value | humanizeDuration }} (p99)"
+          description: Long contexts are recomputed (see KevlarNoShadow), or the remaining groups have no free capacity.
 
       - alert: KevlarNoShadow
-        # Of groups that serve: one that starts has none yet.
+        # Only for ready groups, because a starting group does not replicate yet.
         expr: sglang_kevlar_shadow_linked == 0 and on (instance, group) sglang_kevlar_group_ready == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Nobody keeps the KV of group {{ $labels.group }} of {{ $labels.instance }}"
-          description: If it dies, all contexts of its requests are computed again.
+          summary: "The KV cache of worker group {{ $labels.group }} of {{ $labels.instance }} is not replicated"
+          description: If the group crashes, the contexts of its requests are recomputed. Check its shadow (KV cache replication) in /kevlar/status.
 
       - alert: KevlarShadowIsBehind
         expr: sglang_kevlar_shadow_lag_seconds > 10
         for: 2m
         labels: {severity: info}
         annotations:
-          summary: "The shadow of group {{ $labels.group }} is {{ $value | humanizeDuration }} behind"
-          description: The line to its store, or --shadow-bandwidth, is too slow for its load.
+          summary: "KV cache replication of worker group {{ $labels.group }} lags by {{ $value | humanizeDuration }}"
+          description: The link to the group that stores the KV, or --shadow-bandwidth, is too slow for this load.
 
       - alert: KevlarShadowIsWrong
         expr: sglang_kevlar_shadow_wrong_blocks > 0
         labels: {severity: critical}
         annotations:
-          summary: "The audit found KV in the store of group {{ $labels.group }} that the model would not have computed"
-          description: Audited requests were computed, so they are right; others may not be. Restart with --shadow-memory 0, and report it.
+          summary: "The audit found corrupt replicated KV in the store of worker group {{ $labels.group }}"
+          description: Audited requests were recomputed and are correct; other responses may be wrong. Restart with --shadow-memory 0, and report the bug.

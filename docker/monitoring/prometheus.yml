@@ -6,8 +6,8 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # The job's name is that of the alerts and of the dashboard.
+  # The alerts and the Grafana dashboard select this job name.
   - job_name: sglang-kevlar
     static_configs:
-      # One of each frontend; with --admin-port, that port. No key is needed: upstream leaves /metrics open.
+      # One target per frontend, on its --admin-port if it has one. SGLang serves /metrics without an API key.
       - targets: ["localhost:30000"]

@@ -76,10 +76,10 @@ def test_the_dashboard_shows_a_killed_rank(server: Server, page: chromium.Page, 
         cells = page.js("[...document.querySelector('#failovers tbody tr').cells].map((cell) => cell.innerText)")
         assert cells[1:4] == [str(group), str(epoch), failover["cause"]]
         assert cells[5] == str(failover["redirected"]) and cells[6].endswith((" ms", " s"))
-        assert f"{failover['redirected']} moved, stood still" in page.text("#news")
+        assert f"{failover['redirected']} migrated, stalled for" in page.text("#news")
 
         page.js("document.querySelector('.mark').click()")
-        assert f"requests moved\n{failover['redirected']}" in page.text("#detail")
+        assert f"requests migrated\n{failover['redirected']}" in page.text("#detail")
         picture = Path(os.environ.get("KEVLAR_SCREENSHOT", tmp_path / "page-failover.png"))
         page.screenshot(picture)
         assert picture.stat().st_size > 20_000

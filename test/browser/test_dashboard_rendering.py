@@ -21,16 +21,16 @@ def test_a_failover_is_shown_from_crash_to_recovery(page: Page) -> None:
     groups = FakeGroups()
     with FakeServer(groups, free_port()) as server:
         show(page, server)
-        assert page.text("#tiles").startswith("groups that serve\n2 of 2")
+        assert page.text("#tiles").startswith("groups ready\n2 of 2")
         assert page.js("document.querySelector('#failovers').hidden") and "None since" in page.text("main")
         groups.lose()
         page.wait("document.querySelector('#groups tbody tr td').innerText === 'starting'")
         assert "1 of 2" in page.text("#tiles") and page.js("document.title").startswith("1 of 2 - ")
         row = page.text("#failovers tbody tr")
         assert "rank0 killed by SIGKILL" in row and "1,500" in row and row.endswith("not yet")
-        assert "Group 0 was lost" in page.text("#news") and "3 moved" in page.text("#news")
+        assert "Group 0 failed over" in page.text("#news") and "3 migrated" in page.text("#news")
         page.js("document.querySelector('.mark').click()")
-        assert "computed again\n42 tokens" in page.text("#detail")
+        assert "KV recomputed\n42 tokens" in page.text("#detail")
         groups.come_back()
         page.wait("document.querySelector('#groups tbody tr td').innerText === 'ready'")
         assert page.text("#failovers tbody tr").rstrip().endswith(" s")
@@ -83,9 +83,9 @@ def test_an_unreachable_server_is_reported_until_it_returns(page: Page) -> None:
     port = free_port()
     with FakeServer(FakeGroups(), port) as server:
         show(page, server)
-    page.wait("document.querySelector('#connection').innerText.startsWith('server not answering since ')")
+    page.wait("document.querySelector('#connection').innerText.startsWith('server unreachable since ')")
     assert "2 of 2" in page.text("#tiles"), "what was known last is not shown any more"
-    assert "not answering" in page.js("document.title")
+    assert "unreachable" in page.js("document.title")
     again = FakeGroups()
     again.lose()
     with FakeServer(again, port):

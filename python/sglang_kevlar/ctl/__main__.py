@@ -46,9 +46,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     commands.add_parser(
-        "status", parents=[common], help="List worker groups: state, epoch, pids, requests, shadow, weights, host."
+        "status", parents=[common], help="List worker groups (model replicas): state, requests, KV cache replication."
     )
-    commands.add_parser("failovers", parents=[common], help="List failovers and drains, with their cost.")
+    commands.add_parser("failovers", parents=[common], help="List failovers and drains: requests migrated, tokens recomputed and reused, stall.")
     drain = commands.add_parser(
         "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
     )

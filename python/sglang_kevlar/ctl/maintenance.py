@@ -20,7 +20,7 @@ class Maintenance:
     """Runs maintenance operations through the admin API, and polls the status until they finish.
 
     Args:
-        say: Called with a progress line for each step.
+        log: Called with a progress line for each step.
         grace: Seconds that in-flight requests may keep running in their group before they migrate.
         timeout: Timeout of each further step, in seconds.
         force: Proceed even if no other group is serving, and restart without draining.

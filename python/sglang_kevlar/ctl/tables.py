@@ -10,10 +10,11 @@ _MAX_CELL_CHARS = 60
 
 
 def format_groups(status: Json) -> str:
-    head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUN", "WAIT", "SHADOW TO", "LAG", "WEIGHTS", "HOST", "LINK"]
+    head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
+    head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK"]
     rows = [_group(group) for group in status["groups"]]
     lines = [
-        f"SGLang-Kevlar {_cell(status.get('version'))} over SGLang {_cell(status.get('upstream'))}, up "
+        f"SGLang-Kevlar {_cell(status.get('version'))} on SGLang {_cell(status.get('upstream'))}, up "
         f"{_seconds(status.get('uptime_s'))}, {_cell(status.get('held', 0))} requests held",
         "",
         _table(head, rows),
@@ -78,7 +79,7 @@ def _version(group: Json) -> str:
 def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
-    head = ["AT", "GROUP", "CAUSE", "DETECT", "REDIRECTED", "RECOMPUTED", "RESTORED", "STALL P50", "MAX"]
+    head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
     rows = []
     for failover in failovers:
         stall = failover.get("stall_ms") or {}

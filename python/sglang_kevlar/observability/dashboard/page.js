@@ -7,8 +7,8 @@ import { drawTables } from "./tables.js";
 import { cost, failoverKey, Timeline } from "./timeline.js";
 
 // The lines of the two charts: [class, name, column in the rows of /kevlar/history]
-const FIRST = [["max", "longest", 3], ["p50", "p50", 2]];
-const INTER = [["max", "longest wait", 6], ["p99", "p99", 5], ["p50", "p50", 4]];
+const FIRST = [["max", "max", 3], ["p50", "p50", 2]];
+const INTER = [["max", "max", 6], ["p99", "p99", 5], ["p50", "p50", 4]];
 
 const timeline = new Timeline();
 const server = new Server(draw, askForKey);
@@ -22,9 +22,9 @@ function draw() {
   byId("key").hidden = true;
   const seconds = Number(document.querySelector("#span input:checked").value);
   const { version, upstream, uptime_s, weights } = server.status;
-  const about = [`${version}, SGLang ${upstream}, this frontend is up for ${duration(Math.floor(uptime_s))}`];
+  const about = [`${version}, SGLang ${upstream}, frontend uptime ${duration(Math.floor(uptime_s))}`];
   if (weights?.state === "running") {
-    about.push(`weights of ${weights.model_path}, group by group: ${weights.doing}`);
+    about.push(`rolling weight update to ${weights.model_path}: ${weights.doing}`);
   }
   setText(byId("about"), about.join("; "));
   drawTiles();
@@ -40,9 +40,9 @@ function drawConnection() {
   const silent = server.silentSince !== null;
   pill.className = `pill ${silent ? "down" : "ready"}`;
   pill.title = server.problem;
-  setText(pill, silent ? `server not answering since ${clock(server.silentSince)}` : "live");
+  setText(pill, silent ? `server unreachable since ${clock(server.silentSince)}` : "live");
   document.body.classList.toggle("stale", silent);
-  document.title = `${silent ? "not answering" : served()} - SGLang-Kevlar`;
+  document.title = `${silent ? "unreachable" : served()} - SGLang-Kevlar`;
 }
 
 function served() {
@@ -60,13 +60,13 @@ function drawTiles() {
     return `${unit && !p50.startsWith("<") && p50.endsWith(unit) ? p50.slice(0, -unit.length) : p50} / ${p99}`;
   };
   const tiles = [
-    ["groups that serve", served()],
-    ["requests running", count(groups.reduce((sum, group) => sum + group.running, 0))],
-    ["waiting for a group", count(held)],
-    ["tokens a second", count(rolling.tokens_per_s)],
-    ["first token, p50 / p99", both(rolling.first_token_ms)],
-    ["per token, p50 / p99", both(rolling.inter_token_ms)],
-    ["longest wait, 1 min", ms(rolling.inter_token_ms.max)],
+    ["groups ready", served()],
+    ["running requests", count(groups.reduce((sum, group) => sum + group.running, 0))],
+    ["held for a group", count(held)],
+    ["output tokens/s", count(rolling.tokens_per_s)],
+    ["TTFT, p50 / p99", both(rolling.first_token_ms)],
+    ["ITL, p50 / p99", both(rolling.inter_token_ms)],
+    ["max ITL, last minute", ms(rolling.inter_token_ms.max)],
   ];
   keyed(byId("tiles"), tiles, (tile) => tile[0],
     (tile) => h("div", {}, h("dt", {}, tile[0]), h("dd")),
@@ -76,19 +76,19 @@ function drawTiles() {
 function announce() {
   const { failovers } = server.status;
   // A failover is announced when all its requests have resumed, because its cost is only known then.
-  const through = failovers.filter((failover) => failover.pending === 0);
-  if (announced === null) announced = new Set(through.map(failoverKey));
-  const news = through.filter((failover) => !announced.has(failoverKey(failover)));
-  announced = new Set(through.map(failoverKey));
+  const finished = failovers.filter((failover) => failover.pending === 0);
+  if (announced === null) announced = new Set(finished.map(failoverKey));
+  const news = finished.filter((failover) => !announced.has(failoverKey(failover)));
+  announced = new Set(finished.map(failoverKey));
   if (news.length) {
-    setText(byId("news"), news.map((one) => `Group ${one.group} was lost: ${one.cause}. ${cost(one)}.`).join(" "));
+    setText(byId("news"), news.map((one) => `Group ${one.group} failed over: ${one.cause}. ${cost(one)}.`).join(" "));
   }
 }
 
 function askForKey(refused) {
   byId("key").hidden = false;
-  setText(byId("key-problem"), refused ? "The server does not accept this key." : "");
-  setText(byId("connection"), "key wanted");
+  setText(byId("key-problem"), refused ? "The server rejected this API key." : "");
+  setText(byId("connection"), "API key required");
   byId("key-input").focus();
 }
 

@@ -4,7 +4,7 @@ const INTERVAL = 1000;
 const HIDDEN_INTERVAL = 10000;
 const TIMEOUT = 5000;
 
-class KeyWanted extends Error {}
+class KeyRequiredError extends Error {}
 
 export class Server {
   status = null;
@@ -19,14 +19,14 @@ export class Server {
   #key = "";
   #wake = null;
 
-  // `changed` is called after each poll. `keyWanted(refused)` is called when the server needs a key. `refused` is true
+  // `changed` is called after each poll. `onKeyRequired(refused)` is called when the server needs a key. `refused` is true
   // if the server rejected the key that was sent.
-  constructor(changed, keyWanted) {
+  constructor(changed, onKeyRequired) {
     this.changed = changed;
-    this.keyWanted = keyWanted;
+    this.onKeyRequired = onKeyRequired;
   }
 
-  // The key is kept in this page's memory only, not in the browser's storage.
+  // The key is kept in the dashboard's memory only, not in the browser's storage.
   useKey(key) {
     this.#key = key;
     this.#wake?.();
@@ -36,19 +36,19 @@ export class Server {
     document.addEventListener("visibilitychange", () => document.hidden || this.#wake?.());
     for (;;) {
       try {
-        await this.#look();
+        await this.#poll();
         this.silentSince = null;
         this.problem = "";
       } catch (error) {
-        if (error instanceof KeyWanted) {
+        if (error instanceof KeyRequiredError) {
           this.waitsForKey = true;
-          this.keyWanted(this.#key !== "");
+          this.onKeyRequired(this.#key !== "");
           await new Promise((resolve) => { this.#wake = resolve; });
           this.waitsForKey = false;
           continue;
         }
         this.silentSince ??= Date.now();
-        this.problem = error.name === "TimeoutError" ? `no answer within ${TIMEOUT / 1000} s` : error.message;
+        this.problem = error.name === "TimeoutError" ? `no response within ${TIMEOUT / 1000} s` : error.message;
       }
       this.changed();
       const pause = document.hidden ? HIDDEN_INTERVAL : INTERVAL;
@@ -56,10 +56,10 @@ export class Server {
     }
   }
 
-  async #look() {
-    const status = await this.#ask("status");
+  async #poll() {
+    const status = await this.#get("status");
     const last = Math.max(-1, ...this.seconds.keys());
-    const history = await this.#ask(`history?instance=${this.history?.instance ?? ""}&after=${last}`);
+    const history = await this.#get(`history?instance=${this.history?.instance ?? ""}&after=${last}`);
     if (history.instance !== this.history?.instance) this.seconds.clear();
     for (const row of history.seconds) this.seconds.set(row[0], row);
     for (const second of this.seconds.keys()) {
@@ -69,12 +69,12 @@ export class Server {
     this.history = history;
   }
 
-  async #ask(path) {
+  async #get(path) {
     const headers = this.#key ? { Authorization: `Bearer ${this.#key}` } : {};
     const options = { headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(TIMEOUT) };
     const response = await fetch(path, options);
-    if (response.status === 401 || response.status === 403) throw new KeyWanted();
-    if (!response.ok) throw new Error(`${path.split("?")[0]} answers ${response.status}`);
+    if (response.status === 401 || response.status === 403) throw new KeyRequiredError();
+    if (!response.ok) throw new Error(`${path.split("?")[0]} returned HTTP ${response.status}`);
     return await response.json();
   }
 

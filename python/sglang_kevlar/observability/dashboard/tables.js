@@ -1,10 +1,10 @@
-// Draws the tables of groups, failovers and other frontends.
+// Draws the tables of groups, failovers, stalls and other frontends.
 
 import { byId, clock, count, duration, h, keyed, ms, setText } from "./dom.js";
 import { backAfter, failoverKey } from "./timeline.js";
 
 const FAILOVERS_SHOWN = 50;
-const STANDSTILLS_SHOWN = 10;
+const STALLS_SHOWN = 10;
 
 function table(id, caption, columns, items, key) {
   const element = byId(id);
@@ -35,21 +35,21 @@ const GROUPS = [
   ["epoch", text((g) => String(g.epoch)), "number"],
   ["running", text((g) => count(g.running)), "number"],
   ["queued", text((g) => count(g.queued)), "number"],
-  ["KV from others", text((g) => (g.kv ? `${count(g.kv.kept_tokens + g.kv.copied_tokens)} tokens` : "–")), "number"],
-  ["shadow to", text((g) => (g.shadow?.to === null || g.shadow?.to === undefined ? "–" : `group ${g.shadow.to}`))],
-  ["behind by", text((g) => (g.shadow ? `${count(g.shadow.lag_tokens)} tokens, ${ms(g.shadow.lag_ms)}` : "–")), "number"],
-  ["weights", text((g) => g.weight_version ?? "–")],
-  ["host", text((g) => (g.link === "local" ? g.host || "here" : `${g.host} (link ${g.link})`))],
-  ["ranks", text((g) => g.pids.ranks.join(" ") || "–")],
+  ["KV reused", text((g) => (g.kv ? `${count(g.kv.kept_tokens + g.kv.copied_tokens)} tokens` : "–")), "number"],
+  ["KV replicated to", text((g) => (g.shadow?.to === null || g.shadow?.to === undefined ? "–" : `group ${g.shadow.to}`))],
+  ["replication lag", text((g) => (g.shadow ? `${count(g.shadow.lag_tokens)} tokens, ${ms(g.shadow.lag_ms)}` : "–")), "number"],
+  ["weight version", text((g) => g.weight_version ?? "–")],
+  ["host", text((g) => (g.link === "local" ? g.host || "local" : `${g.host} (link ${g.link})`))],
+  ["rank pids", text((g) => g.pids.ranks.join(" ") || "–")],
   ["cause", text((g) => (g.state === "ready" ? "" : g.cause)), "wide"],
 ];
 
-const STANDSTILLS = [
-  ["at", text((s) => clock(Date.parse(s.at)))],
+const STALLS = [
+  ["time", text((s) => clock(Date.parse(s.at)))],
   ["group", text((s) => String(s.group))],
-  ["for", text((s) => duration(s.seconds)), "number"],
+  ["duration", text((s) => duration(s.seconds)), "number"],
   ["streams", text((s) => `${count(s.streams)} of ${count(s.of)}`), "number"],
-  ["what the group did", text((s) => s.meanwhile), "wide"],
+  ["what the group was doing", text((s) => s.meanwhile), "wide"],
 ];
 
 function when(choose) {
@@ -70,23 +70,23 @@ export function drawTables(server, choose) {
   const { groups, failovers, standstills = [], frontends } = server.status;  // an older frontend reports no stalls
   table("groups", "Worker groups", GROUPS, groups, (group) => group.id);
   const columns = [
-    ["at", when(choose)],
+    ["time", when(choose)],
     ["group", text((f) => String(f.group))],
     ["epoch", text((f) => String(f.epoch)), "number"],
     ["cause", text((f) => f.cause), "wide"],
-    ["noticed", text((f) => ms(f.detect_ms)), "number"],
-    ["moved", text((f) => count(f.redirected)), "number"],
-    ["stall, p50", text((f) => ms(f.stall_ms?.p50)), "number"],
-    ["longest", text((f) => ms(f.stall_ms?.max)), "number"],
-    ["from shadow", text((f) => count(f.restored_tokens)), "number"],
-    ["computed again", text((f) => count(f.recomputed_tokens)), "number"],
+    ["detection", text((f) => ms(f.detect_ms)), "number"],
+    ["migrated", text((f) => count(f.redirected)), "number"],
+    ["stall p50", text((f) => ms(f.stall_ms?.p50)), "number"],
+    ["stall max", text((f) => ms(f.stall_ms?.max)), "number"],
+    ["tokens reused", text((f) => count(f.restored_tokens)), "number"],
+    ["tokens recomputed", text((f) => count(f.recomputed_tokens)), "number"],
     ["refused", text((f) => count(f.refused)), "number"],
-    ["back after", text((f) => back(server, f)), "number"],
+    ["recovery", text((f) => back(server, f)), "number"],
   ];
-  table("failovers", "Failovers, the latest first", columns, failovers.slice(-FAILOVERS_SHOWN).reverse(), failoverKey);
+  table("failovers", "Failovers, newest first", columns, failovers.slice(-FAILOVERS_SHOWN).reverse(), failoverKey);
   byId("failovers").hidden = failovers.length === 0;
   byId("no-failovers").hidden = failovers.length > 0;
-  table("standstills", "Streams that stood still, the latest first", STANDSTILLS, standstills.slice(-STANDSTILLS_SHOWN).reverse(),
+  table("standstills", "Stalls, newest first", STALLS, standstills.slice(-STALLS_SHOWN).reverse(),
     (standstill) => `${standstill.at} ${standstill.group}`);
   byId("standstills").hidden = standstills.length === 0;
   byId("no-standstills").hidden = standstills.length > 0;

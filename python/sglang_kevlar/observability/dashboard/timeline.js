@@ -19,9 +19,9 @@ export function backAfter(server, failover) {
 }
 
 export function cost(failover) {
-  const parts = [`${failover.redirected} moved`];
-  if (failover.stall_ms) parts.push(`stood still ${ms(failover.stall_ms.p50)} (longest ${ms(failover.stall_ms.max)})`);
-  if (failover.recomputed_tokens) parts.push(`${count(failover.recomputed_tokens)} tokens computed again`);
+  const parts = [`${failover.redirected} migrated`];
+  if (failover.stall_ms) parts.push(`stalled for ${ms(failover.stall_ms.p50)} (max ${ms(failover.stall_ms.max)})`);
+  if (failover.recomputed_tokens) parts.push(`${count(failover.recomputed_tokens)} tokens recomputed`);
   if (failover.refused) parts.push(`${failover.refused} refused`);
   return parts.join(", ");
 }
@@ -76,7 +76,7 @@ export class Timeline {
     keyed(element.querySelector(".marks"), row.failovers, failoverKey, (f) => h("button", {
       type: "button", class: "mark", onclick: () => this.choose(this.#current(failoverKey(f)) ?? f),
     }), (button, f) => {
-      const text = `${clock(Date.parse(f.at))}: group ${row.name} lost (${f.cause}); ${cost(f)}`;
+      const text = `${clock(Date.parse(f.at))}: group ${row.name} failed over (${f.cause}); ${cost(f)}`;
       button.title = text;
       button.setAttribute("aria-label", text);
       button.setAttribute("aria-pressed", String(this.#chosen === failoverKey(f)));
@@ -100,17 +100,17 @@ export class Timeline {
     const back = backAfter(this.#server, failover);
     setText(panel.firstElementChild, `Group ${failover.group}, epoch ${failover.epoch}: ${failover.cause}`);
     const facts = [
-      ["when", new Date(failover.at).toLocaleString("en-GB")],
+      ["time", new Date(failover.at).toLocaleString("en-GB")],
       ["kind", failover.kind],
-      ["noticed after", ms(failover.detect_ms)],
-      ["requests moved", count(failover.redirected)],
-      ["stood still", failover.stall_ms ? `${ms(failover.stall_ms.p50)} (p50), ${ms(failover.stall_ms.max)} (longest)` : "–"],
-      ["KV found elsewhere", `${count(failover.restored_tokens)} tokens`],
-      ["computed again", `${count(failover.recomputed_tokens)} tokens`],
-      ["had to wait for a group", count(failover.held)],
+      ["detected after", ms(failover.detect_ms)],
+      ["requests migrated", count(failover.redirected)],
+      ["stall", failover.stall_ms ? `${ms(failover.stall_ms.p50)} (p50), ${ms(failover.stall_ms.max)} (max)` : "–"],
+      ["KV reused", `${count(failover.restored_tokens)} tokens`],
+      ["KV recomputed", `${count(failover.recomputed_tokens)} tokens`],
+      ["held for a group", count(failover.held)],
       ["refused", count(failover.refused)],
-      ["not through yet", count(failover.pending)],
-      ["group serves again", back === undefined ? "not known" : back === null ? "not yet" : `after ${duration(back)}`],
+      ["not yet resumed", count(failover.pending)],
+      ["group recovered", back === undefined ? "unknown" : back === null ? "not yet" : `after ${duration(back)}`],
     ];
     keyed(panel.lastElementChild, facts, (fact) => fact[0],
       (fact) => h("div", {}, h("dt", {}, fact[0]), h("dd")),
