@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure how long streams stand still when their group is killed, by context length: see README.md beside this file.
+"""Measure how long streams stall when their worker group is killed, by context length: see benchmark/README.md.
 
     python benchmark/stall.py [--quick] [--model DIR] [--ways pool copies computed before] [--before CHECKOUT]
 
-Servers of two groups take turns. In each the group that lives gets the lost one's KV in another way.
+Servers with two groups take turns. In each server, the surviving group gets the failed group's KV by another method.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 CONTEXTS = (512, 2048, 8192, 16384)
-#: tokens a stream has when its group is killed, and has to get afterwards
+#: The tokens that a stream has before the kill, and has to receive after it.
 BEFORE, AFTER = 60, 40
 NEW_TOKENS = 400
-#: how the other group gets KV, and flags for that
+#: How the surviving group gets the KV, and the flags for each method.
 WAYS = {"pool": [], "copies": ["--standby-groups", "1", "--keep-kv", "off"], "computed": [], "before": []}
 
 
@@ -45,9 +45,9 @@ class Bench:
         self._tokens = vocabulary(args.model)
 
     async def kill(self, context: int, way: str) -> list[dict[str, Any]]:
-        """Streams through a kill of one group; how long those of this group stood still."""
+        """Run streams through the kill of one group, and return the stalls of the migrated streams."""
         await asyncio.to_thread(self._server.wait_ready)
-        await asyncio.sleep(2)  # the shadow's link
+        await asyncio.sleep(2)  # until the replication link is up
         async with Load(self._session, self._server.url) as load:
             for _ in range(self._args.streams):
                 body = request_body(random_prompt(self._chance, context, self._tokens), NEW_TOKENS)
@@ -60,10 +60,10 @@ class Bench:
             os.kill(pid, signal.SIGKILL)
             await load.wait_for_tokens(had + AFTER, timeout=300)
         moved = [stream for stream in load.streams if stream.meta_info.get("kevlar", {}).get("redirects")]
-        return [_stood_still(stream, killed) | {"context": context, "way": way} for stream in moved]
+        return [_stall(stream, killed) | {"context": context, "way": way} for stream in moved]
 
 
-def _stood_still(stream: Stream, killed: float) -> dict[str, Any]:
+def _stall(stream: Stream, killed: float) -> dict[str, Any]:
     gaps = [(end, end - begin) for begin, end in zip(stream.times, stream.times[1:], strict=False)]
     usual = statistics.median(gap for end, gap in gaps[10:] if end < killed)
     return {
@@ -87,29 +87,27 @@ def table(rounds: list[dict[str, Any]], args: argparse.Namespace) -> str:
         row: list[object] = [context]
         for way in args.ways:
             of = [each for each in rounds if (each["context"], each["way"]) == (context, way)]
-            again = f"{np.percentile([each['recomputed'] for each in of], 95):.0f}" if of else "-"
-            row += [report.milliseconds([each["stall"] for each in of]), again]
+            recomputed = f"{np.percentile([each['recomputed'] for each in of], 95):.0f}" if of else "-"
+            row += [report.milliseconds([each["stall"] for each in of]), recomputed]
         rows.append(row)
-    head = [name for way in args.ways for name in (f"stall, {way}, ms", f"computed again, {way}, p95")]
+    head = [name for way in args.ways for name in (f"stall, {way}, ms", f"tokens recomputed, {way}, p95")]
     return report.markdown(["context, tokens", *head], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--contexts", type=int, nargs="+", default=list(CONTEXTS))
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=["pool", "copies", "computed"])
-    parser.add_argument("--before", type=Path, help="a checkout of an older commit, for the way of that name")
-    parser.add_argument("--streams", type=int, default=1, help="at once, over both groups")
-    parser.add_argument("--turns", type=int, default=2, help="of each server")
-    parser.add_argument("--kills", type=int, default=3, help="in each turn, for each context")
+    parser.add_argument("--before", type=Path, help="a checkout of an older commit, for `--ways before`")
+    parser.add_argument("--streams", type=int, default=1, help="concurrent streams, over both groups")
+    parser.add_argument("--turns", type=int, default=2, help="starts of each server")
+    parser.add_argument("--kills", type=int, default=3, help="kills per start and context length")
     parser.add_argument("--port", type=int, default=30520, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
     args = parse_with_quick(parser, ways=["pool"], turns=1, kills=1, contexts=[512])
     if ("before" in args.ways) is not (args.before is not None):
-        parser.error("the way `before` and --before need each other")
+        parser.error("`--ways before` and --before must be used together")
     exit_on_sigterm()
     args.model = args.model or make_model()
     flags = ["--restart-backoff", "0.5", "--restart-backoff-max", "0.5"]

@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""Measure our router and sglang-router side by side, on the same four SGLang servers, which die and come back.
+"""Compare our router with sglang-router, in front of the same four SGLang servers, which are killed and restarted.
 
     python benchmark/two_routers.py [--quick] [--router PYTHON] [--minutes 10]
 
 PYTHON is an interpreter that has sglang-router; the default is that of $KEVLAR_ROUTERS, or of .venv/routers.
 
-Each router gets the same conversations at the same time: about long documents, of which each conversation has one,
-with several questions. The documents of one router are not those of the other, so neither finds what the other has had
-computed.
+Both routers get the same load at the same time: multi-turn conversations, each about one long document. Each router has
+its own documents, so that neither profits from prefixes that the other has cached.
 """
 
 from __future__ import annotations
@@ -32,22 +31,22 @@ from options import ROUTER_PYTHON, parse_with_quick
 from servers import ROOT, Restarted, Server, exit_on_sigterm, make_model
 
 SERVERS = 4
-#: conversations at the same time at each router, and documents of each router
+#: Concurrent conversations per router, and documents per router.
 CONVERSATIONS, DOCUMENTS = 3, 12
 TURNS = (1, 4)
 NEW_TOKENS = (16, 96)
-#: seconds between two deaths
-BETWEEN_DEATHS = 40.0
+#: Seconds between two kills.
+KILL_INTERVAL_S = 40.0
 
 
 @dataclass
 class RouterResults:
     streams: list[Stream] = field(default_factory=list)
-    #: what went wrong, and how many seconds after the last death
+    #: Each error, and the seconds since the last kill.
     errors: list[tuple[str, float]] = field(default_factory=list)
 
     def cached(self) -> float:
-        """The share of prompt tokens that a server had already."""
+        """The prefix cache hit rate: the share of prompt tokens that were cached."""
         metas = [stream.meta_info for stream in self.streams if stream.done and not stream.error]
         return sum(meta["cached_tokens"] for meta in metas) / max(sum(meta["prompt_tokens"] for meta in metas), 1)
 
@@ -55,8 +54,8 @@ class RouterResults:
 class Bench:
     def __init__(self, args: argparse.Namespace, directory: Path) -> None:
         self._args = args
-        self._died_at = -1e9
-        self.deaths = 0
+        self._killed_at = -1e9
+        self.kills = 0
         self.results: dict[str, RouterResults] = {}
         self._servers = [self._restarted(args.port + 10 * (number + 1), directory) for number in range(args.servers)]
 
@@ -74,16 +73,16 @@ class Bench:
             for name, url in routers.items()
             for number in range(CONVERSATIONS)
         ]
-        await asyncio.gather(self._end_servers(until), *clients)
+        await asyncio.gather(self._kill_servers(until), *clients)
 
-    async def _end_servers(self, until: float) -> None:
-        """One after the other, and each only while all others serve."""
+    async def _kill_servers(self, until: float) -> None:
+        """Kill one server at a time, and only while all servers are ready."""
         chance = random.Random(self._args.seed)
         while time.monotonic() + self._args.kill_interval < until:
             await asyncio.sleep(self._args.kill_interval)
             while not await asyncio.to_thread(self.ready):
                 await asyncio.sleep(1)
-            self._died_at, self.deaths = time.monotonic(), self.deaths + 1
+            self._killed_at, self.kills = time.monotonic(), self.kills + 1
             await asyncio.to_thread(chance.choice(self._servers).kill)
 
     def ready(self) -> bool:
@@ -103,8 +102,8 @@ class Bench:
                 if not stream.error and stream.meta_info["completion_tokens"] != count:
                     stream.error = f"{stream.meta_info['completion_tokens']} tokens, not {count}"
                 if stream.error:
-                    results.errors.append((stream.error, time.monotonic() - self._died_at))
-                    await asyncio.sleep(1)  # as clients do before they try again
+                    results.errors.append((stream.error, time.monotonic() - self._killed_at))
+                    await asyncio.sleep(1)  # a client's backoff before a retry
                     break
                 text += stream.event(-1)["text"]
 
@@ -130,20 +129,18 @@ def table(results: dict[str, RouterResults]) -> str:
         first = [stream.first_token_seconds() for stream in of_router.streams if stream.done and not stream.error]
         times = f"{1e3 * statistics.median(first):.0f}" if first else "-"
         rows.append([name, len(of_router.streams), len(of_router.errors), f"{of_router.cached():.1%}", times])
-    return report.markdown(["router", "requests", "not whole", "prompt tokens cached", "first token, ms, p50"], rows)
+    return report.markdown(["router", "requests", "failed", "prefix cache hit rate", "TTFT, ms, p50"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--router", default=str(ROUTER_PYTHON), metavar="PYTHON")
-    parser.add_argument(
-        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--servers", type=int, default=SERVERS)
-    parser.add_argument("--kill-interval", type=float, default=BETWEEN_DEATHS, help="seconds between two kills")
-    parser.add_argument("--tokens", type=int, default=4000, help="of each document (default: %(default)s)")
-    parser.add_argument("--port", type=int, default=27000, help="and some above it")
+    parser.add_argument("--kill-interval", type=float, default=KILL_INTERVAL_S, help="seconds between two kills")
+    parser.add_argument("--tokens", type=int, default=4000, help="tokens per document (default: %(default)s)")
+    parser.add_argument("--port", type=int, default=27000, help="the first of the ports")
     parser.add_argument("--seed", type=int, default=0)
     args = parse_with_quick(parser, servers=2, minutes=0.1, kill_interval=3, tokens=200)
     if shutil.which(args.router) is None:
@@ -164,14 +161,14 @@ def main() -> None:
                 router.wait()
             bench.close()
     print(report.describe(before))
-    print(f"{bench.deaths} deaths\n\n{table(bench.results)}")
+    print(f"{bench.kills} kills\n\n{table(bench.results)}")
     for name, results in bench.results.items():
         for error, after in results.errors[:5]:
-            print(f"{name}, {after:.1f} s after a death: {error[:200]}", file=sys.stderr)
+            print(f"{name}, {after:.1f} s after a kill: {error[:200]}", file=sys.stderr)
 
 
 def start(args: argparse.Namespace, logs: Path) -> dict[str, subprocess.Popen[bytes]]:
-    """Both routers, by their URLs: ours comes first."""
+    """Start both routers, and return their processes by URL, ours first."""
     servers = [
         "--worker-urls",
         *(f"http://127.0.0.1:{args.port + 10 * (number + 1)}" for number in range(args.servers)),

@@ -102,9 +102,7 @@ def _pair(values: tuple[float, float], scale: float = 1.0, digits: int = 2) -> s
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--rates", type=float, nargs="+", default=list(RATES), help="requests per second")
     parser.add_argument("--trace", type=Path, help="recorded arrivals in place of synthetic ones (--rates is ignored)")
     parser.add_argument("--router-python", help="interpreter that has sglang-router; without it the router is left out")

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Measure what copies of KV to another host cost: see benchmark/README.md.
+"""Measure the overhead of KV cache replication to another host: see benchmark/README.md.
 
     python benchmark/extra/copy_cost.py [--quick] [--model DIR]
 
-Two groups, each of a launch of its own, keep copies of each other's KV. The same load in turn with and without: every
-request without asks to be left out. All of that twice, one after the other: processes of their own copy, or threads of
-the ranks (``--keep-kv off``).
+Two groups with separate launchers replicate their KV to each other. The same load alternates between on and off; for
+off, every request opts out. The run is made twice: with separate copier processes, and with threads of the ranks
+(``--keep-kv off``).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ WAYS = {"copier": (), "threads": ("--keep-kv", "off")}
 
 
 class Pair:
-    """Two groups, one of them joined."""
+    """A local group and a remote group."""
 
     def __init__(self, model: Path, port: int, directory: Path, flags: tuple[str, ...], stack: Any) -> None:
         directory.mkdir()
@@ -47,7 +47,7 @@ class Pair:
         self._launches = [self.server, stack.enter_context(WorkerGroup(directory / "other", *joining))]
 
     def wait_linked(self) -> None:
-        """Until each group sends copies to the other one."""
+        """Wait until each group replicates its KV to the other."""
         while any(not group["shadow"] or group["shadow"]["to"] is None for group in self.server.status()["groups"]):
             time.sleep(0.5)
 
@@ -75,7 +75,7 @@ async def run(pair: Pair, prompts: list[list[int]], new_tokens: int, copied: boo
         elapsed = time.monotonic() - started
         if failed := [stream.error for stream in load.streams if stream.error]:
             raise RuntimeError(f"{len(failed)} streams failed: {failed[0]}")
-        await asyncio.sleep(0.5)  # what is left to copy costs, too
+        await asyncio.sleep(0.5)  # include the cost of the remaining copies
         cpu = await asyncio.to_thread(pair.cpu) - cpu
         return {"tokens_s": len(prompts) * (len(prompts[0]) + new_tokens) / elapsed, "cpu_s": cpu}
 
@@ -106,24 +106,20 @@ def table(runs: dict[str, list[dict[str, float]]]) -> str:
                 report.ratio_of_sums(of(on, "cpu_s"), of(off, "cpu_s")),
             ]
             rows.append([load, way, *(f"{middle:.3f} ({low:.3f} - {high:.3f})" for middle, low, high in ratios)])
-    return report.markdown(
-        ["load", "copied by", "tokens a second, on / off", "CPU of ranks and copiers, on / off"], rows
-    )
+    return report.markdown(["load", "copied by", "throughput, on / off", "CPU of ranks and copiers, on / off"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
-    parser.add_argument("--prompt-tokens", type=int, default=2000, help="of each request while prompts are computed")
-    parser.add_argument("--new-tokens", type=int, default=200, help="of each request while tokens are decoded")
-    parser.add_argument("--streams", type=int, default=16, help="at once")
-    parser.add_argument("--pairs", type=int, default=12, help="for each load and way")
+    parser.add_argument("--prompt-tokens", type=int, default=2000, help="input tokens per request in the prefill load")
+    parser.add_argument("--new-tokens", type=int, default=200, help="output tokens per request in the decode load")
+    parser.add_argument("--streams", type=int, default=16, help="concurrent streams")
+    parser.add_argument("--pairs", type=int, default=12, help="on/off pairs per load and method")
     parser.add_argument("--port", type=int, default=30540, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("flags", nargs="*", help="more flags of both groups, behind --")
+    parser.add_argument("flags", nargs="*", help="after --: further flags of both groups")
     args = parse_with_quick(parser, ways=["copier"], pairs=1, streams=2, prompt_tokens=200, new_tokens=20)
     exit_on_sigterm()
     args.model = args.model or make_model()

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compare one stream of tokens with transformers' own `generate`, on a CPU: see benchmark/README.md.
+"""Compare single-stream decode speed on a CPU with transformers' `generate`: see benchmark/README.md.
 
     python benchmark/extra/decode_speed.py [--quick] [--model DIR]
 
@@ -30,12 +30,12 @@ from servers import ROOT, Server, cpu_seconds, exit_on_sigterm
 
 TEXT = "The capital of France is"
 NEW_TOKENS = 64
-#: pairs before anything counts
+#: The number of warm-up pairs.
 WARM_UP = 1
 
 
 class Generate:
-    """transformers' `generate`, which notes when each token comes."""
+    """Runs transformers' `generate`, and records the time of each token."""
 
     def __init__(self, model: Path, new_tokens: int) -> None:
         from sglang_cpu import torchvision_shim
@@ -53,7 +53,7 @@ class Generate:
         self._times: list[float] = []
 
     def run(self) -> tuple[float, list[int]]:
-        """Seconds for each token after the first, and the tokens."""
+        """Returns the mean ITL in seconds, and the output tokens."""
         self._times = []
         ids = self._torch.tensor([self.prompt])
         tokens = self._model.generate(ids, max_new_tokens=self.new_tokens, do_sample=False, streamer=self)
@@ -68,17 +68,17 @@ class Generate:
 
 
 async def measure(server: Server, generate: Generate, pairs: int) -> list[dict[str, Any]]:
-    """Seconds for a token, and processor seconds of the process that computes: other programs disturb these less."""
+    """Measure the ITL, and the computing process's CPU time per token, which other programs disturb less."""
     measured = []
     rank = server.pids()["scheduler"]
     for index in range(WARM_UP + pairs):
         pair: dict[str, Any] = {}
-        # Who is first alternates, so that neither always runs behind the other.
+        # Alternate the order, so that neither side always runs second.
         for ours in (True, False) if index % 2 else (False, True):
             process = rank if ours else os.getpid()
             before = cpu_seconds(process)
             if ours:
-                # `generate` stops the event loop for so long that the server has closed an older connection unnoticed.
+                # Use a new connection: `generate` blocks the event loop, so the server may have closed the old one.
                 async with client_session() as session:
                     stream = await Stream(request_body(generate.prompt, generate.new_tokens)).run(session, server.url)
                 if stream.error:
@@ -96,9 +96,9 @@ async def measure(server: Server, generate: Generate, pairs: int) -> list[dict[s
 
 def table(pairs: list[dict[str, Any]]) -> str:
     rows = []
-    for title, suffix in (("tokens a second", ""), ("tokens a second of processor time", "_cpu")):
+    for title, suffix in (("tokens/s", ""), ("tokens per CPU second", "_cpu")):
         ours, theirs = (np.array([[pair[name + suffix]] for pair in pairs]) for name in ("ours", "generate"))
-        # Seconds for a token: the ratio of speeds is the other way round.
+        # The values are seconds per token, so the ratio of speeds is the inverse.
         ratio, low, high = report.ratio_of_medians(theirs, ours)
         speeds = [f"{1 / np.median(seconds):.1f}" for seconds in (ours, theirs)]
         rows.append([title, *speeds, f"{ratio:.2f}", f"{low:.2f} to {high:.2f}"])

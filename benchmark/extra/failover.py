@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when a worker group dies: see benchmark/README.md.
+"""Measure what clients see when a worker group crashes or hangs: see benchmark/README.md.
 
     python benchmark/extra/failover.py [--quick] [--model DIR] [-- FLAGS of the server]
 
-Starts a server with two worker groups, kills one of them again and again under load, and prints Markdown tables.
+Starts a server with two worker groups, repeatedly kills one of them under load, and prints Markdown tables.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from load import Load, Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model, vocabulary
 
-#: what is hit, with what
+#: The process and the signal of each fault.
 FAULTS = {
     "rank SIGKILL": ("ranks", signal.SIGKILL),
     "detokenizer SIGKILL": ("detokenizer", signal.SIGKILL),
@@ -39,15 +39,15 @@ FAULTS = {
     "rank SIGSTOP": ("ranks", signal.SIGSTOP),
 }
 GROUPS = 2
-#: seconds around the kill in which the longest gap of a stream is looked for, on either side
+#: A stream's longest gap is taken from this many seconds before and after the kill.
 WINDOW = 1.0
-#: seconds from the kill until the streams are ended
+#: Seconds from the kill until the streams are cancelled.
 OBSERVED = 3.0
-#: more tokens than a stream gets to, so that it is the benchmark that ends it. Not many more: the survivor has to have
-#: room for what all streams may still ask for, or some of them wait in its queue.
+#: More tokens than a stream reaches, so that the benchmark ends it. Not many more: the surviving group needs capacity
+#: for the remaining tokens of all streams, or it queues some of them.
 ENDLESS = 1500
 PROMPT_TOKENS = (32, 128)
-#: streams beside the probes that measure the time to first token, and seconds between two of these
+#: The background streams beside the probes that measure TTFT, and the seconds between two probes.
 PROBE_BACKGROUND = 4
 PROBE_INTERVAL = 0.05
 PROBE_TOKENS = 32
@@ -78,7 +78,7 @@ class Bench:
     # ---- rounds: one fault each
 
     async def stall_round(self, fault: str, streams: int) -> dict[str, Any]:
-        """Kill a group under ``streams`` streams; what each of them saw."""
+        """Kill a group under ``streams`` streams, and return what each stream saw."""
         result = await self._begin(fault)
         async with self._load() as load:
             for _ in range(streams):
@@ -96,7 +96,7 @@ class Bench:
         return result
 
     async def probe_round(self, fault: str) -> dict[str, Any]:
-        """Kill a group while short requests arrive at a steady rate; their times to first token."""
+        """Kill a group while short requests arrive at a steady rate, and return their TTFTs."""
         result = await self._begin(fault)
         async with self._load() as background, self._load() as probes:
             for _ in range(PROBE_BACKGROUND):
@@ -152,7 +152,7 @@ class Bench:
                 await asyncio.sleep(0.1)
 
     async def _end(self, result: dict[str, Any]) -> None:
-        """Wait for the group to be back, and add what the server says of its failover."""
+        """Wait until the group has recovered, and add the server's record of the failover."""
         deadline = time.monotonic() + 120
         while True:
             status = await self._status()
@@ -160,27 +160,27 @@ class Bench:
             if group["epoch"] > result["epoch"] and group["state"] == "ready":
                 break
             if time.monotonic() > deadline:
-                raise RuntimeError(f"group {result['group']} does not come back: {group}")
+                raise RuntimeError(f"group {result['group']} did not recover: {group}")
             await asyncio.sleep(0.1)
         result["serves_again"] = time.monotonic() - result["killed"]
         record = next(f for f in status["failovers"][result["failovers"] :] if f["group"] == result["group"])
         at = datetime.datetime.fromisoformat(record["at"]).timestamp()
         result["record"] = record
-        # Both are wall clock of this host; the record's has a resolution of 1 ms.
+        # Both times are this host's wall clock. The record has a resolution of 1 ms.
         result["detected"] = at - result["killed_wall"]
 
     # ---- what the recomputation alone costs
 
     async def measure_recomputation(self, rounds: list[dict[str, Any]]) -> None:
-        """Give the redirected requests of every round once more, as one batch of new prompts, to one group alone.
+        """Replay the migrated requests of every round on a single group, as one batch of new prompts.
 
-        It has as much other work as the surviving group had. Adds ``recompute`` to each redirected stream: the time
-        to first token of its counterpart, the median of several times.
+        The group has as much other work as the surviving group had. Adds ``recompute`` to each migrated stream: the
+        median TTFT of its replays.
         """
         for group in range(1, GROUPS):
             await asyncio.to_thread(self._server.post, f"/kevlar/groups/{group}/drain")
         for result in rounds:
-            # The order in which a failover gives them to a group.
+            # The order in which a failover dispatches them.
             redirected = sorted(moved_streams(result), key=lambda s: s["recomputed"], reverse=True)
             if not redirected:
                 continue
@@ -201,7 +201,7 @@ def _stall(stream: Stream, killed: float) -> dict[str, Any]:
     gaps = list(zip(stream.times, stream.times[1:], strict=False))
     undisturbed = [end - begin for begin, end in gaps if end <= killed]
     before = [end - begin for begin, end in gaps if killed - WINDOW < end <= killed]
-    # Also one that was open when the fault came.
+    # Includes a gap that was open at the time of the fault.
     around = [end - begin for begin, end in gaps if end > killed and begin < killed + WINDOW]
     kevlar = stream.meta_info.get("kevlar", {})
     return {
@@ -225,7 +225,7 @@ def other_streams(result: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def failed(rounds: list[dict[str, Any]]) -> int:
-    """Streams and probes that failed or stood still."""
+    """The number of streams and probes that failed or never resumed."""
     streams = [s["longest"] is None or bool(s["error"]) for r in rounds for s in r.get("streams", ())]
     probes = [p["ttft"] is None for r in rounds for p in r.get("probes", ())]
     return sum(streams) + sum(probes)
@@ -259,15 +259,15 @@ def _detection(rounds: list[dict[str, Any]]) -> list[object]:
 def _first_tokens(rounds: list[dict[str, Any]]) -> list[list[object]]:
     probes = [p for r in rounds for p in r.get("probes", ()) if p["ttft"] is not None]
     periods = {
-        "answered before the kill": [p["ttft"] for p in probes if p["sent"] + p["ttft"] < 0],
-        "waiting when it came": [p["ttft"] for p in probes if p["sent"] < 0 <= p["sent"] + p["ttft"]],
-        "sent in the second after": [p["ttft"] for p in probes if p["sent"] >= 0],
+        "first token before the kill": [p["ttft"] for p in probes if p["sent"] + p["ttft"] < 0],
+        "in flight at the kill": [p["ttft"] for p in probes if p["sent"] < 0 <= p["sent"] + p["ttft"]],
+        "sent within 1 s after the kill": [p["ttft"] for p in probes if p["sent"] >= 0],
     }
     return [[name, len(values), report.milliseconds(values)] for name, values in periods.items()]
 
 
 def tables(rounds: list[dict[str, Any]]) -> str:
-    """Markdown; every cell of several times is p50 / p99 / max."""
+    """The Markdown tables. A cell with several times is p50 / p99 / max."""
     stalls, detections = [], []
     by_fault = {fault: [r for r in rounds if r["fault"] == fault] for fault in FAULTS}
     by_fault["all SIGKILL"] = [r for r in rounds if r["signal"] == signal.SIGKILL]
@@ -276,19 +276,19 @@ def tables(rounds: list[dict[str, Any]]) -> str:
             continue
         stalls.append([fault, *_stalls([r for r in of_fault if "streams" in r])])
         detections.append([fault, *_detection(of_fault)])
-    stall_head = ["fault", "streams / kills", "tokens recomputed", "usual gap", "longest before, beyond the usual"]
-    stall_head += ["stall", "recomputation", "stall beyond it", "stall in the other group"]
-    detection_head = ["fault", "faults", "fault to failover", "detect_ms", "fault to group back, s (p50 / max)"]
+    stall_head = ["fault", "streams / kills", "tokens recomputed", "median ITL", "noise before the kill"]
+    stall_head += ["stall", "recomputation", "stall minus recomputation", "stall in the other group"]
+    detection_head = ["fault", "faults", "fault to failover", "detect_ms", "fault to recovery, s (p50 / max)"]
     sections = {
-        "Stall of redirected streams": report.markdown(stall_head, stalls),
-        "Time to first token": report.markdown(["request", "requests", "time"], _first_tokens(rounds)),
+        "Stall of migrated streams": report.markdown(stall_head, stalls),
+        "TTFT": report.markdown(["request", "requests", "time"], _first_tokens(rounds)),
         "Detection and recovery": report.markdown(detection_head, detections),
     }
     return "\n\n".join(f"{title} (ms, p50 / p99 / max)\n\n{table}" for title, table in sections.items())
 
 
 async def measure(server: Server, args: argparse.Namespace, rounds: list[dict[str, Any]]) -> None:
-    """Appends to ``rounds``, so that what an interrupted run has measured is there."""
+    """Appends to ``rounds``, so that an interrupted run keeps its results."""
     async with client_session() as session:
         bench = Bench(server, session, vocabulary(args.model), args.seed)
         if args.quick:
@@ -312,7 +312,7 @@ def say(what: str, result: dict[str, Any]) -> None:
     longest = [s["longest"] - s["usual"] for s in moved_streams(result)] if "streams" in result else []
     stall = f"longest stall {max(longest) * 1e3:.0f} ms, " if longest else ""
     print(
-        f"{what}: detected in {result['detected'] * 1e3:.0f} ms, {stall}back in {result['serves_again']:.1f} s",
+        f"{what}: detected in {result['detected'] * 1e3:.0f} ms, {stall}recovered in {result['serves_again']:.1f} s",
         file=sys.stderr,
         flush=True,
     )
@@ -320,16 +320,14 @@ def say(what: str, result: dict[str, Any]) -> None:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--kills", type=int, default=13, help="kills under streams, per fault")
-    parser.add_argument("--probe-kills", type=int, default=6, help="kills under new requests")
-    parser.add_argument("--streams", type=int, default=16, help="at once, over all groups")
+    parser.add_argument("--kills", type=int, default=13, help="kills under running streams, per fault")
+    parser.add_argument("--probe-kills", type=int, default=6, help="kills while short requests arrive")
+    parser.add_argument("--streams", type=int, default=16, help="concurrent streams, over all groups")
     parser.add_argument("--port", type=int, default=30500, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("flags", nargs="*", help="for the server; behind --")
+    parser.add_argument("flags", nargs="*", help="after --: flags of the server")
     return parse_with_quick(parser, faults=["rank SIGKILL"], kills=1, probe_kills=1, streams=4)
 
 
@@ -338,7 +336,7 @@ def main() -> None:
     exit_on_sigterm()
     machine = report.machine()
     args.model = args.model or make_model()
-    # The first delay of the default back-off for every restart: the kills here come faster than any real ones.
+    # Disable the exponential restart backoff, because kills are far more frequent here than in production.
     flags = ["--restart-backoff", "0.5", "--restart-backoff-max", "0.5", *args.flags]
     rounds: list[dict[str, Any]] = []
     try:
@@ -350,10 +348,10 @@ def main() -> None:
         if rounds:
             options = {name: str(value) for name, value in vars(args).items()}
             path = report.save("failover", {"machine": machine, "options": options, "rounds": rounds})
-            print(f"everything: {path}", file=sys.stderr)
+            print(f"raw results: {path}", file=sys.stderr)
     print(f"{report.describe(machine)}\n\n{tables(rounds)}")
     if lost := failed(rounds):
-        sys.exit(f"{lost} requests failed or stood still")
+        sys.exit(f"{lost} requests failed or never resumed")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when one of several frontends dies, hangs or is cut off: see benchmark/README.md.
+"""Measure what clients see when one of two frontends crashes, hangs or is partitioned: see benchmark/README.md.
 
     python benchmark/extra/frontend_failover.py [--quick] [--model DIR]
 
-Two frontends, the group that both share, and the clients, on a host each: network namespaces (as root, with iproute2).
+Each frontend, their shared worker group, and the clients run in their own network namespace (needs root, iproute2).
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from sglang_kevlar.client import AsyncResumingTransport
 
 FRONTENDS, WORKER, CLIENTS = ("a", "b"), "w", "clients"
 FAULTS = ("frontend SIGKILL", "frontend SIGSTOP", "frontend's host cut off")
-#: seconds between two looks at the other frontend's status; what it shows is known so exactly
-LOOK = 0.01
-#: seconds of streams before the fault, and behind the lease and the clients' time-out
+#: Seconds between two polls of the other frontend's status, and so the resolution of the times taken from it.
+POLL_INTERVAL_S = 0.01
+#: Seconds that streams run before the fault, and after the lease and the clients' timeout have expired.
 BEFORE, AFTER = 1.0, 4.0
-#: seconds by which a client may read the last token of the frontend that is gone after its loss is known
+#: Seconds after the detection in which a client may still read the failed frontend's last token.
 LATE = 0.05
-#: more tokens than a stream gets to; not many more: it runs to its end when its client has left
+#: More tokens than a stream reaches. Not many more, because a resumable stream runs to its end without its client.
 ENDLESS = 3000
 
 
@@ -80,16 +80,18 @@ class Cluster:
         self.hosts.heal()
         self._stack.close()
 
-    def wait_whole(self) -> None:
-        """Both serve and have what the other one has, and nothing runs."""
+    def wait_in_sync(self) -> None:
+        """Wait until both frontends are ready and in sync, and no request is running."""
         deadline = time.monotonic() + START_TIMEOUT
-        while not all(map(self._whole, self.frontends.values())):
+        while not all(map(self._is_in_sync, self.frontends.values())):
             if time.monotonic() > deadline:
-                raise RuntimeError(f"not whole: {[server.status() for server in self.frontends.values()]}")
+                raise RuntimeError(
+                    f"the frontends are not in sync: {[server.status() for server in self.frontends.values()]}"
+                )
             time.sleep(0.2)
 
     @staticmethod
-    def _whole(server: Server) -> bool:
+    def _is_in_sync(server: Server) -> bool:
         try:
             status = server.status()
             return server.ready() and states_of(status) == ["current"] and not status["kept"]["running"]
@@ -97,7 +99,7 @@ class Cluster:
             return False
 
     def pid(self, name: str) -> int:
-        """Of its frontend process."""
+        """The pid of the frontend process."""
         return self.frontends[name].pids()["frontend"]
 
 
@@ -106,11 +108,11 @@ def states_of(status: dict[str, Any]) -> list[str]:
 
 
 class Stream:
-    """One kept request, whose client turns to the other frontend when it has to."""
+    """One resumable stream, whose client reconnects to the other frontend after a failure."""
 
     def __init__(self, urls: list[str], body: dict[str, Any], timeout: float) -> None:
         self._urls, self._body, self._timeout = urls, body, timeout
-        #: of each new token
+        #: The arrival of each new token.
         self.times: list[float] = []
         self.error = ""
 
@@ -144,7 +146,7 @@ class Bench:
 
     async def round(self, fault: str) -> dict[str, Any]:
         args, cluster = self._args, self._cluster
-        await asyncio.to_thread(cluster.wait_whole)
+        await asyncio.to_thread(cluster.wait_in_sync)
         await asyncio.sleep(1)
         victim = next(self._victims)
         other = next(name for name in FRONTENDS if name != victim)
@@ -172,7 +174,7 @@ class Bench:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self._mend(fault, pid)
+            self._heal(fault, pid)
         known = struck + seen["detected"] + LATE
         return {
             "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
@@ -190,13 +192,13 @@ class Bench:
         else:
             self._cluster.hosts[victim].down()
 
-    def _mend(self, fault: str, pid: int) -> None:
+    def _heal(self, fault: str, pid: int) -> None:
         self._cluster.hosts.heal()
         if fault == "frontend SIGSTOP":
             os.kill(pid, signal.SIGCONT)
 
     async def _watch(self, url: str, struck: float, running: int) -> dict[str, float]:
-        """When the other frontend has given it up, and when it runs all of its requests, from the fault."""
+        """Seconds from the fault until the other frontend has detected it, and until it has taken over all requests."""
         seen: dict[str, float] = {}
         async with httpx.AsyncClient(timeout=5) as client, asyncio.timeout(self._args.lease + 20):
             while "taken_up" not in seen:
@@ -206,22 +208,24 @@ class Bench:
                     seen.setdefault("detected", now)
                     if status["kept"]["running"] == running:
                         seen["taken_up"] = now
-                await asyncio.sleep(LOOK)
+                await asyncio.sleep(POLL_INTERVAL_S)
         return seen
 
 
 async def wait_for_progress(streams: list[Stream], tasks: list[asyncio.Task[None]]) -> None:
-    """Until every stream has received further tokens, or has ended, however busy the machine is."""
+    """Wait until every stream has received further tokens, or has ended, however busy the machine is."""
     wanted = [len(stream.times) + 2 for stream in streams]
     async with asyncio.timeout(START_TIMEOUT):
         for stream, task, tokens in zip(streams, tasks, wanted, strict=True):
             while len(stream.times) < tokens and not task.done():
-                await asyncio.sleep(LOOK)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def stall(stream: Stream, struck: float, known: float) -> dict[str, Any]:
-    """Of the gaps that are open at the fault or begin until it is ``known``, the longest. Behind that, the frontend
-    that starts again takes its CPU."""
+    """The longest gap that is open at the fault, or begins before the fault is ``known``.
+
+    Later gaps do not count, because the restarting frontend then competes for the CPU.
+    """
     gaps = list(itertools.pairwise(stream.times))
     before = [end - begin for begin, end in gaps if end <= struck]
     behind = [(begin - struck, end - struck) for begin, end in gaps if end > struck and begin < known]
@@ -235,7 +239,7 @@ def stall(stream: Stream, struck: float, known: float) -> dict[str, Any]:
 
 
 def table(rounds: list[dict[str, Any]]) -> str:
-    head = ["fault", "streams / faults", "fault to detection", "to all taken up", "to the next token at the client"]
+    head = ["fault", "streams / faults", "fault to detection", "fault to takeover", "fault to next token"]
     head += ["stall", "stall at the other frontend"]
     rows = []
     for fault in FAULTS:
@@ -256,7 +260,7 @@ def table(rounds: list[dict[str, Any]]) -> str:
 
 
 async def measure(cluster: Cluster, args: argparse.Namespace, rounds: list[dict[str, Any]]) -> None:
-    """Appends to ``rounds``, so that what an interrupted run has measured is there."""
+    """Appends to ``rounds``, so that an interrupted run keeps its results."""
     bench = Bench(cluster, args)
     for fault in args.faults:
         for i in range(args.repeats):
@@ -269,7 +273,7 @@ async def measure(cluster: Cluster, args: argparse.Namespace, rounds: list[dict[
 @contextlib.contextmanager
 def cluster_of(args: argparse.Namespace) -> Iterator[Cluster]:
     with Hosts(*FRONTENDS, WORKER, CLIENTS, wire=True, seed=args.seed) as hosts:
-        # What is started from here on, clients and threads, is on the clients' host.
+        # Clients and threads that start from here on run on the clients' host.
         with hosts[CLIENTS].network(), tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
             with Cluster(hosts, args.model, args.port, args.lease, Path(directory)) as cluster:
                 yield cluster
@@ -277,15 +281,13 @@ def cluster_of(args: argparse.Namespace) -> Iterator[Cluster]:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--repeats", type=int, default=6, help="of each fault")
-    parser.add_argument("--streams", type=int, default=8, help="at once, over both frontends")
-    parser.add_argument("--lease", type=float, default=3.0, help="of the servers")
-    parser.add_argument("--client-timeout", type=float, default=4.0, help="of silence; longer than the lease")
-    parser.add_argument("--port", type=int, default=30500, help="the next one is listened on too")
+    parser.add_argument("--repeats", type=int, default=6, help="repetitions of each fault")
+    parser.add_argument("--streams", type=int, default=8, help="concurrent streams, over both frontends")
+    parser.add_argument("--lease", type=float, default=3.0, help="the servers' --lease, in seconds")
+    parser.add_argument("--client-timeout", type=float, default=4.0, help="seconds of silence; longer than the lease")
+    parser.add_argument("--port", type=int, default=30500, help="the first of two ports")
     parser.add_argument("--seed", type=int, default=0)
     return parse_with_quick(parser, faults=["frontend SIGKILL"], repeats=1, streams=2)
 
@@ -301,7 +303,7 @@ def main() -> None:
         asyncio.run(measure(cluster, args, rounds))
     print(f"{report.describe(machine)}\n\nms, p50 / p99 / max\n\n{table(rounds)}")
     if lost := sum(bool(s["error"]) or s["longest"] is None for r in rounds for s in r["streams"]):
-        sys.exit(f"{lost} requests failed or stood still")
+        sys.exit(f"{lost} requests failed or never resumed")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure how much memory worker groups take on a CPU, with the next epoch of each: see benchmark/README.md.
+"""Measure the memory of worker groups on a CPU, including their warm standbys: see benchmark/README.md.
 
     python benchmark/extra/group_memory.py [--quick] [--model DIR] [--groups 1 2] [-- FLAGS of the server]
 
@@ -38,18 +38,16 @@ def wait_for_next_epochs(server: Server) -> None:
     deadline = time.monotonic() + START_TIMEOUT
     while any(group["next_epoch"] != "ready" for group in server.status()["groups"]):
         if time.monotonic() > deadline:
-            raise RuntimeError("the next epoch of a group is not made")
+            raise RuntimeError("the warm standby of a group did not become ready")
         time.sleep(0.5)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--groups", type=int, nargs="+", default=[1, 2], metavar="N")
     parser.add_argument("--port", type=int, default=31955)
-    parser.add_argument("flags", nargs="*", help="for the server; behind --")
+    parser.add_argument("flags", nargs="*", help="after --: flags of the server")
     args = parse_with_quick(parser, groups=[1])
     exit_on_sigterm()
     results: list[dict[str, Any]] = []

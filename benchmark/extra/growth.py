@@ -3,7 +3,7 @@
 
     python benchmark/extra/growth.py [--quick]
 
-The actor, its journal and its sockets are the server's; the groups are stand-ins, so any number fits any machine.
+The failover loop, its journal and its sockets are the server's own. The groups are mocks, so any number of them fits.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from sglang_kevlar.config.plan import Paths
 REQUESTS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 CONTEXTS = (256, 512, 1024, 2048, 4096, 8192, 16384)
 GROUPS = (2, 4, 8, 16)
-#: slopes are fitted over points that are at least this share of the largest: below it the fixed cost shows
+#: Slopes are fitted over points of at least this share of the largest one, because fixed costs dominate below it.
 FITTED = 1 / 16
-#: bytes: what the allocator has free when a measurement begins is not seen to grow
+#: Bytes. Growth into memory that the allocator has free at the start of a measurement is invisible.
 FREED = 1 << 20
-#: a slope from which a cost counts as growing faster than what it is for
+#: A cost with at least this slope is reported as superlinear.
 SUPERLINEAR = 1.15
 TIMEOUT = 120.0
 
@@ -55,7 +55,7 @@ Results = dict[str, list[dict[str, Any]]]
 
 
 def sweeps(args: argparse.Namespace) -> dict[str, list[Point]]:
-    """By name; in each of them one thing grows."""
+    """The sweeps by name. Each sweep varies one size."""
     most = max(args.requests)
     few = min(64, most)
     return {
@@ -71,7 +71,7 @@ def sweeps(args: argparse.Namespace) -> dict[str, list[Point]]:
 
 
 def measure(point: Point | int, traced: bool = False) -> dict[str, Any]:
-    """What ``point`` costs; of a number, what looking at so many groups costs. Raises RuntimeError."""
+    """The cost of ``point``; for a number, the cost of monitoring that many groups. Raises RuntimeError."""
     context = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory(prefix="kevlar-growth-") as directory:
         ours, result = context.Pipe()
@@ -102,7 +102,7 @@ def _stand_in(directory: str, commands: Connection) -> None:
 
 
 def _frontend(point: Point | int, traced: bool, directory: str, commands: Connection, result: Connection) -> None:
-    # Log lines are written, as the server writes them.
+    # Write log lines, as the server does.
     log = Path(directory) / "log"
     logging.basicConfig(filename=log, level=logging.INFO, format="[%(asctime)s] %(message)s", force=True)
     try:
@@ -123,7 +123,7 @@ async def _measure(point: Point, traced: bool, directory: str, commands: Connect
 
 
 def run(args: argparse.Namespace, values: Results) -> None:
-    """Every size in turn, again and again, so that what drifts is in all of them."""
+    """Measure every size in turn, repeatedly, so that drift affects all sizes alike."""
     chance = random.Random(args.seed)
     for number in range(args.repeats):
         jobs = [(name, point) for name, points in sweeps(args).items() for point in points]
@@ -143,15 +143,15 @@ def run(args: argparse.Namespace, values: Results) -> None:
 
 
 class Column(msgspec.Struct, frozen=True):
-    """One cost: where it is found, in which unit, and whether its total, or its share of a request, is shown."""
+    """One cost: where to find it, its unit, and whether to show the total or the cost per request."""
 
     head: str
     pick: Callable[[dict[str, Any]], float]
     unit: float
     each: bool = False
-    #: what is less says nothing of how it grows
+    #: Smaller values say nothing about growth.
     least: float = 0.0
-    #: by the clock: on a busy machine its slope says more of the machine
+    #: Wall-clock time. On a busy machine, its slope mostly reflects the other load.
     clock: bool = False
 
 
@@ -166,30 +166,30 @@ def _part(*path: str) -> Callable[[dict[str, Any]], float]:
 
 MILLI, MICRO, KIB = 1e3, 1e6, 1 / 1024
 REDIRECT = [
-    Column("redirect, ms", _part("redirect", "wall"), MILLI, clock=True),
-    Column("CPU of it, ms", _part("redirect", "thread"), MILLI),
-    Column("CPU a request, us", _part("redirect", "thread"), MICRO, True),
-    Column("longest turn, ms", _part("redirect", "blocked"), MILLI, clock=True),
-    Column("its CPU, ms", _part("redirect", "blocked_cpu"), MILLI),
-    Column("a bystander's token late by, ms", _part("redirect", "late"), MILLI, clock=True),
+    Column("migration, ms", _part("redirect", "wall"), MILLI, clock=True),
+    Column("migration CPU, ms", _part("redirect", "thread"), MILLI),
+    Column("CPU per request, us", _part("redirect", "thread"), MICRO, True),
+    Column("longest loop iteration, ms", _part("redirect", "blocked"), MILLI, clock=True),
+    Column("loop iteration CPU, ms", _part("redirect", "blocked_cpu"), MILLI),
+    Column("delay of an unaffected stream, ms", _part("redirect", "late"), MILLI, clock=True),
 ]
-STEP = Column("token, us a request", _part("step", "thread"), MICRO, True)
+STEP = Column("token, us per request", _part("step", "thread"), MICRO, True)
 REST = [
-    Column("submit, us a request", _part("submit", "thread"), MICRO, True),
+    Column("submit, us per request", _part("submit", "thread"), MICRO, True),
     STEP,
-    Column("resume, us a request", _part("resume", "thread"), MICRO, True),
-    Column("end, us a request", _part("finish", "thread"), MICRO, True),
-    Column("resident, KiB a request", _part("resident"), KIB, True, least=FREED),
+    Column("resume, us per request", _part("resume", "thread"), MICRO, True),
+    Column("finish, us per request", _part("finish", "thread"), MICRO, True),
+    Column("resident, KiB per request", _part("resident"), KIB, True, least=FREED),
 ]
 WATCHING = [
-    Column("watching, CPU ms a second", _part("watch", "thread"), MILLI),
-    Column("a status, CPU ms", _part("status", "thread"), MILLI),
+    Column("monitoring, CPU ms per second", _part("watch", "thread"), MILLI),
+    Column("one status call, CPU ms", _part("status", "thread"), MILLI),
 ]
-TRACED = [Column("traced, KiB a request", _part("traced"), KIB, True)]
+TRACED = [Column("traced, KiB per request", _part("traced"), KIB, True)]
 
 
 def slope(sizes: list[float], costs: list[float], least: float) -> float:
-    """The exponent of the power of the size that the cost grows with; 1 is linear."""
+    """The exponent of the power law that fits the cost; 1 is linear."""
     pairs = zip(sizes, costs, strict=True)
     fitted = [(size, cost) for size, cost in pairs if size >= FITTED * max(sizes) and cost > least]
     if len(fitted) < 2:
@@ -198,7 +198,7 @@ def slope(sizes: list[float], costs: list[float], least: float) -> float:
 
 
 def table(values: list[dict[str, Any]], size: str, columns: list[Column]) -> tuple[str, list[str]]:
-    """Markdown: cells are median (least - most), the last line slopes of totals; and what is superlinear."""
+    """A Markdown table of median (min - max), with the totals' slopes in its last row, and the superlinear costs."""
     by_size: dict[float, list[dict[str, Any]]] = {}
     for value in values:
         point = value["point"]
@@ -231,15 +231,15 @@ def _spread(values: list[float]) -> str:
 def tables(values: Results) -> str:
     wanted = [
         ("requests", "requests", REDIRECT, "requests in flight"),
-        ("requests", "requests", REST, "the rest of a request's life"),
+        ("requests", "requests", REST, "the rest of a request's lifecycle"),
         ("traced requests", "requests", TRACED, "memory"),
-        ("refused requests", "requests", REDIRECT[:5], "requests that cannot go on, beside others in another group"),
+        ("refused requests", "requests", REDIRECT[:5], "requests that cannot resume, while another group is busy"),
         ("contexts", "context", REDIRECT, "contexts"),
-        ("contexts", "context", REST, "contexts, the rest of a request's life"),
+        ("contexts", "context", REST, "contexts, the rest of a request's lifecycle"),
         ("traced contexts", "context", TRACED, "contexts, memory"),
         ("groups", "groups", [*REDIRECT, STEP], "groups, each with few requests"),
         ("groups, all requests", "groups", [*REDIRECT, STEP], "groups, each with all requests"),
-        ("watching", "groups", WATCHING, "groups that are watched"),
+        ("watching", "groups", WATCHING, "monitored groups"),
     ]
     sections, faster = [], []
     for name, size, columns, title in wanted:
@@ -253,7 +253,7 @@ def tables(values: Results) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--requests", type=int, nargs="+", default=list(REQUESTS), help="in flight on the lost group")
+    parser.add_argument("--requests", type=int, nargs="+", default=list(REQUESTS), help="in flight on the failed group")
     parser.add_argument("--contexts", type=int, nargs="+", default=list(CONTEXTS))
     parser.add_argument("--groups", type=int, nargs="+", default=list(GROUPS))
     parser.add_argument("--repeats", type=int, default=5)
@@ -261,7 +261,7 @@ def main() -> None:
     args = parse_with_quick(parser, requests=[1, 16], contexts=[256, 2048], groups=[2, 4], repeats=1)
     exit_on_sigterm()
     values: Results = {}
-    # What is imported is not looked at again by the collector, nor copied into the forks by that.
+    # Keep the garbage collector away from imported objects, so that it does not copy their pages into the forks.
     gc.collect()
     gc.freeze()
     with report.keeping("growth", args, values) as machine:

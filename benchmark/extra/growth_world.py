@@ -1,8 +1,8 @@
-"""The frontend's real actor over real sockets, with stand-ins for the worker groups, and what its turns cost.
+"""The frontend's real failover loop over real sockets, with mock worker groups, and the cost of its iterations.
 
-Everything between `submit` and the sockets is the server's own: `core.failover.Failover` with journal, router,
-hold queue, shadow plans and channels, `core.membership`, and for the watching `core.groups.WorkerGroups`. Of
-the frontend only upstream's side (HTTP, tokenizer, detokenized text) is missing.
+Everything between `submit` and the sockets is the server's own: `core.failover.Failover` with journal, router, hold
+queue and channels, `core.membership`, and the group monitor. Only SGLang's part of the frontend (HTTP, tokenizer,
+detokenized text) is missing.
 """
 
 from __future__ import annotations
@@ -62,29 +62,29 @@ from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager  # noq
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput, register_wire_types  # noqa: E402
 
-#: text of every token, about as long as those of English
+#: The text of every token, about as long as an English token.
 TEXT = "word"
-#: tokens of a row when many are delivered at once
+#: Tokens per request in a batch that delivers many tokens at once.
 CHUNK = 64
-#: batches of one token per request whose cost is measured, and seconds between two of them
+#: The number of measured batches, each with one token per request, and the seconds between two batches.
 STEPS, STEP_INTERVAL = 40, 0.005
-#: a stream of another group during a redirect: seconds between two of its tokens
+#: The ITL in seconds of an unaffected stream, which runs on another group during a migration.
 BYSTANDER, BYSTANDER_INTERVAL = "bystander", 0.002
 AT = "at "
-#: seconds that a frontend is watched with nothing to do but look at its groups
+#: Seconds for which an idle frontend's monitoring of its groups is measured.
 WATCHED = 2.0
 REPORT_INTERVAL = 0.5
 
 
 class Point(msgspec.Struct, frozen=True):
-    """What is in flight when a group is lost."""
+    """The requests in flight when a group fails."""
 
     requests: int
     context: int = 1024
     groups: int = 2
-    #: requests in flight on each of the other groups
+    #: Requests in flight on each of the other groups.
     elsewhere: int = 0
-    #: they cannot go on elsewhere (hidden states), so each is refused
+    #: The requests cannot resume on another group (they return hidden states), so each one is refused.
     refused: bool = False
 
 
@@ -92,14 +92,14 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class StandIns:
-    """All groups, in a process of their own: they take what comes, and make tokens when they are told."""
+    """All mock groups, in a separate process. They accept every request, and generate tokens on command."""
 
     def __init__(self, paths: Paths, commands: Connection) -> None:
         self._paths = paths
         self._commands = commands
         self._context = zmq.Context()
         self._sockets: dict[int, tuple[zmq.Socket[bytes], zmq.Socket[bytes]]] = {}
-        #: wire id -> tokens it has when it arrives, by group
+        #: By group: wire id -> the tokens that the request had on arrival.
         self._runs: dict[int, dict[str, int]] = {}
         self._processes: list[subprocess.Popen[bytes]] = []
         self._pages: list[HeartbeatWriter] = []
@@ -111,7 +111,7 @@ class StandIns:
         register_wire_types(*wire_types())
         try:
             while (command := self._commands.recv())[0] != "end":
-                if command[0] in ("accompany", "report"):  # these go on until the next command
+                if command[0] in ("accompany", "report"):  # these run until the next command
                     self._commands.send(None)
                     getattr(self, command[0])(*command[1:])
                 else:
@@ -131,7 +131,7 @@ class StandIns:
         self._sockets[group], self._runs[group] = (outputs, requests), {}
 
     def read(self, groups: list[int], wanted: int) -> None:
-        """Until so many requests run on ``groups`` in all."""
+        """Wait until that many requests run on ``groups`` in total."""
         while sum(len(self._runs[group]) for group in groups) < wanted:
             for group in groups:
                 while self._sockets[group][1].poll(1):
@@ -141,7 +141,7 @@ class StandIns:
                         self._runs[group][message.rid] = 0 if resume is None else len(resume.output_ids)
 
     def make(self, group: int, tokens: list[int], interval: float, reason: dict[str, Any] | None = None) -> None:
-        """A batch of all runs of ``group`` for each number of ``tokens``."""
+        """For each number in ``tokens``, send one batch with all running requests of ``group``."""
         for count in tokens:
             self._send(group, [(wire, count, TEXT * count) for wire in self._runs[group]], reason)
             time.sleep(interval)
@@ -149,21 +149,21 @@ class StandIns:
             self._runs[group].clear()
 
     def resume(self, group: int) -> None:
-        """What a group says of the requests that were moved to it: that they start, and then one token."""
+        """Send what a group reports for requests that migrated to it: their start, and then one token."""
         runs = self._runs[group]
         for wire in runs:
             self._sockets[group][0].send_pyobj(StartedReqOutput(rid=wire, recomputed_tokens=14))
-        # Its detokenizer begins with the first token.
+        # The new detokenizer sends the text from the first token.
         self._send(group, [(wire, 1, TEXT * (had + 1)) for wire, had in runs.items()], None)
 
     def accompany(self, group: int) -> None:
-        """Until the next command: one stream of ``group`` goes on; its text is the time."""
+        """Until the next command, generate tokens for one stream of ``group``. A token's text is its send time."""
         wire = next(wire for wire in self._runs[group] if wire.startswith(BYSTANDER))
         while not self._commands.poll(BYSTANDER_INTERVAL):
             self._send(group, [(wire, 1, f"{AT}{time.monotonic()}")], None)
 
     def live(self, group: int) -> None:
-        """Processes that do nothing, with heartbeats and counters, for the monitor to watch."""
+        """Start idle processes with heartbeats and counters, for the monitor to poll."""
         members = []
         for name in ("supervisor", "rank0", "detokenizer"):
             process = subprocess.Popen(["sleep", "600"])
@@ -171,7 +171,7 @@ class StandIns:
             ticks = Path(f"/proc/{process.pid}/stat").read_text().rpartition(") ")[2].split()[19]
             members.append(ProcessRef(name, process.pid, int(ticks)))
             if name != "supervisor":
-                # Busy with something that has no deadline while it is fresh.
+                # A busy phase that has no deadline while its heartbeat is fresh.
                 page = HeartbeatWriter(self._paths.heartbeat(group, 1, name))
                 page.forward(100_000)
                 self._pages.append(page)
@@ -184,7 +184,7 @@ class StandIns:
         )
 
     def report(self) -> None:
-        """As supervisors do, until the next command."""
+        """Send reports as supervisors do, until the next command."""
         sockets = {report.group: self._context.socket(zmq.DEALER) for report in self._reports}
         for socket in sockets.values():
             socket.connect(self._paths.control)
@@ -226,7 +226,7 @@ _UNUSED = [
 
 
 class Clocks(msgspec.Struct):
-    """Seconds: of the clock, of CPU of this thread, of CPU of all threads (ZMQ's send beside it)."""
+    """Seconds of wall-clock time, of this thread's CPU, and of all threads' CPU (ZMQ sends in other threads)."""
 
     wall: float
     thread: float
@@ -241,7 +241,7 @@ class Clocks(msgspec.Struct):
 
 
 class Actor(SglangFailover):
-    """Notes when the last request was sent on, or refused."""
+    """Records when the last request was dispatched or refused."""
 
     settled = awaited = 0
     last = Clocks(0.0, 0.0, 0.0)
@@ -269,11 +269,11 @@ class Actor(SglangFailover):
 
 
 def unasked(*what: object) -> None:
-    raise AssertionError(f"nothing is wrong with {what}")
+    raise AssertionError(f"unexpected fault report for {what}")
 
 
 class Healthy(WorkerGroups):
-    """Only the channels of the groups, whose membership is the benchmark's."""
+    """Provides only the groups' channels. The benchmark controls their membership."""
 
     kill = on_internal_error = staticmethod(unasked)
 
@@ -296,7 +296,7 @@ class Frontend(ResponseSink):
         )  # fmt: skip
         self._awaited = 0
         self._all_came = asyncio.Event()
-        #: seconds from a token of the bystander being made to its delivery
+        #: Seconds from the generation of each token of the unaffected stream to its delivery.
         self._late: list[float] = []
         self._count = 0
 
@@ -367,7 +367,7 @@ class Frontend(ResponseSink):
         self._actor.submit(message, RequestOutcome(), group)
 
     async def _batches(self, group: int, tokens: list[int], interval: float = 0.0, reason: Any = None) -> None:
-        """Let a group make these numbers of tokens for each of its requests, and wait until they are delivered."""
+        """Have a group generate these numbers of tokens for each of its requests, and wait for their delivery."""
         here = sum(r.entry.attempt.group == group for r in self._actor.dispatcher.in_flight.values() if r.entry.attempt)
         await self._expecting(here * len(tokens), self._tell("make", group, tokens, interval, reason))
 
@@ -381,23 +381,23 @@ class Frontend(ResponseSink):
     # -- what is measured
 
     async def measure(self, traced: bool) -> dict[str, Any]:
-        """``traced``: by tracemalloc, which makes all else slow: only memory counts then."""
+        """``traced``: use tracemalloc. It slows everything down, so only the memory figures are valid then."""
         running = asyncio.create_task(self._actor.run())
         measuring = asyncio.create_task(self._measure(traced))
         await asyncio.wait([running, measuring], return_when=asyncio.FIRST_COMPLETED)
         if running.done():
-            running.result()  # raises what the actor ended with
+            running.result()  # raises the failover loop's exception
         running.cancel()
         self._actor.close()
         return measuring.result()
 
     async def _measure(self, traced: bool) -> dict[str, Any]:
         point = self._point
-        # What one group runs has room in one other, as far as the number of groups allows.
+        # One other group has capacity for a group's requests, as far as the number of groups allows.
         capacity = max(point.requests, point.elsewhere, 32) * (point.context + 1024) * 3
         for group in range(point.groups):
             await self._start(group, capacity)
-        # Once to warm up: the first of everything takes longer.
+        # Warm up, because the first call of everything is slower.
         await self._round(Point(requests=16, context=256, groups=point.groups), capacity, False)
         return await self._round(point, capacity, traced)
 
@@ -451,7 +451,7 @@ class Frontend(ResponseSink):
         turns = {"wall": 0.0, "thread": 0.0}
 
         async def watch() -> None:
-            """The longest turn of the event loop: nothing else happens in it."""
+            """Measure the longest iteration of the event loop, during which nothing else can run."""
             before = Clocks.now()
             while watching:
                 await asyncio.sleep(0)
@@ -475,20 +475,20 @@ class Frontend(ResponseSink):
         watching = False
         await watcher
         await asyncio.sleep(0.02)
-        await self._tell("read", [1], 0)  # ends the bystander
+        await self._tell("read", [1], 0)  # ends the unaffected stream
         late, usually = max(self._late, default=0.0), max(usual, default=0.0)
         return spent | {"blocked": turns["wall"], "blocked_cpu": turns["thread"], "late": late, "usual": usually}
 
 
 class Watcher:
-    """The frontend's look at groups that do nothing: its monitor, and a call of /kevlar/status."""
+    """Measures the monitoring of idle groups: the monitor itself, and one call of /kevlar/status."""
 
     def __init__(self, groups: int, directory: str, commands: Connection) -> None:
         self._groups, self._paths, self._commands = groups, Paths(directory), commands
         self._ready: set[int] = set()
 
     def _on_event(self, event: Event) -> None:
-        assert isinstance(event, GroupReady), f"nothing is wrong, but {event}"
+        assert isinstance(event, GroupReady), f"unexpected event without a fault: {event}"
         self._ready.add(event.group)
 
     async def measure(self) -> dict[str, Any]:
@@ -515,7 +515,7 @@ class Watcher:
         return result
 
     def _status(self, groups: WorkerGroups, plan: LaunchPlan) -> Callable[[], dict[str, Any]]:
-        """Of a frontend that has run for long, with 32 requests a group."""
+        """The status of a long-running frontend, with 32 requests per group."""
         events = FailoverEvents(NoMetrics())
         for count in range(HISTORY):
             events.failover(group=0, epoch=count, cause="rank0 exited", kind="exit", detect_ms=1.0, rids=())
@@ -551,5 +551,5 @@ def launch_plan(args: KevlarArgs) -> LaunchPlan:
 
 
 def resident() -> int:
-    """Bytes of this process in memory."""
+    """The resident memory of this process, in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure how long streams stand still when the only group dies: see benchmark/README.md.
+"""Measure how long streams stall when the only worker group crashes: see benchmark/README.md.
 
     python benchmark/extra/lone_group.py [--quick] [--kills N] [--every SECONDS] [--streams N] [--model DIR] [-- FLAGS]
 
-The rank that serves gets SIGKILL whenever the next epoch waits. Each answer has to be the undisturbed one.
+The serving rank gets SIGKILL whenever the warm standby is ready. Every response has to equal the failure-free one.
 With ``--every`` the kills do not wait for the warm standby, and the server has its default restart backoff.
 """
 
@@ -33,27 +33,27 @@ from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
 
 CONTEXT, TOKENS = 64, 160
-#: each stream asks for so many answers in turn
+#: Each stream cycles through this many prompts.
 PROMPTS = 4
-#: seconds; two tokens of a stream that are closer say nothing about a kill
+#: Seconds. A shorter gap between two tokens is not a stall.
 SHORT = 0.03
-#: what a request may live through
+#: One request may see many kills.
 FLAGS = ("--poison-deaths", "1000", "--max-redirects", "1000")
 NO_BACKOFF = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.1")
 
 
 class StreamThread(threading.Thread):
-    """Asks for one greedy answer after the other."""
+    """Sends greedy requests, one after the other."""
 
     def __init__(self, port: int, number: int, expected: Sequence[list[int]] = ()) -> None:
-        """``expected``: the answers. Without them it asks for each one once, and keeps it."""
+        """``expected``: the failure-free outputs. Without them, the thread runs each prompt once to record them."""
         super().__init__(daemon=True)
         chance = random.Random(number)
         self._port = port
         self._prompts = [[chance.randrange(100, 2000) for _ in range(CONTEXT)] for _ in range(PROMPTS)]
         self._expected = expected
         self.answers: list[list[int]] = []
-        #: when each token came that another one followed, and how long that took, if it was not short
+        #: The start and the length of each gap between two tokens that was not short.
         self.gaps: list[tuple[float, float]] = []
         self.ends = False
         self.error = ""
@@ -64,7 +64,7 @@ class StreamThread(threading.Thread):
             number = len(self.answers) % PROMPTS
             answer = self._ask(self._prompts[number])
             if self._expected and answer != self._expected[number]:
-                self.error = f"prompt {number} got {answer} in place of {self._expected[number]}"
+                self.error = f"prompt {number} got {answer} instead of {self._expected[number]}"
                 return
             self.answers.append(answer)
 
@@ -85,7 +85,7 @@ class StreamThread(threading.Thread):
 
 
 def kill_when_ready(server: Server, streams: Sequence[StreamThread], needs_standby: bool) -> float:
-    """Returns when."""
+    """Returns the time of the kill."""
     deadline = time.monotonic() + START_TIMEOUT
     while True:
         group = server.status()["groups"][0]
@@ -95,7 +95,7 @@ def kill_when_ready(server: Server, streams: Sequence[StreamThread], needs_stand
             if stream.error:
                 raise RuntimeError(stream.error)
         if time.monotonic() > deadline:
-            raise RuntimeError("the next epoch is not made")
+            raise RuntimeError("the warm standby did not become ready")
         time.sleep(0.1)
     killed = time.monotonic()
     os.kill(group["pids"]["ranks"][0], signal.SIGKILL)
@@ -103,7 +103,7 @@ def kill_when_ready(server: Server, streams: Sequence[StreamThread], needs_stand
 
 
 def pause_ms(stream: StreamThread, killed: float) -> float:
-    """How long the stream stood still. 0 if no answer ran."""
+    """How long the stream stalled. 0 if no request was running."""
     number = bisect.bisect(stream.gaps, (killed,)) - 1
     begin, gap = stream.gaps[number] if number >= 0 else (0.0, 0.0)
     return 1e3 * gap if killed < begin + gap else 0.0
@@ -111,14 +111,12 @@ def pause_ms(stream: StreamThread, killed: float) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--kills", type=int, default=20)
-    parser.add_argument("--every", type=float, metavar="SECONDS", help="between two kills")
+    parser.add_argument("--every", type=float, metavar="SECONDS", help="interval between two kills")
     parser.add_argument("--streams", type=int, default=8)
     parser.add_argument("--port", type=int, default=31950)
-    parser.add_argument("flags", nargs="*", help="for the server; behind --")
+    parser.add_argument("flags", nargs="*", help="after --: flags of the server")
     args = parse_with_quick(parser, kills=2, streams=2)
     exit_on_sigterm()
     results: list[dict[str, Any]] = []
@@ -131,7 +129,7 @@ def main() -> None:
             for stream in undisturbed:
                 stream.join()
             longest = max(gap for stream in undisturbed for _, gap in [(0.0, 0.0), *stream.gaps])
-            print(f"the longest pause without a kill: {1e3 * longest:.0f} ms")
+            print(f"the longest ITL without a kill: {1e3 * longest:.0f} ms")
             streams = [StreamThread(args.port, number, each.answers) for number, each in enumerate(undisturbed)]
             for _ in range(args.kills):
                 results.append({"killed": kill_when_ready(server, streams, needs_standby=not args.every)})
@@ -147,7 +145,7 @@ def main() -> None:
         result["pauses_ms"] = [pause for stream in streams if (pause := pause_ms(stream, result["killed"]))]
     pauses = [pause for result in results for pause in result["pauses_ms"]]
     print(report.describe(machine))
-    print(f"{len(results)} kills, {sum(len(stream.answers) for stream in streams)} answers, all exact")
+    print(f"{len(results)} kills, {sum(len(stream.answers) for stream in streams)} responses, all exact")
     if pauses:
         p50, p99 = np.percentile(pauses, (50, 99))
         print(f"{len(pauses)} streams stalled for {p50:.0f} ms (p50), {p99:.0f} ms (p99), {max(pauses):.0f} ms at most")

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure the longest turns of the frontend's event loop with everything at its limit: see benchmark/README.md.
+"""Measure the longest iterations of the frontend's event loop at the size limits: see benchmark/README.md.
 
     python benchmark/extra/long_turns.py [--quick] [--model DIR]
 
-Starts a server whose worker groups compute nothing (`stand_in`), and reads what `turn_meter` writes in its frontend.
+Starts a server with mock worker groups (`stand_in`), and reads what `turn_meter` records in its frontend.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ import report
 from options import parse_with_quick
 from servers import ROOT, Launch, exit_on_sigterm, make_model
 
-#: seconds that each scenario may take
+#: The timeout of each scenario, in seconds.
 TIMEOUT = 1200.0
-#: more tokens than a stream gets to
+#: More tokens than a stream reaches during the benchmark.
 ENDLESS = 8000
 
 
@@ -42,28 +42,28 @@ class Scenarios:
 
     async def run(self) -> None:
         args = self._args
-        # A server may close a connection that is idle at the moment when it is used again.
+        # A server may close an idle connection just as the client reuses it.
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_read=TIMEOUT)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as self._session:
             await self._measure(f"{args.groups} groups join", self._all_ready())
             streams = [asyncio.create_task(self._stream()) for _ in range(args.streams)]
-            await self._measure(f"{args.streams:,} streams begin", self._running(streams))
+            await self._measure(f"{args.streams:,} streams start", self._running(streams))
             seconds = 1 if args.quick else 20
             await self._measure(f"{args.streams:,} streams run for {seconds} s", asyncio.sleep(seconds))
             for path in ("/kevlar/status", "/kevlar/history", "/metrics", "/v1/models"):
-                await self._measure(f"GET {path} beside them", self._get(path))
-            await self._measure("a group is drained, and its streams move", self._drain(0))
+                await self._measure(f"GET {path} under that load", self._get(path))
+            await self._measure("a group is drained, and its streams migrate", self._drain(0))
             prompts = ["hello"] * args.answers
             await self._measure(f"/generate with {args.answers:,} prompts", self._post("/generate", text=prompts))
             completion = {"model": "m", "prompt": prompts, "max_tokens": 1}
-            await self._measure("/v1/completions with as many", self._post("/v1/completions", **completion))
+            await self._measure("/v1/completions with as many prompts", self._post("/v1/completions", **completion))
             several = {"text": "hello", "sampling_params": {"n": args.answers, "max_new_tokens": 1}}
             await self._measure(f"/generate with n of {args.answers:,}", self._post("/generate", **several))
-            await self._measure("all are aborted", self._abort_all(streams))
+            await self._measure("all streams are aborted", self._abort_all(streams))
             streams = [asyncio.create_task(self._stream()) for _ in range(args.streams)]
-            await self._measure("as many begin again", self._running(streams))
-            await self._measure("all their clients leave", self._leave(streams))
+            await self._measure("as many streams start again", self._running(streams))
+            await self._measure("all clients disconnect", self._leave(streams))
 
     async def _measure(self, what: str, work: Any) -> None:
         began = time.monotonic()
@@ -111,7 +111,7 @@ class Scenarios:
         body = {"text": "hello", "stream": True, "sampling_params": {"max_new_tokens": ENDLESS, "ignore_eos": True}}
         async with self._session.post(f"{self._url}/generate", json=body) as response:
             if response.status != 200:
-                raise RuntimeError(f"a stream: {response.status}: {await response.text()}")
+                raise RuntimeError(f"a stream failed with {response.status}: {await response.text()}")
             async for _ in response.content:
                 pass
 
@@ -135,12 +135,10 @@ class Scenarios:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--groups", type=int, default=200)
     parser.add_argument("--streams", type=int, default=10_000)
-    parser.add_argument("--answers", type=int, default=100_000, help="of one request")
+    parser.add_argument("--answers", type=int, default=100_000, help="prompts or samples in one request")
     parser.add_argument("--port", type=int, default=30700)
     args = parse_with_quick(parser, groups=2, streams=20, answers=100)
     exit_on_sigterm()
@@ -151,7 +149,7 @@ def main() -> None:
         command = [sys.executable, str(ROOT / "benchmark/stand_in.py"), "--model-path", str(args.model or make_model())]
         command += ["--port", str(args.port), "--device", "cpu", "--dtype", "float32", "--enable-metrics"]
         command += ["--worker-groups", str(args.groups), "--skip-server-warmup"]
-        # A token every 10 s for each stream: a thousand tokens a second for the frontend.
+        # One token every 10 s per stream is 1,000 tokens per second for the frontend.
         variables = {
             "STAND_IN_TURNS": str(turns),
             "STAND_IN_TOGETHER": "1",
@@ -165,7 +163,7 @@ def main() -> None:
                 print(server._log_end(), file=sys.stderr)
                 raise
     print(f"{report.describe(machine)}\n")
-    print(report.markdown(["", "longest turn, ms of CPU", "took, s"], scenarios.rows))
+    print(report.markdown(["scenario", "longest loop iteration, ms of CPU", "duration, s"], scenarios.rows))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""How near a drawn answer comes to its penalty when it goes on in another plain SGLang server.
+"""Measure how far sampling with penalties deviates after a request migrates between unmodified SGLang servers.
 
     python benchmark/extra/moved_penalties.py [--quick]
 
-A small real model writes an answer with the penalty. For each of its later tokens, this compares the chances that all
-tokens have with the right penalty with those that they have behind a move: half the sum of the differences, so 0 is the
-same and 1 has nothing in common. "without" is what a plain server does if it only gets the prompt and the tokens.
+A small real model samples a response with the penalty. For each token after the migration, this compares the correct
+token distribution with the one on the new server, by total variation distance: 0 is identical, 1 is disjoint.
+"no compensation" is what an unmodified server does if it gets only the prompt and the generated tokens.
 """
 
 from __future__ import annotations
@@ -28,13 +28,14 @@ from sglang_kevlar.router.external import penalties
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPTS = ("Write a long story about a sailor who finds an island.", "Explain how a computer works, in detail.")
 TEMPERATURE = 0.7
-#: tokens of an answer, and behind how many of them it moves
+#: The length of a response, and the positions at which it migrates.
 LENGTH, MOVES = 300, (50, 150)
 QUICK_LENGTH, QUICK_MOVES = 6, (3,)
 
 
 def chances(logits: torch.Tensor, given: Mapping[str, Any], own: Sequence[int]) -> torch.Tensor:
-    """As SGLang computes them. ``given``: sampling parameters; ``own``: what the server itself has made."""
+    """The token probabilities, as SGLang computes them. ``given``: sampling parameters. ``own``: this server's
+    output."""
     logits = logits.clone()
     if own:
         seen = torch.tensor(sorted(set(own)))
@@ -88,7 +89,7 @@ def main() -> None:
     torch.manual_seed(0)
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32).eval()
-    print("| penalty | without | as it is | as it is, servers without a cache |\n| --- | --- | --- | --- |")
+    print("| penalty | no compensation | our router | our router, no radix cache |\n| --- | --- | --- | --- |")
     for given in ({"presence_penalty": 1.5}, {"repetition_penalty": 1.1}, {"repetition_penalty": 1.2}):
         found: list[list[float]] = [[], [], []]
         for prompt in PROMPTS:

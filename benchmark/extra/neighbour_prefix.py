@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure the first token for a prefix that only another group has computed: see benchmark/README.md.
+"""Measure the TTFT for a prefix that only another group has cached: see benchmark/README.md.
 
     python benchmark/extra/neighbour_prefix.py [--quick] [--model DIR]
 
-One group computes a prompt. Then the other one gets it, and copies the KV from the first one's pool.
+One group prefills a prompt. Then the other group gets the same prompt, and copies its KV from the first group's pool.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LENGTHS = (256, 1024, 4096)
 
 
 async def ask(server: Server, session: aiohttp.ClientSession, group: int, prompt: list[int]) -> Stream:
-    """Of one group, while the other one is drained."""
+    """Run a request on one group, while the other group is drained."""
     await asyncio.to_thread(server.post, f"/kevlar/groups/{group}/undrain")
     await asyncio.to_thread(server.post, f"/kevlar/groups/{1 - group}/drain?grace=5")
     stream = await Stream(request_body(prompt, 2)).run(session, server.url)
@@ -60,17 +60,15 @@ def table(values: list[dict[str, Any]], lengths: list[int]) -> str:
         of = [each for each in values if each["length"] == length]
         times = [report.milliseconds([each[way] for each in of]) for way in ("copied", "computed")]
         rows.append([length, *times, min((each["found"] for each in of), default="-")])
-    head = ["prompt, tokens", "first token, KV of the other group, ms", "computed, ms", "tokens found, least"]
+    head = ["prompt, tokens", "TTFT with copied KV, ms", "TTFT with prefill, ms", "cached tokens, min"]
     return report.markdown(head, rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--lengths", type=int, nargs="+", default=list(LENGTHS))
-    parser.add_argument("--prompts", type=int, default=10, help="of each length")
+    parser.add_argument("--prompts", type=int, default=10, help="prompts per length")
     parser.add_argument("--port", type=int, default=30560, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
     args = parse_with_quick(parser, prompts=1, lengths=[256])

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure what clients notice when a group on another host dies, or its network does: see benchmark/README.md.
+"""Measure what clients see when a remote group or its network fails: see benchmark/README.md.
 
     python benchmark/extra/network_failover.py [--quick] [--model DIR]
 
-A frontend with the clients, and two worker groups, on a host each: network namespaces (as root, with iproute2).
+The frontend with the clients, and each of two worker groups, run in their own network namespace (needs root, iproute2).
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ from net.hosts import Host, Hosts, unavailable
 from net.link_faults import Faults
 
 FRONT, WORKERS = "front", ("w1", "w2")
-#: of a process of the group
+#: Faults of a group's processes.
 SIGNALS = {
     "rank SIGKILL": ("ranks", signal.SIGKILL),
     "gateway SIGKILL": ("gateway", signal.SIGKILL),
     "gateway SIGSTOP": ("gateway", signal.SIGSTOP),
     "launcher SIGKILL": ("launcher", signal.SIGKILL),
 }
-#: of the group's host
+#: Faults of the network of a group's host.
 LINKS = ("link down", "only the group hears", "only the frontend hears")
 FAULTS = (*SIGNALS, *LINKS)
-#: seconds by which a client may read the last token of the lost group after the failover
+#: Seconds after the failover in which a client may still read the failed group's last token.
 LATE = 0.05
-#: seconds behind the lease in which streams have to go on
+#: Seconds after the lease has expired by which streams must have resumed.
 MARGIN = 4.0
 
 
 class Cluster:
-    """A server, the groups that joined it, and the network between them."""
+    """A server, its remote groups, and the network between them."""
 
     def __init__(self, hosts: Hosts, model: Path, port: int, lease: float, directory: Path) -> None:
         self.hosts = hosts
@@ -62,7 +62,7 @@ class Cluster:
         self._directory = directory
         self._address = f"{hosts[FRONT].address}:{port + 1}"
         self._key = ["--cluster-key-file", str(new_key(directory))]
-        # The first delay of the default back-off for every restart: faults come faster here than any real ones.
+        # Disable the exponential restart backoff, because faults are far more frequent here than in production.
         flags = ["--restart-backoff", "0.5", "--restart-backoff-max", "0.5", "--lease", str(lease), *self._key]
         self.server = Server(
             model,
@@ -145,13 +145,13 @@ class NetworkBench(failover.Bench):
 
 
 def _longest(stream: dict[str, Any], before: float) -> tuple[float, float]:
-    """Of the gaps that begin by then: where it ends, from the fault, and how long it is beyond the usual one."""
+    """The longest gap that begins by that time: its end, relative to the fault, and its excess over the median ITL."""
     begin, end = max((gap for gap in stream["gaps"] if gap[0] < before), key=lambda gap: gap[1] - gap[0])
     return end, end - begin - stream["usual"]
 
 
 def _row(fault: str, rounds: list[dict[str, Any]]) -> list[object]:
-    # A network that is cut one way may carry some tokens more: a stall begins anywhere between fault and failover.
+    # A network with a one-way fault may still carry tokens, so a stall begins anywhere between fault and failover.
     moved = [(r["detected"], *_longest(s, r["detected"] + LATE)) for r in rounds for s in failover.moved_streams(r)]
     stayed = [_longest(s, r["detected"] + failover.WINDOW)[1] for r in rounds for s in failover.other_streams(r)]
     columns = (
@@ -177,7 +177,7 @@ def table(rounds: list[dict[str, Any]]) -> str:
 
 
 async def measure(cluster: Cluster, args: argparse.Namespace, rounds: list[dict[str, Any]]) -> None:
-    """Appends to ``rounds``, so that what an interrupted run has measured is there."""
+    """Appends to ``rounds``, so that an interrupted run keeps its results."""
     async with client_session() as session:
         bench = NetworkBench(cluster, session, vocabulary(args.model), args.seed)
         if args.quick:
@@ -191,7 +191,7 @@ async def measure(cluster: Cluster, args: argparse.Namespace, rounds: list[dict[
 @contextlib.contextmanager
 def cluster_of(args: argparse.Namespace) -> Iterator[Cluster]:
     with Hosts(FRONT, *WORKERS, wire=True, seed=args.seed) as hosts:
-        # What is started from here on, clients and threads, is on the frontend's host.
+        # Clients and threads that start from here on run on the frontend's host.
         with hosts[FRONT].network(), tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
             with Cluster(hosts, args.model, args.port, args.lease, Path(directory)) as cluster:
                 cluster.server.wait_ready()
@@ -200,14 +200,12 @@ def cluster_of(args: argparse.Namespace) -> Iterator[Cluster]:
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--repeats", type=int, default=6, help="of each fault")
-    parser.add_argument("--streams", type=int, default=8, help="at once, over both groups")
-    parser.add_argument("--lease", type=float, default=3.0, help="of the server")
-    parser.add_argument("--port", type=int, default=30500, help="the next one is listened on too")
+    parser.add_argument("--repeats", type=int, default=6, help="repetitions of each fault")
+    parser.add_argument("--streams", type=int, default=8, help="concurrent streams, over both groups")
+    parser.add_argument("--lease", type=float, default=3.0, help="the server's --lease, in seconds")
+    parser.add_argument("--port", type=int, default=30500, help="the first of two ports")
     parser.add_argument("--seed", type=int, default=0)
     return parse_with_quick(parser, faults=["rank SIGKILL", "link down"], repeats=1, streams=2)
 
@@ -223,7 +221,7 @@ def main() -> None:
         asyncio.run(measure(cluster, args, rounds))
     print(f"{report.describe(machine)}\n\nms, p50 / p99 / max\n\n{table(rounds)}")
     if lost := failover.failed(rounds):
-        sys.exit(f"{lost} requests failed or stood still")
+        sys.exit(f"{lost} requests failed or never resumed")
 
 
 if __name__ == "__main__":

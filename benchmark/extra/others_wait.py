@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure how long all other clients wait for one client's heavy request: see benchmark/README.md.
+"""Measure how long one client's heavy request stalls all other clients: see benchmark/README.md.
 
     python benchmark/extra/others_wait.py [--quick] [--stock] [--only NAME...] [--model DIR]
 
-Starts a server, keeps some streams running, and sends heavy requests from a process of their own.
+Starts a server, keeps some streams running, and sends heavy requests from a separate process.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 STREAMS = 4
-#: more than a stream gets to
+#: More tokens than a stream reaches during the benchmark.
 ENDLESS = 8000
 PROMPT_TOKENS = 16
-#: what is looked at of each request, at least, in seconds; and what is left out behind it
+#: Seconds: the minimum time that each request is observed, and the time after it that is ignored.
 SHORTEST = 1.0
 AFTERWARDS = 0.5
 POLL = 0.01
@@ -75,7 +75,7 @@ def chat(megabytes: float) -> list[dict[str, str]]:
 
 
 ONE_TOKEN = {"max_new_tokens": 1}
-#: by name: endpoint and body
+#: The endpoint and the body of each heavy request, by name.
 HEAVY: dict[str, tuple[str, Callable[[], dict[str, Any]]]] = {
     "prompt of 1 MB": ("/generate", lambda: {"text": text(1), "sampling_params": ONE_TOKEN}),
     "prompt of 4 MB": ("/generate", lambda: {"text": text(4), "sampling_params": ONE_TOKEN}),
@@ -105,7 +105,7 @@ class Sent(NamedTuple):
 
 
 def send(url: str, name: str) -> Sent:
-    """In a process of its own: to make and send such a body takes longer than the gaps that are measured."""
+    """Runs in a separate process, because building and sending such a body takes longer than the measured gaps."""
     path, body = HEAVY[name]
     request = Request(url + path, json.dumps(body()).encode(), {"Content-Type": "application/json"})
     began = time.monotonic()
@@ -120,10 +120,10 @@ def send(url: str, name: str) -> Sent:
 
 
 class Health:
-    """Asks for /health all the time: what the event loop of the frontend answers without a worker."""
+    """Polls /health, which the frontend's event loop serves without a worker."""
 
     def __init__(self) -> None:
-        #: when each was asked, and when it was answered
+        #: The start and the end of each call.
         self.answers: list[tuple[float, float]] = []
 
     async def ask(self, session: aiohttp.ClientSession, url: str) -> None:
@@ -136,7 +136,7 @@ class Health:
 
 
 def longest(spans: Iterator[tuple[float, float]], begin: float, end: float) -> float:
-    """Of those that are open at some time between the two."""
+    """The longest of the intervals that overlap the given period."""
     return max((to - since for since, to in spans if since < end and to > begin), default=0.0)
 
 
@@ -154,7 +154,7 @@ async def once(server: Server, sender: ProcessPoolExecutor, name: str, size: int
         polling.cancel()
         await asyncio.wait([polling])
         if failed := [stream.error for stream in load.streams if stream.error]:
-            raise RuntimeError(f"a stream ended beside {name}: {failed[0]}")
+            raise RuntimeError(f"a stream failed during {name}: {failed[0]}")
     values: dict[str, Any] = {"status": sent.status, "took": sent.ended - sent.began}
     for when, begin in (("with", sent.began), ("without", quiet)):
         gaps = [longest(pairwise(stream.times), begin, begin + span) for stream in load.streams]
@@ -172,7 +172,7 @@ async def measure(server: Server, size: int, args: argparse.Namespace, values: d
                 values.setdefault(name, []).append(await once(server, sender, name, size, chance))
                 print(f"{repeat + 1} of {args.repeats}, {name}: {values[name][-1]}", file=sys.stderr, flush=True)
     finally:
-        # Who is told to end does not wait for an answer: the server ends next, and with it the request.
+        # On SIGTERM, do not wait for the response: the server stops next, which ends the request.
         sender.shutdown(wait=False, cancel_futures=True)
 
 
@@ -186,16 +186,14 @@ def table(values: dict[str, list[Any]]) -> str:
     for name, found in values.items():
         statuses = ", ".join(sorted({str(each["status"]) for each in found}))
         rows.append([name, *(milliseconds([each[column] for each in found]) for column in columns), statuses])
-    head = ["request", "longest gap without", "with", "/health without", "with", "answered after", "status"]
+    head = ["request", "max ITL without", "max ITL with", "/health without", "/health with", "latency", "status"]
     return report.markdown(head, rows)
 
 
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
-    parser.add_argument("--stock", action="store_true", help="plain SGLang instead")
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--stock", action="store_true", help="measure unmodified SGLang")
     parser.add_argument("--only", nargs="+", choices=HEAVY, metavar="NAME", help="of: " + "; ".join(HEAVY))
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--port", type=int, default=30520)

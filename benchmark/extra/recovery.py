@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measure how long a group of two ranks is gone when one of them dies: see benchmark/README.md.
+"""Measure how long a group of two ranks is down after one rank crashes: see benchmark/README.md.
 
     python benchmark/extra/recovery.py [--quick] [--rounds N] [--kills N] [--model DIR] [-- FLAGS of the servers]
 
-Three ways back, in turn: SGLang itself, started again at once; and a server of ours with that one group, whose next
-epoch was made ahead, or which is started again whole.
+Three recovery methods take turns: an immediate restart of unmodified SGLang; and SGLang-Kevlar with one group, which
+either promotes its warm standby or restarts the whole group.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ import report
 from options import parse_with_quick
 from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
 
-#: name -> flags; the first one is upstream's server, which knows none of ours
+#: The flags of each recovery method. The first method is unmodified SGLang, which has none of our flags.
 WAYS: dict[str, tuple[str, ...]] = {
-    "SGLang, started again": (),
-    "next epoch, made ahead": (),
+    "SGLang, restarted": (),
+    "warm standby": (),
     "warm restart of the group": ("--next-epoch", "off"),
 }
 STOCK = next(iter(WAYS))
-#: seconds that a server has been ready before a rank is killed: its next epoch waits by then
+#: Seconds between a server's readiness and the kill. The warm standby is ready by then.
 SETTLE = 5.0
 
 
 def token(url: str, timeout: float) -> list[int]:
-    """The two tokens that a greedy request gets. Raises OSError when it is refused or cut."""
+    """The two output tokens of a greedy request. Raises OSError if the request is refused or truncated."""
     body = {"input_ids": list(range(100, 132)), "sampling_params": {"temperature": 0, "max_new_tokens": 2}}
     asked = Request(f"{url}/generate", json.dumps(body).encode(), {"Content-Type": "application/json"})
     with urlopen(asked, timeout=timeout) as answer:
@@ -51,13 +51,13 @@ def token(url: str, timeout: float) -> list[int]:
 
 
 def serves_again(url: str, deadline: float) -> list[int]:
-    """Ask until there is an answer. Ours holds the request until the group is back; upstream refuses until then."""
+    """Retry until there is a response. We hold the request until the group is back; SGLang refuses it until then."""
     while time.monotonic() < deadline:
         try:
             return token(url, timeout=max(deadline - time.monotonic(), 1))
         except OSError:
             time.sleep(0.01)
-    raise RuntimeError("no answer before the deadline")
+    raise RuntimeError("no response before the deadline")
 
 
 def ranks_of(server: Server) -> list[int]:
@@ -82,13 +82,13 @@ class Bench:
 
     def _start(self, way: str, number: int) -> Server:
         log = self._directory / f"{number}-{way}.log".replace(" ", "-")
-        # As for a first death: not the back-off between restarts of a group that dies every 10 s.
+        # Measure a first crash, not the restart backoff of a group that crashes every 10 s.
         pause = () if way == STOCK else ("--restart-backoff-max", "0.5")
         flags = ("--tp-size", "2", *pause, *self._args.flags, *WAYS[way])
         return Server(self._args.model, self._args.port, log, *flags, groups=1, stock=way == STOCK)
 
     def _upstream(self, way: str, number: int) -> None:
-        """Started again as soon as it has ended: upstream's server ends whole when a rank dies."""
+        """Restart SGLang as soon as it exits. The whole server exits when one rank crashes."""
         server = self._start(way, number).__enter__()
         try:
             server.wait_ready()
@@ -119,11 +119,11 @@ class Bench:
     def _check(self, answer: list[int]) -> None:
         self._expected = self._expected or answer
         if answer != self._expected:
-            raise RuntimeError(f"another answer: {answer}, expected {self._expected}")
+            raise RuntimeError(f"the output changed: {answer}, expected {self._expected}")
 
     def _note(self, way: str, number: int, rank: int, seconds: float) -> None:
         self.results.append({"way": way, "round": number, "rank": rank, "seconds": seconds})
-        print(f"round {number + 1}: {way}: rank {rank} died, served again after {seconds:.2f} s", flush=True)
+        print(f"round {number + 1}: {way}: rank {rank} killed, served again after {seconds:.2f} s", flush=True)
 
 
 def table(results: list[dict[str, Any]]) -> str:
@@ -134,28 +134,26 @@ def table(results: list[dict[str, Any]]) -> str:
     }
     rows = []
     for way, values in seconds.items():
-        # Each against the cold starts of its own round, so that what drifts over the run does not count.
+        # Compare with the cold starts of the same round, so that drift during the run cancels out.
         ratios = [cold[one["round"]] / one["seconds"] for one in results if one["way"] == way]
         p50, p99 = np.percentile(values, (50, 99))
         low, middle, high = np.percentile(ratios, (5, 50, 95))
         ratio = "1" if way == STOCK else f"{middle:.0f}x ({low:.0f} - {high:.0f})"
         rows.append((way, len(values), f"{p50:.2f}", f"{p99:.2f}", f"{max(values):.2f}", ratio))
     return report.markdown(
-        ("way", "deaths", "p50, s", "p99, s", "max, s", "sooner than the first, p50 (p5 - p95)"), rows
+        ("method", "kills", "p50, s", "p99, s", "max, s", "speed-up over SGLang, p50 (p5 - p95)"), rows
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="default: the random-weight Llama of tools/tiny_models/make_models.py"
-    )
-    parser.add_argument("--rounds", type=int, default=3, help="of all ways in turn")
-    parser.add_argument("--kills", type=int, default=7, help="in a round, of each of our ways")
-    parser.add_argument("--cold-kills", type=int, default=2, help="in a round, of upstream's server")
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds, each with all methods")
+    parser.add_argument("--kills", type=int, default=7, help="kills per round, for each method of SGLang-Kevlar")
+    parser.add_argument("--cold-kills", type=int, default=2, help="kills per round, for unmodified SGLang")
     parser.add_argument("--port", type=int, default=31900)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("flags", nargs="*", help="for all servers, upstream's too; behind --")
+    parser.add_argument("flags", nargs="*", help="after --: flags of all servers, unmodified SGLang included")
     args = parse_with_quick(parser, rounds=1, kills=1, cold_kills=1)
     exit_on_sigterm()
     args.model = args.model or make_model()

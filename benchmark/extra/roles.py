@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Long prompts beside short chats: groups with roles, groups without, SGLang's own pair. README.md here says more.
+"""Measure PD disaggregation with long prompts and short chats, against colocated groups and SGLang's own PD mode.
 
     python benchmark/extra/roles.py [--quick] [--model DIR]
 
-It takes about 15 minutes on two idle cores, and nothing else may run. Some of the ways need Mooncake, which
-docs/guides/tuning.md installs.
+It takes about 15 minutes on two idle cores. Some configurations need Mooncake (docs/guides/tuning.md).
+benchmark/README.md defines the configurations and the columns.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from servers import START_TIMEOUT, Launch, Server, WorkerGroup, exit_on_sigterm,
 from sglang_kevlar.kv import transport
 from stock_pair import StockPair
 
-#: tokens of prompts and answers; long prompts have --long tokens
-CHAT, CHAT_ANSWER, LONG_ANSWER = 64, 150, 100
+#: Input tokens of a chat, output tokens of a chat, and output tokens of a long prompt (which has --long input tokens).
+CHAT, CHAT_OUTPUT, LONG_OUTPUT = 64, 150, 100
 ROLES = ("prefill", "decode")
 _TRANSFER = ("--disaggregation-transfer-backend", "mooncake_tcp", "--keep-kv", "off", "--shadow-memory", "0")
 _JOINED = "joined-"
-#: our flags; SGLang's own servers have none. Where the name begins with `_JOINED`, the group for answers is of another
-#: launch, as on another host
+#: The flags of each configuration; None for SGLang's own servers. If the name begins with `_JOINED`, the decode group
+#: is a remote group with its own launcher.
 WAYS: dict[str, tuple[str, ...] | None] = {
     "roles-memory": ("--prefill-groups", "1"),
     "roles-transfer": ("--prefill-groups", "1", *_TRANSFER),
@@ -52,11 +52,11 @@ WAYS: dict[str, tuple[str, ...] | None] = {
     "no-roles": (),
     "sglang-pair": None,
 }
-NOBODY = "nobody"
+NO_KILL = "none"
 
 
 class Groups:
-    """Two groups of our server, with what `StockPair` has."""
+    """SGLang-Kevlar with two groups, behind the interface of `StockPair`."""
 
     def __init__(self, model: Path, port: int, directory: Path, *flags: str, joined: bool = False) -> None:
         flags += ("--restart-backoff-max", "0.5")
@@ -90,21 +90,21 @@ class Groups:
         return ranks[0] if ranks else None
 
     def decode_prefills(self) -> list[int]:
-        """How many tokens each prefill of the second group has computed."""
+        """The number of new tokens in each prefill batch of the second group."""
         log, group = self._launches[0].log, b"" if len(self._launches) > 1 else b"group 1"
         found = re.findall(group + rb"\] Prefill batch.*?#new-token: (\d+)", log.read_bytes())
         return [int(tokens) for tokens in found]
 
 
 async def wait_ready(way: Groups | StockPair, role: str = "decode", dead: int | None = None) -> None:
-    """Until both parts serve, and the one of this role has another process than the dead one."""
+    """Wait until both groups are ready, and a new process has replaced the killed one of this role."""
     async with asyncio.timeout(2 * START_TIMEOUT):
         while not await asyncio.to_thread(way.ready) or way.rank(role) in (None, dead):
             await asyncio.sleep(0.1)
 
 
 class Bench:
-    """The same requests for each way, and each time."""
+    """Sends the same requests to each configuration, in every run."""
 
     def __init__(self, way: Groups | StockPair, session: aiohttp.ClientSession, args: argparse.Namespace) -> None:
         self._way = way
@@ -112,8 +112,8 @@ class Bench:
         self._args = args
         self._chance = random.Random(args.seed)
         self._tokens = vocabulary(args.model)
-        self._chats = self._asks(args.seconds / args.chat_interval, CHAT, CHAT_ANSWER)
-        self._longs = self._asks(args.seconds / args.interval, args.long, LONG_ANSWER)
+        self._chats = self._asks(args.seconds / args.chat_interval, CHAT, CHAT_OUTPUT)
+        self._longs = self._asks(args.seconds / args.interval, args.long, LONG_OUTPUT)
 
     def _asks(self, count: float, prompt: int, new_tokens: int) -> list[RequestSpec]:
         return [RequestSpec(random_prompt(self._chance, prompt, self._tokens), new_tokens) for _ in range(round(count))]
@@ -126,16 +126,16 @@ class Bench:
 
     async def alone(self) -> list[RequestRecord]:
         """Long prompts, one after the other."""
-        return [await self._answer(ask) for ask in self._asks(self._args.alone, self._args.long, LONG_ANSWER)]
+        return [await self._answer(ask) for ask in self._asks(self._args.alone, self._args.long, LONG_OUTPUT)]
 
-    async def load(self, victim: str = NOBODY) -> dict[str, Any]:
-        """Chats and long prompts that arrive at their intervals. In the middle a process of the victim dies."""
+    async def load(self, victim: str = NO_KILL) -> dict[str, Any]:
+        """Chats and long prompts arrive at fixed intervals. Halfway through, a process of ``victim`` is killed."""
         await asyncio.to_thread(self._way.flush)
         began, cpu, killed = time.monotonic(), self._way.cpu_seconds(), 0.0
         async with asyncio.TaskGroup() as group:
             chats = group.create_task(self._arrive(self._chats, self._args.chat_interval))
             longs = group.create_task(self._arrive(self._longs, self._args.interval))
-            if victim != NOBODY:
+            if victim != NO_KILL:
                 await asyncio.sleep(self._args.seconds * self._chance.uniform(0.4, 0.6))
                 process = await asyncio.to_thread(self._way.rank, victim)
                 killed = time.monotonic()
@@ -154,7 +154,7 @@ class Bench:
 
 
 def speed(answers: Sequence[RequestRecord]) -> dict[str, list[float]]:
-    """Seconds to the first token, all gaps between tokens, and the longest of each answer."""
+    """The TTFTs, all ITLs, and the longest ITL of each response, in seconds."""
     whole = [one for one in answers if not one.failures and one.finished]
     gaps = [np.diff(one.token_times()) for one in whole]
     return {
@@ -165,13 +165,13 @@ def speed(answers: Sequence[RequestRecord]) -> dict[str, list[float]]:
 
 
 def cost(expected: dict[str, Any], run: dict[str, Any], patience: float) -> dict[str, Any]:
-    """What it cost those who waited for something when a process died, or asked later."""
+    """The failures and stalls of the requests that were in flight at the kill, or arrived later."""
     failures, waits, differ = Counter[str](), [], 0
     for kind in ("chats", "longs"):
         for before, one in zip(expected[kind], run[kind], strict=True):
             failures.update(one.failures)
             if one.finished is None:
-                failures["never answered"] += 1
+                failures["never completed"] += 1
                 waits.append(patience)
             else:
                 differ += one.tokens != before.tokens
@@ -184,16 +184,16 @@ async def measure(name: str, way: Groups | StockPair, args: argparse.Namespace, 
     async with client_session() as session:
         await wait_ready(way)
         bench = Bench(way, session, args)
-        # It also warms the server up.
+        # This run also warms the server up.
         expected = await bench.load()
         alone = await bench.alone()
         run = await bench.load()
         found = {"alone": speed(alone), "chats": speed(run["chats"]), "longs": speed(run["longs"])}
-        found |= {"cores": run["cores"], "costs": {NOBODY: [cost(expected, run, args.patience)]}}
+        found |= {"cores": run["cores"], "costs": {NO_KILL: [cost(expected, run, args.patience)]}}
         print(f"{name}: {run['cores']:.2f} cores were busy", file=sys.stderr, flush=True)
         if isinstance(way, Groups) and name != "no-roles":
             found["decode_prefills"] = way.decode_prefills()
-        # Without roles, a death is what failover.py shows.
+        # failover.py covers crashes of colocated groups.
         # A quick run does not wait for SGLang's servers to restart.
         skips_kills = name == "no-roles" or (args.quick and isinstance(way, StockPair))
         for victim in () if skips_kills else ROLES * args.kills:
@@ -201,13 +201,13 @@ async def measure(name: str, way: Groups | StockPair, args: argparse.Namespace, 
                 one = cost(expected, await bench.load(victim), args.patience)
                 found["costs"].setdefault(victim, []).append(one)
                 shown = f"{report.milliseconds(one['waits'])} ms, {dict(one['failures'])}"
-                print(f"{name}: {victim} died: {shown}", file=sys.stderr, flush=True)
+                print(f"{name}: {victim} killed: {shown}", file=sys.stderr, flush=True)
         return found
 
 
 def tables(values: dict[str, Any]) -> str:
-    head = ["ms, p50 / p99 / most", "between tokens of a chat", "first token of a chat", "of a long prompt"]
-    head += ["of a long prompt alone", "longest pause behind it", "cores"]
+    head = ["ms, p50 / p99 / max", "ITL of a chat", "TTFT of a chat", "TTFT of a long prompt"]
+    head += ["TTFT of a long prompt alone", "its max ITL", "cores"]
     rows: list[list[object]] = []
     for way, found in values.items():
         shown = [found["chats"]["gaps"], found["chats"]["first"], found["longs"]["first"]]
@@ -223,7 +223,7 @@ def tables(values: dict[str, Any]) -> str:
             rows.append(
                 [way, victim, len(waits), said, report.milliseconds(waits), sum(one["differ"] for one in costs)]
             )
-    head = ["way", "who dies", "requests", "failed attempts", "longest wait for a token, ms", "other answers"]
+    head = ["configuration", "killed", "requests", "failed attempts", "longest stall, ms", "changed outputs"]
     lines += [report.markdown(head, rows), ""]
     for way, found in values.items():
         if "decode_prefills" in found:
@@ -235,19 +235,17 @@ def tables(values: dict[str, Any]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
-    parser.add_argument("--seconds", type=float, default=20, help="in which requests arrive, each time")
+    parser.add_argument("--seconds", type=float, default=20, help="duration of each run's arrivals")
     parser.add_argument("--chat-interval", type=float, default=0.7, help="seconds between two chats")
     parser.add_argument("--long", type=int, default=3000, help="tokens of a long prompt")
     parser.add_argument("--interval", type=float, default=2.5, help="seconds between two long prompts")
-    parser.add_argument("--alone", type=int, default=8, help="long prompts with nothing beside them")
-    parser.add_argument("--kills", type=int, default=1, help="of each part")
+    parser.add_argument("--alone", type=int, default=8, help="long prompts that run on an otherwise idle server")
+    parser.add_argument("--kills", type=int, default=1, help="kills per role")
     parser.add_argument("--patience", type=float, default=120, help="seconds after which a client gives up")
-    parser.add_argument("--minutes", type=float, default=10, help="after which nobody dies any more")
-    parser.add_argument("--port", type=int, default=30530, help="and the two next ones; below ip_local_port_range")
+    parser.add_argument("--minutes", type=float, default=10, help="time after which no further kill begins")
+    parser.add_argument("--port", type=int, default=30530, help="the first of three ports; below ip_local_port_range")
     parser.add_argument("--seed", type=int, default=1)
     args = parse_with_quick(parser, ways=["roles-memory", "sglang-pair"], seconds=1, interval=1, long=300, alone=1)
     if any("transfer" in way or WAYS[way] is None for way in args.ways):

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measure what the shadow costs while nothing fails: see benchmark/README.md.
+"""Measure the failure-free overhead of the shadow (KV cache replication): see benchmark/README.md.
 
     python benchmark/extra/shadow_cost.py [--copies] [--lone] [--quick] [--model DIR]
 
-Two groups that can read each other's KV pools, or one alone, which keeps its KV for the rank after it. The same load in
-turn with and without: every request without asks to be left out.
+Runs two groups that can read each other's KV pools, or one group with a persistent KV cache. The same load alternates
+between on and off; for off, every request opts out.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Bench:
         }
 
     def _cpu(self) -> dict[str, float]:
-        """CPU seconds of all scheduler threads, and of what they spent on the shadow."""
+        """The CPU seconds of all scheduler threads, and the part of them that went into the shadow."""
         groups = self._server.status()["groups"]
         ranks = [pid for group in groups for pid in group["pids"]["ranks"]]
         spent = [int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9 for pid in ranks]
@@ -109,30 +109,28 @@ def table(runs: dict[int, list[dict[str, Any]]]) -> str:
         )
     head = [
         "streams",
-        "tokens/s, shadowed",
+        "tokens/s, on",
         "throughput, on / off",
-        "time per token, on / off",
-        "p99 gap, on / off",
+        "mean ITL, on / off",
+        "p99 ITL, on / off",
         "CPU of the scheduler thread, on / off",
         "shadow code in the scheduler thread",
-        "of it without",
+        "the same, off",
     ]
     return report.markdown(head, rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
-    parser.add_argument("--loads", type=int, nargs="+", default=list(LOADS), help="streams at once")
-    parser.add_argument("--pairs", type=int, default=12, help="for each load")
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--loads", type=int, nargs="+", default=list(LOADS), help="concurrent streams")
+    parser.add_argument("--pairs", type=int, default=12, help="on/off pairs per load")
     parser.add_argument("--prompt-tokens", type=int, default=256)
-    parser.add_argument("--new-tokens", type=int, default=200, help="with 8 the prompts take nearly all time")
+    parser.add_argument("--new-tokens", type=int, default=200, help="output tokens; with 8, prefill dominates")
     parser.add_argument("--port", type=int, default=30530, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--lone", action="store_true", help="one group")
-    parser.add_argument("--copies", action="store_true", help="groups shadow to each other, as on GPUs")
+    parser.add_argument("--lone", action="store_true", help="run a single group")
+    parser.add_argument("--copies", action="store_true", help="the groups replicate KV to each other, as on GPUs")
     args = parse_with_quick(parser, pairs=1, loads=[2], new_tokens=20)
     exit_on_sigterm()
     args.model = args.model or make_model()

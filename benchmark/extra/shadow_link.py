@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measure the line that a rank's shadow travels over: see benchmark/README.md.
+"""Measure the bandwidth, lag and CPU cost of a KV cache replication link: see benchmark/README.md.
 
     python benchmark/extra/shadow_link.py [--quick] [--transports tcp] [--rates 0 1000 100] [--delays 0 10 50]
 
-The sender and the store of a rank, each in a process of its own, as two hosts have them; no engine. With --rates or
---delays they are on hosts of their own (`test/net`), with such a line between them, which needs root, ip and tc.
+A rank's sender and store run in separate processes, as on two hosts, without an engine. With --rates or --delays they
+run in separate network namespaces (`test/net`) with a shaped link between them, which needs root, ip and tc.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from sglang_kevlar.kv.replication.store import ShadowStore  # noqa: E402
 from sglang_kevlar.kv.transport import choose  # noqa: E402
 
 BLOCK = 16
-#: of a rank: 8 layers of 2 KV heads of 128 bf16 values, as an eighth of a middling model has
+#: One rank's KV: 8 layers with 2 KV heads of 128 bf16 values, like an eighth of a mid-sized model.
 TOKEN_BYTES = 8 * 2 * 2 * 128 * 2
 LAYOUT = Layout(
     version=SHADOW_VERSION, upstream="", model="", shard="", kv_dtype="bfloat16", page_size=1, block_tokens=BLOCK,
@@ -62,7 +62,7 @@ LAYOUT = Layout(
 )  # fmt: skip
 STORE_BYTES = 1 << 30
 STORE, SOURCE = "store", "source"
-#: share of the line that the second measurement, of the lag, asks for
+#: The share of the link's bandwidth at which the lag is measured.
 LOAD = 0.5
 
 
@@ -72,14 +72,14 @@ def cpu() -> float:
 
 
 def store(directory: str, transport_name: str, host: str) -> None:
-    """Until its input ends; then says what it used."""
+    """Run until stdin closes, then print the CPU usage."""
     network = Network(keys.load(f"{directory}/key"))
     transport = choose(transport_name, host)
     ports = [Port(listen(f"ipc://{directory}/store"), [transport])]
     socket, endpoint = network.listen(host, 1 << 20)
     ports.append(Port(socket, [transport]))
     held = ShadowStore(STORE_BYTES // LAYOUT.block_bytes, LAYOUT.block_bytes)
-    held.memory.fill(0)  # to write there for the first time costs more than the copies do
+    held.memory.fill(0)  # the first write to a page costs more than the copy itself
     counters = ShadowCounters()
     server = ShadowServer(ports, LAYOUT, held, counters, CountersFile(f"{directory}/counters", counters))
     server.start()
@@ -91,9 +91,9 @@ def store(directory: str, transport_name: str, host: str) -> None:
 
 
 def source(directory: str, transport_name: str, host: str, endpoint: str, megabytes: int, rate: float) -> None:
-    """``rate``: bytes a second that are offered; 0: as many as go. Prints what it measured as one line.
+    """Send ``rate`` bytes per second, or as fast as possible if it is 0. Prints the results as one line.
 
-    The lag of a parcel is the time from when its KV was copied until it is known that it is in the store.
+    A parcel's lag is the time from the copy of its KV to the store's acknowledgement.
     """
     network = Network(keys.load(f"{directory}/key"))
     counters = ShadowCounters()
@@ -119,7 +119,7 @@ def source(directory: str, transport_name: str, host: str, endpoint: str, megaby
         due = blocks if not rate else int((time.monotonic() - started) * rate / LAYOUT.block_bytes)
         count = min(32, blocks - sent, sender.room(), due - sent)
         if count > 0:
-            # Of another sequence each: nothing is evicted for its sake that somebody waits for.
+            # Each block belongs to another sequence, so that it evicts no block that is still awaited.
             sequence = SentSequence(b"", str(sent), (None, None), BLOCK)
             sequence.runs = False
             sequence.tokens = array("q", [sent] * count * BLOCK)
@@ -131,7 +131,7 @@ def source(directory: str, transport_name: str, host: str, endpoint: str, megaby
             time.sleep(0.001)
     wait_for(lambda: sender.waiting_tokens == 0)
     elapsed = time.monotonic() - started
-    assert sender.link is link and counters.resyncs == 0, "it began anew"
+    assert sender.link is link and counters.resyncs == 0, "the link was resynchronized"
     median, p99 = np.percentile(lags, (50, 99)) * 1e3
     print(elapsed, cpu() - used, median, p99, flush=True)
     os._exit(0)
@@ -148,9 +148,9 @@ def wait_for(condition: Any, seconds: float = 300.0) -> Any:
 
 @dataclass(frozen=True)
 class Line:
-    #: Mbit/s; 0: as fast as it goes
+    #: Mbit/s; 0 is unlimited.
     rate: int
-    #: milliseconds, one way; None: without the process that delays, which is itself a limit
+    #: One-way delay in milliseconds. None leaves out the delaying process, which itself limits the bandwidth.
     delay: int | None
 
     @property
@@ -165,7 +165,7 @@ class Line:
 
     @contextlib.contextmanager
     def hosts(self) -> Iterator[dict[str, Host | None]]:
-        """Its ends, by who runs there."""
+        """The hosts at both ends of the link, by role."""
         if self.loopback:
             yield {STORE: None, SOURCE: None}
             return
@@ -187,7 +187,7 @@ def network_of(host: Host | None) -> contextlib.AbstractContextManager[None]:
 
 
 class Ends:
-    """The processes at both ends of a line: this file again, with ``--role``. Gone at the end whatever happens."""
+    """The processes at both ends of a link: this file, run with ``--role``. They are always stopped at the end."""
 
     def __init__(self, line: Line, stack: contextlib.ExitStack) -> None:
         self._hosts = stack.enter_context(line.hosts())
@@ -236,7 +236,7 @@ def measure(transport: str, line: Line, megabytes: int, rate: float = 0.0) -> di
 
 
 def plain(line: Line, megabytes: int) -> float:
-    """MB/s that one TCP connection gets out of it, without us."""
+    """The MB/s of one plain TCP connection over the link."""
 
     def sink() -> None:
         connection, _ = listening.accept()
@@ -262,8 +262,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--role", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     parser.add_argument("--transports", nargs="+", default=["shm", "tcp"], choices=["shm", "tcp", "mooncake"])
-    parser.add_argument("--rates", nargs="+", type=int, default=[0], help="of the line, Mbit/s; 0: no limit")
-    parser.add_argument("--delays", nargs="+", type=int, default=[None], help="of the line, ms one way")
+    parser.add_argument("--rates", nargs="+", type=int, default=[0], help="link bandwidths, Mbit/s; 0: unlimited")
+    parser.add_argument("--delays", nargs="+", type=int, default=[None], help="one-way link delays, ms")
     parser.add_argument("--repeats", type=int, default=3)
     args = parse_with_quick(parser, repeats=1, transports=["tcp"])
     if args.role:
@@ -274,11 +274,11 @@ def main() -> None:
     if not all(line.loopback for line in lines) and (reason := unavailable(wire=args.delays != [None])):
         sys.exit(reason)
     points = [(name, line) for line in lines for name in args.transports if name != "shm" or line.loopback]
-    # So that an end by SIGTERM leaves no process and no namespace.
+    # SIGTERM must leave no process and no namespace behind.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    print(f"load {os.getloadavg()[0]:.1f}, {repeats} runs each; median (least - most)\n")
-    head = ["transport", "line, Mbit/s", "delay, ms one way", "plain TCP, MB/s", "MB/s"]
-    head += ["CPU of source, ms a MB", "of store", "lag at half load, ms, p50", "p99"]
+    print(f"load {os.getloadavg()[0]:.1f}, {repeats} runs each; median (min - max)\n")
+    head = ["transport", "link, Mbit/s", "one-way delay, ms", "plain TCP, MB/s", "replication, MB/s"]
+    head += ["sender CPU, ms/MB", "store CPU, ms/MB", "lag at half load, ms, p50", "p99"]
     print(f"| {' | '.join(head)} |\n|{' --- |' * len(head)}")
     for transport, line in points:
         megabytes = min(300, line.rate or 300)
@@ -294,7 +294,7 @@ def main() -> None:
 
 
 def play(role: str, host: str, *rest: str) -> None:
-    """What this process is at one end of a line."""
+    """Run as one end of a link."""
     match role, rest:
         case "store", (directory, transport):
             store(directory, transport, host)

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measure whether failovers change answers in bf16: see benchmark/README.md.
+"""Measure whether failovers change outputs in bf16: see benchmark/README.md.
 
     python benchmark/extra/shadow_rounding.py [--quick] [--model DIR]
 
-Runs the same greedy streams undisturbed, undisturbed again, and with their group killed at a random token; once with
-the shadow and once without it.
+Runs the same greedy streams three times: twice failure-free, and once with their group killed at a random token. It
+does so with the shadow (KV cache replication) and without it.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from options import parse_with_quick
 from servers import ROOT, Server, exit_on_sigterm
 
 NEW_TOKENS = 200
-#: the kill comes when a stream has so many tokens
+#: The kill comes when a stream has this many tokens.
 CUT_AT = (10, 150)
-#: in a quick run: early, so that no stream ends before the kill on a busy machine
+#: A quick run kills early, so that no stream finishes before the kill on a busy machine.
 QUICK_CUT_AT = (10, 10)
 DEMO_MODEL = ROOT / "python/sglang_kevlar/demo/model"
 
@@ -72,7 +72,7 @@ class Bench:
         self._chance = random.Random(seed)
 
     async def round(self, streams: int) -> tuple[Count, Count]:
-        """Of one set of prompts: what a second undisturbed run changed, and what a kill changed."""
+        """For one set of prompts: what a second failure-free run changed, and what a kill changed."""
         bodies = [
             {
                 "text": text,
@@ -85,14 +85,14 @@ class Bench:
         moved = [stream.meta_info.get("kevlar", {}) for stream in cut]
         for position, meta in enumerate(moved):
             if not meta.get("redirects"):
-                raise RuntimeError(f"stream {position} was not moved: the group that serves was not the one killed")
+                raise RuntimeError(f"stream {position} did not migrate: the killed group was not the serving one")
         changed = Count(streams, _diverged(reference, cut), sum(meta["recomputed_tokens"] for meta in moved))
         return Count(streams, _diverged(reference, again)), changed
 
     async def _run(self, bodies: list[dict[str, object]], kill: bool) -> list[Stream]:
-        """All at once, with nothing cached."""
+        """Run all prompts concurrently, with an empty cache."""
         await asyncio.to_thread(self._server.wait_ready)
-        await asyncio.sleep(2)  # the shadow's link
+        await asyncio.sleep(2)  # until the replication link is up
         await asyncio.to_thread(self._server.post, "/flush_cache?timeout=30")
         async with Load(self._session, self._server.url) as load:
             for body in bodies:
@@ -113,7 +113,7 @@ def _diverged(one: list[Stream], other: list[Stream]) -> int:
 
 
 def more_than_chance(cut: Count, again: Count) -> float:
-    """One-sided p-value (Fisher's exact test) that a cut stream diverges more often than one that is run again."""
+    """One-sided p-value (Fisher's exact test) that a migrated stream diverges more often than a repeated one."""
     streams, diverged = cut.streams + again.streams, cut.diverged + again.diverged
     ways = comb(streams, cut.streams)
     at_least = range(cut.diverged, min(diverged, cut.streams) + 1)
@@ -121,7 +121,7 @@ def more_than_chance(cut: Count, again: Count) -> float:
 
 
 def measure(args: argparse.Namespace, name: str, flags: list[str]) -> dict[str, Count]:
-    # One group serves and the other stands by, so that a kill moves every stream.
+    # One group serves and the other is a standby group, so that a kill migrates every stream.
     flags = ["--dtype", "bfloat16", "--standby-groups", "1", "--restart-backoff", "0.5", *flags]
     counts = {"again": Count(), "cut": Count()}
 
@@ -145,7 +145,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, default=DEMO_MODEL, help="model directory (default: the demo model)")
     parser.add_argument("--rounds", type=int, default=13, help="kills, with and without the shadow")
-    parser.add_argument("--streams", type=int, default=16, help="at once")
+    parser.add_argument("--streams", type=int, default=16, help="concurrent streams")
     parser.add_argument("--port", type=int, default=30510, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
     args = parse_with_quick(parser, rounds=1, streams=2)
@@ -171,7 +171,7 @@ def main() -> None:
                 f"{cut.recomputed / cut.streams:.0f}",
             ]
         )
-    head = ["resumed by", "diverged when cut", "diverged when run again", "p (one-sided)", "tokens recomputed, mean"]
+    head = ["resumed by", "diverged after a kill", "diverged when repeated", "p (one-sided)", "tokens recomputed, mean"]
     print(f"{report.describe(machine)}\n\n{report.markdown(head, rows)}")
 
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measure which share of CPU time goes into keeping KV for others: see benchmark/README.md.
+"""Measure the share of CPU time that KV cache persistence and replication take: see benchmark/README.md.
 
     python benchmark/extra/shadow_share.py [--copies] [--quick] [--model DIR]
 
-Two groups under load that fills all cores. py-spy (``pip install py-spy``) samples what their ranks do.
+Two groups run under a load that saturates all cores. py-spy (``pip install py-spy``) samples their ranks.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from load import Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 
-#: Prompts come last: what they leave is copied after them.
-LOADS = ("answers", "prompts")
-#: GiB of each store
+#: Prefill comes last, because its KV is still being replicated after the load has ended.
+LOADS = ("decode", "prefill")
+#: The size of each store, in GiB.
 STORE = "0.25"
 SAMPLES_A_SECOND = 200
-#: The innermost frame of one of these says what a sample was for. Upstream's code runs within ours, and ours within it.
+#: The innermost frame in one of these decides whose a sample is. Our code calls SGLang's, and SGLang's calls ours.
 OURS = re.compile(r"sglang_kevlar/kv/(persistent|replication|transport)/")
 KNOWN = re.compile(r"(sglang/srt|sglang_kevlar)/")
 
 
 @contextlib.asynccontextmanager
 async def busy(session: aiohttp.ClientSession, url: str, streams: int, make_body: Any) -> AsyncIterator[None]:
-    """So many requests at any time."""
+    """Keep a constant number of requests in flight."""
 
     async def one_after_the_other() -> None:
         while True:
@@ -64,7 +64,7 @@ async def busy(session: aiohttp.ClientSession, url: str, streams: int, make_body
 
 
 def thread_seconds(pid: int) -> np.ndarray:
-    """CPU time of a rank's main thread, and of those threads that take in copies or carry messages."""
+    """The CPU time of a rank's main thread, and of the threads that receive KV or carry messages."""
     main = others = 0.0
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with contextlib.suppress(OSError):
@@ -77,13 +77,13 @@ def thread_seconds(pid: int) -> np.ndarray:
 
 
 def share_of(stacks: str) -> float:
-    """How much of the main thread's samples is ours. ``stacks``: as py-spy writes them, with their counts."""
+    """Our share of the main thread's samples. ``stacks``: py-spy's stacks, with their counts."""
     ours = total = 0
     for line in stacks.splitlines():
         frames, _, count = line.rpartition(" ")
         inwards = frames.split(";")
         if "_bootstrap" in inwards[0]:
-            continue  # of another thread
+            continue  # another thread
         innermost = next((frame for frame in reversed(inwards) if KNOWN.search(frame)), "")
         total += int(count)
         ours += int(count) if OURS.search(innermost) else 0
@@ -91,12 +91,12 @@ def share_of(stacks: str) -> float:
 
 
 async def sample(ranks: list[int], copiers: list[int], seconds: float, directory: Path) -> dict[str, float]:
-    """CPU seconds that ranks and copiers had, and how many of them went into keeping KV."""
+    """The CPU seconds of ranks and copiers, and the part that went into KV persistence and replication."""
 
     def spent() -> np.ndarray:
         return np.array([thread_seconds(pid) for pid in ranks])
 
-    # CPU time is read before py-spy begins, which stops all threads for each sample.
+    # Read the CPU time before py-spy starts, because it stops all threads for each sample.
     before, copied = spent(), sum(map(cpu_seconds, copiers))
     await asyncio.sleep(seconds)
     (main, others), copied = (spent() - before).T, sum(map(cpu_seconds, copiers)) - copied
@@ -118,7 +118,7 @@ async def sample(ranks: list[int], copiers: list[int], seconds: float, directory
 
 
 def fullness(server: Server) -> float:
-    """Of the store that has the most room left."""
+    """The utilization of the emptiest store."""
     stores = [group["shadow"]["store"] for group in server.status()["groups"]]
     return min(store["tokens"] / store["capacity_tokens"] for store in stores)
 
@@ -129,14 +129,14 @@ async def measure(
     chance, tokens, url = random.Random(args.seed), vocabulary(args.model), server.url
     async with client_session() as session:
         if copiers:
-            # Memory that is written to for the first time costs more than the copies do.
+            # The first write to a page costs more than the copy itself.
             body = lambda: request_body(random_prompt(chance, args.prompt_tokens, tokens), 1)  # noqa: E731
             async with asyncio.timeout(600), busy(session, url, max(args.streams), body):
                 while await asyncio.to_thread(fullness, server) < 0.9:
                     await asyncio.sleep(1)
         for load, streams in [(load, streams) for load in LOADS for streams in args.streams]:
-            # With answers of one length all prompts would be computed, and copied, at once.
-            prompt, least, most = (100, 100, 300) if load == "answers" else (args.prompt_tokens, 1, 1)
+            # With equal output lengths, all prompts would be prefilled and replicated at the same time.
+            prompt, least, most = (100, 100, 300) if load == "decode" else (args.prompt_tokens, 1, 1)
             body = lambda prompt=prompt, least=least, most=most: request_body(  # noqa: E731
                 random_prompt(chance, prompt, tokens), chance.randint(least, most)
             )
@@ -145,8 +145,8 @@ async def measure(
                 for _ in range(args.rounds):
                     with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
                         found = await sample(ranks, copiers, args.seconds, Path(directory))
-                    runs.setdefault(f"{load}, {streams} at once", []).append(found)
-                    print(f"{load}, {streams} at once: {found}", file=sys.stderr, flush=True)
+                    runs.setdefault(f"{load}, {streams} concurrent", []).append(found)
+                    print(f"{load}, {streams} concurrent: {found}", file=sys.stderr, flush=True)
 
 
 def table(runs: dict[str, list[dict[str, float]]]) -> str:
@@ -155,19 +155,17 @@ def table(runs: dict[str, list[dict[str, float]]]) -> str:
         ours, everything = (np.array([[each[name]] for each in rounds]) for name in ("ours", "all"))
         middle, low, high = report.ratio_of_sums(ours, everything)
         rows.append([load, f"{middle:.2%} ({low:.2%} - {high:.2%})"])
-    return report.markdown(["load", "CPU time that goes into keeping KV for others"], rows)
+    return report.markdown(["load", "CPU time for KV persistence and replication"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--model", type=Path, help="model directory (default: tools/tiny_models/make_models.py's float32 Llama)"
-    )
-    parser.add_argument("--copies", action="store_true", help="the groups copy their KV to each other as between hosts")
-    parser.add_argument("--streams", type=int, nargs="+", default=[16, 256], help="at once")
-    parser.add_argument("--prompt-tokens", type=int, default=1500, help="where only prompts are computed")
-    parser.add_argument("--rounds", type=int, default=8, help="for each load")
-    parser.add_argument("--seconds", type=float, default=10, help="of a round, and half as many with py-spy")
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--copies", action="store_true", help="the groups replicate KV to each other, as across hosts")
+    parser.add_argument("--streams", type=int, nargs="+", default=[16, 256], help="concurrent streams")
+    parser.add_argument("--prompt-tokens", type=int, default=1500, help="input tokens in the prefill load")
+    parser.add_argument("--rounds", type=int, default=8, help="rounds per load")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of a round; py-spy adds half as much")
     parser.add_argument("--port", type=int, default=30550, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
     args = parse_with_quick(parser, streams=[4], rounds=1, seconds=2, prompt_tokens=300)

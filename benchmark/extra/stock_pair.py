@@ -1,4 +1,4 @@
-"""SGLang's own pair: one server computes prompts, one makes the answers, and each request goes to both."""
+"""SGLang's own PD disaggregation: one prefill server and one decode server. Each request goes to both."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ FLAGS = {
 }
 ENVIRONMENT = {
     "SGLANG_HOST_IP": HOST,
-    # These defaults need CUDA, too: a cached prefix is sent early, and KV's places are copied aside.
+    # These defaults need CUDA, too: a cached prefix is sent early, and the KV indices are copied to a separate buffer.
     "SGLANG_DISAGG_PREFILL_EARLY_SEND_CACHED_PREFIX": "0",
     "SGLANG_DISAGGREGATION_ALL_CP_RANKS_TRANSFER": "1",
 }
 
 
 class PairedStream(Stream):
-    """Asks both servers at once, as SGLang's router does, and gets the answer from the second one."""
+    """Sends the request to both servers at once, as sglang-router does, and reads the decode server's response."""
 
     def __init__(self, body: dict[str, Any], prefill_url: str, bootstrap_port: int) -> None:
         room = random.getrandbits(63)
@@ -53,10 +53,10 @@ class PairedStream(Stream):
 
 
 class StockPair:
-    """Both servers. One that ends is started again, as a process manager would do. A context manager."""
+    """Both servers, as a context manager. A server that exits is restarted, as by a process manager."""
 
     def __init__(self, model: Path, port: int, directory: Path, *flags: str) -> None:
-        """``port``: the next two are taken, too."""
+        """``port``: the first of three ports."""
         self._bootstrap_port = port + 2
         flags += ("--host", HOST, "--disaggregation-transfer-backend", "mooncake_tcp")
         flags += ("--disaggregation-bootstrap-port", str(self._bootstrap_port))
@@ -90,7 +90,7 @@ class StockPair:
             one.server.post("/flush_cache?timeout=20")
 
     def rank(self, role: str) -> int | None:
-        """The process that computes, if there is one."""
+        """The scheduler's pid, if it is running."""
         return self._servers[role].server.pids().get("scheduler")
 
     def cpu_seconds(self) -> float:

@@ -1,8 +1,8 @@
-"""Runs a frontend, and writes down the turns of its event loop that took long.
+"""Runs a frontend, and records the long iterations of its event loop.
 
-`stand_in` starts it in place of ``sglang_kevlar.entrypoints.frontend``. Each line of the file STAND_IN_TURNS is a JSON
-object: ``cpu``, the seconds of CPU time that the event loop's thread had before it could look at the clock again,
-``at``, the time of the end (Unix), and ``doing``, what it did in the middle of that.
+`stand_in` starts this file instead of ``sglang_kevlar.entrypoints.frontend``. Each line of the file STAND_IN_TURNS is a
+JSON object: ``cpu``, the CPU seconds that the event loop's thread used between two polls of the clock; ``at``, the Unix
+time of the end; and ``doing``, the code that ran in between.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 
 if __name__ == "__main__":
     die_with_parent()
-    # This directory has modules with common names.
+    # Modules in this directory have common names, and could hide others.
     sys.path[0] = os.getcwd()
 
 from sglang_kevlar.features.frontend import plugins
 from sglang_kevlar.server import main as frontend
 
-#: seconds between two looks at the clock: so much of other turns may be counted with a long one
-LOOK = 0.005
-#: seconds from which on a turn is written down
+#: Seconds between two polls of the clock. Up to this much of other iterations may be counted with a long one.
+POLL_INTERVAL_S = 0.005
+#: An iteration of at least this many seconds is recorded.
 LONG = 0.05
 
 
@@ -47,12 +47,14 @@ class TurnMeter:
         if cpu - self._cpu > LONG:
             self._file.write(json.dumps({"cpu": cpu - self._cpu, "at": time.time(), "doing": self._doing}) + "\n")
         self._cpu, self._seen, self._doing = time.thread_time(), time.monotonic(), ""
-        self._loop.call_later(LOOK, self._look)
+        self._loop.call_later(POLL_INTERVAL_S, self._look)
 
     def _watch(self) -> None:
         while True:
             time.sleep(LONG)
-            if time.monotonic() - self._seen > LONG + LOOK and (frame := sys._current_frames().get(self._thread)):
+            if time.monotonic() - self._seen > LONG + POLL_INTERVAL_S and (
+                frame := sys._current_frames().get(self._thread)
+            ):
                 calls = traceback.extract_stack(frame)[-12:]
                 self._doing = " > ".join(f"{os.path.basename(c.filename)}:{c.lineno} {c.name}" for c in calls)
 

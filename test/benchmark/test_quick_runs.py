@@ -41,7 +41,7 @@ RESULT_PATTERNS = {
     # SGLang-Kevlar (the last column) fails no request, both systems complete all and recover, and there is a plot.
     "compare.py": r"(?s)had to retry\) \| [^|]+ \| 0 \(.*never completed \| 0 \S+ \| 0 \("
     r".*ready again, s \| [\d.]+ \| [\d.]+ .*timeline.png",
-    "extra/lone_group.py": r"\d+ answers, all exact",
+    "extra/lone_group.py": r"\d+ responses, all exact",
 }
 TABLE_ROW_PATTERN = r"\| --- \|\n\| .*\d"
 RUN_TIMEOUT_S = 900

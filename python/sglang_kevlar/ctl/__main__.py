@@ -48,7 +48,11 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser(
         "status", parents=[common], help="List worker groups (model replicas): state, requests, KV cache replication."
     )
-    commands.add_parser("failovers", parents=[common], help="List failovers and drains: requests migrated, tokens recomputed and reused, stall.")
+    commands.add_parser(
+        "failovers",
+        parents=[common],
+        help="List failovers and drains: requests migrated, tokens recomputed and reused, stall.",
+    )
     drain = commands.add_parser(
         "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
     )
