@@ -70,7 +70,7 @@ def test_the_key_is_prompted_for_and_never_in_a_url(page: Page) -> None:
             page.js("document.querySelector('#key-input').value = arguments[0]", key)
             page.js("document.querySelector('#key button').click()")
             if key == "wrong":
-                page.wait("document.querySelector('#key-problem').innerText.includes('does not accept')")
+                page.wait("document.querySelector('#key-problem').innerText.includes('rejected')")
         page.wait(LIVE)
         page.wait("document.querySelector('#key').hidden")
         asked = page.js("[location.href, ...performance.getEntriesByType('resource').map((one) => one.name)]")
