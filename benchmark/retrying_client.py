@@ -34,6 +34,8 @@ class RequestRecord:
     attempts: list[Stream] = field(default_factory=list)
     #: How each failed attempt ended.
     failures: list[str] = field(default_factory=list)
+    #: When the first attempt failed. None if it did not.
+    failed: float | None = None
     #: None if no attempt has completed.
     finished: float | None = None
 
@@ -89,6 +91,7 @@ async def send_with_retries(
             record.finished = stream.times[-1]
             return
         record.failures.append(failure)
+        record.failed = record.failed or time.monotonic()
         await asyncio.sleep(RETRY_DELAY_S)
 
 

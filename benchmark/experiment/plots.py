@@ -56,12 +56,13 @@ def draw_comparison(results: Sequence[SystemResult], target: LatencyTarget, titl
         itl.scatter([when for _, when in longest], [gap for gap, _ in longest], **dots)
         edges, rates = throughput_over_time(result, (end - begin) / THROUGHPUT_BINS)
         tokens.stairs(rates, edges, linewidth=1.5, **line)
-        for panel, arrivals in (
-            (failed, [r.arrived for r in result.requests if r.failures]),
-            (missed, [r.arrived for r in result.requests if r.misses(target)]),
+        for panel, moments in (
+            (failed, [r.failed for r in result.requests]),
+            (missed, [r.missed_at(target) for r in result.requests]),
         ):
-            counts = [*range(len(arrivals) + 1), len(arrivals)]
-            panel.step([begin, *sorted(arrivals), end], counts, where="post", **line)
+            times = sorted(when for when in moments if when is not None)
+            counts = [*range(len(times) + 1), len(times)]
+            panel.step([begin, *times, max([end, *times])], counts, where="post", **line)
     for panel, limit_s in ((ttft, target.ttft_s), (itl, target.itl_s)):
         panel.axhline(limit_s, color="red", linewidth=0.8, linestyle=":", label="latency target")
         panel.set_yscale("log")
@@ -69,7 +70,7 @@ def draw_comparison(results: Sequence[SystemResult], target: LatencyTarget, titl
         panel.yaxis.set_major_locator(MaxNLocator(4, integer=True))
         panel.set_ylim(-0.2, max(1.2, panel.get_ylim()[1]))
     ttft.set_ylabel("TTFT of each request, s\n(at its arrival)")
-    itl.set_ylabel("longest ITL of\neach request, s")
+    itl.set_ylabel("longest ITL of\neach request, s\n(at the gap's start)")
     tokens.set_ylabel("output tokens/s")
     failed.set_ylabel("failed requests\n(cumulative)")
     missed.set_ylabel("missed the target\n(cumulative)")

@@ -30,6 +30,8 @@ class RequestTimeline:
     tokens: list[float]
     #: How each failed attempt ended.
     failures: list[str]
+    #: When the first attempt failed. None if it did not.
+    failed: float | None
     is_complete: bool
     #: Of the attempt that completed; 0 without one.
     prompt_tokens: int = 0
@@ -43,10 +45,14 @@ class RequestTimeline:
     def itls(self) -> list[float]:
         return [end - begin for begin, end in itertools.pairwise(self.tokens)]
 
-    def misses(self, target: LatencyTarget) -> bool:
-        if not self.is_complete or self.ttft is None:
-            return True
-        return self.ttft > target.ttft_s or max(self.itls, default=0.0) > target.itl_s
+    def missed_at(self, target: LatencyTarget) -> float | None:
+        """When the first token that came too late, or never came, was due. None if the request met the target."""
+        due = self.arrived + target.ttft_s
+        for when in self.tokens:
+            if when > due:
+                return due
+            due = when + target.itl_s
+        return None if self.is_complete else due
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,7 @@ def _timeline(record: RequestRecord, killed_at: float) -> RequestTimeline:
         arrived=record.arrived - killed_at,
         tokens=[when - killed_at for when in record.new_token_times()],
         failures=record.failures,
+        failed=None if record.failed is None else record.failed - killed_at,
         is_complete=is_complete,
         prompt_tokens=meta_info.get("prompt_tokens", 0),
         cached_tokens=meta_info.get("cached_tokens", 0),
@@ -102,7 +109,7 @@ def metrics(result: SystemResult, target: LatencyTarget) -> dict[str, str]:
         "failed requests (the client had to retry)": share(lambda request: bool(request.failures)),
         "failed attempts": ", ".join(f"{count} {how}" for how, count in sorted(failures.items())) or "0",
         "requests that never completed": share(lambda request: not request.is_complete),
-        "requests that missed the latency target": share(lambda request: request.misses(target)),
+        "requests that missed the latency target": share(lambda request: request.missed_at(target) is not None),
         "TTFT, ms (p50 / p99 / max)": report.milliseconds([r.tokens[0] - r.arrived for r in started]),
         "TTFT before the kill": report.milliseconds([r.tokens[0] - r.arrived for r in started if r.tokens[0] < 0]),
         "ITL, ms (p50 / p99 / max)": report.milliseconds([itl for _, itl in gaps]),

@@ -74,7 +74,8 @@ def test_metrics_count_a_retry_as_a_stall_and_not_as_throughput(bench: Any) -> N
         "prefix cache hit rate": "80.0%",
         "killed replica ready again, s": "31.5",
     }
-    assert [request.misses(bench.summary.LatencyTarget(4, 6)) for request in result.requests] == [0, 0, 1, 1]
+    target = bench.summary.LatencyTarget(ttft_s=4, itl_s=3)
+    assert [request.missed_at(target) for request in result.requests] == [None, 2, 5, 6]
     edges, rates = bench.summary.throughput_over_time(result, bin_s=10)
     assert (list(edges), list(rates)) == ([-10, 0, 10, 20], [0.6, 0.4, 0.2])
 
@@ -110,6 +111,7 @@ def test_the_client_ignores_keep_alives_and_retries_a_truncated_stream(bench: An
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (request,) = asyncio.run(run(listener)).records
     assert request.failures == ["truncated, reported complete"]
+    assert request.attempts[0].times[-1] <= request.failed <= request.attempts[1].sent
     assert (len(request.attempts[-1].times), len(request.token_times()), len(request.new_token_times())) == (4, 5, 4)
     assert request.attempts[-1].meta_info["completion_tokens"] == 4
 
