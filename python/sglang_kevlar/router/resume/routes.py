@@ -7,6 +7,8 @@ from typing import Any
 
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.resume.chat import ChatStream
+from sglang_kevlar.router.resume.completions import CompletionStream
+from sglang_kevlar.router.resume.generate import GenerateStream
 from sglang_kevlar.router.resume.messages import MessagesStream
 from sglang_kevlar.router.resume.ollama import OllamaStream
 from sglang_kevlar.router.resume.responses import ResponsesStream
@@ -15,6 +17,8 @@ from sglang_kevlar.router.resume.stream import RelayedStream, ResumeSettings
 _STREAMS: Mapping[str, type[RelayedStream]] = {
     "/v1/chat/completions": ChatStream,
     "/invocations": ChatStream,
+    "/generate": GenerateStream,
+    "/v1/completions": CompletionStream,
     "/v1/messages": MessagesStream,
     "/v1/responses": ResponsesStream,
     "/api/chat": OllamaStream,

@@ -29,17 +29,14 @@ def is_greedy(params: Mapping[str, Any]) -> bool:
 
 
 def is_repeatable(params: Mapping[str, Any], facts: ServerFacts, seed_field: str = "seed") -> bool:
-    """Whether a replay should sample the same tokens."""
-    return is_greedy(params) or (facts.obeys_seeds and params.get(seed_field) is not None)
+    """Whether a replay should sample the same tokens. With deterministic inference SGLang has a default seed."""
+    has_seed = params.get(seed_field) is not None or bool(facts.info.get("enable_deterministic_inference"))
+    return is_greedy(params) or (facts.obeys_seeds and has_seed)
 
 
 def accepts_seed(params: Mapping[str, Any], facts: ServerFacts, seed_field: str = "seed") -> bool:
-    """Whether a seed from the router would make the request repeatable, and leave its distribution as it is.
-
-    With deterministic inference SGLang chooses a fixed seed itself, which a random one must not replace.
-    """
-    is_unseeded = not is_greedy(params) and params.get(seed_field) is None
-    return is_unseeded and facts.obeys_seeds and not facts.info.get("enable_deterministic_inference")
+    """Whether the request is not repeatable, and a seed from the router would change that."""
+    return facts.obeys_seeds and not is_repeatable(params, facts, seed_field)
 
 
 def new_seed() -> int:
@@ -96,10 +93,12 @@ class Stops:
     #: A ``stop_regex`` match is searched within this many characters on either side of a failover.
     REGEX_WINDOW_CHARACTERS = 1024
 
-    def __init__(self, params: Mapping[str, Any]) -> None:
+    def __init__(self, params: Mapping[str, Any], trims_patterns: bool = True) -> None:
+        """``trims_patterns``: False for the Rust server; see `trim`."""
+        self._trims_patterns = trims_patterns
         self.strings = _as_list(params.get("stop"))
         self.regexes = _as_list(params.get("stop_regex"))
-        self._keeps_match = bool(params.get("no_stop_trim"))
+        self.keeps_match = bool(params.get("no_stop_trim"))
 
     def __bool__(self) -> bool:
         return bool(self.strings or self.regexes)
@@ -121,8 +120,10 @@ class Stops:
 
     def trim(self, text: str, matched: str) -> str:
         """The final text. Like SGLang, this looks for a pattern literally, so the match of a regex usually stays."""
+        if not self._trims_patterns and matched not in self.strings:
+            return text
         before, found, _ = text.partition(matched)
-        return before + found if self._keeps_match else before
+        return before + found if self.keeps_match else before
 
 
 def _as_list(value: str | Sequence[str] | None) -> list[str]:

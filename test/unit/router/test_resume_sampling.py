@@ -1,0 +1,57 @@
+"""Sampling parameters for a worker that gets the delivered tokens in its prompt."""
+
+from __future__ import annotations
+
+import pytest
+
+from sglang_kevlar.router.external.server_info import facts_of
+from sglang_kevlar.router.resume import sampling
+
+NEW = facts_of({"model_path": "m", "version": "1.0.1"})
+OLD = facts_of({"model_path": "m", "version": "0.5.23"})
+DETERMINISTIC = facts_of({"model_path": "m", "version": "0.5.23", "enable_deterministic_inference": True})
+
+
+@pytest.mark.parametrize(
+    ("params", "facts", "is_repeatable", "accepts_seed"),
+    [
+        ({"temperature": 0}, OLD, True, False),
+        ({"top_k": 1}, NEW, True, False),
+        ({"seed": 0}, NEW, True, False),
+        ({"seed": 0}, OLD, False, False),
+        ({"temperature": "hot"}, NEW, False, True),
+        ({}, DETERMINISTIC, True, False),
+    ],
+)
+def test_a_seed_is_added_only_where_it_makes_a_request_repeatable(params, facts, is_repeatable, accepts_seed):
+    assert sampling.is_repeatable(params, facts) == is_repeatable
+    assert sampling.accepts_seed(params, facts) == accepts_seed
+
+
+@pytest.mark.parametrize(("facts", "bias"), [(NEW, {"5": -0.5, "6": -1.0}), (OLD, {"5": 0.0, "6": -1.0, "9": -0.5})])
+def test_a_frequency_penalty_becomes_a_bias_as_the_release_counts_tokens(facts, bias):
+    given = {"frequency_penalty": 0.5, "logit_bias": {"5": 0.5}}
+    params = dict(given)
+    assert sampling.carry_penalties(params, [8, 9], [6, 5, 6, 5], facts) is None
+    assert params["logit_bias"] == bias
+    assert given["logit_bias"] == {"5": 0.5}
+
+
+def test_token_limits_shrink_and_stay_positive():
+    params = {"max_tokens": 10, "min_tokens": 3, "max_completion_tokens": None}
+    sampling.reduce_token_limits(params, 4)
+    assert params == {"max_tokens": 6, "min_tokens": 0, "max_completion_tokens": None}
+
+
+@pytest.mark.parametrize(("text", "length"), [("", 0), ("xa", 1), ("aaa", 2), ("aab", 0), ("x<en", 3)])
+def test_the_beginning_of_a_stop_string_is_found(text, length):
+    assert sampling.Stops({"stop": ["aab", "<end>", ""]}).partial_length(text) == length
+
+
+def test_only_a_match_that_ends_in_new_text_stops():
+    stops = sampling.Stops({"stop": "ab", "stop_regex": r"\d{3}"})
+    assert [stops.match("xaby", checked) for checked in (0, 2, 3)] == ["ab", "ab", None]
+    assert [stops.match("x123y", checked) for checked in (3, 4)] == [r"\d{3}", None]
+    assert stops.trim("xaby", "ab") == "x"
+    assert stops.trim("x123y", r"\d{3}") == "x123y"
+    assert sampling.Stops({"stop": "ab", "no_stop_trim": True}).trim("xaby", "ab") == "xab"
