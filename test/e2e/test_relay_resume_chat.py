@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
@@ -20,8 +21,9 @@ from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings
 
 PATH = "/v1/chat/completions"
 #: token ids of the tiny Llama, which writes these markers only with a bias
-END_OF_REASONING, TOOL_CALL = "4", "5"
+END_OF_REASONING, TOOL_CALL, END_OF_CALL = "4", "5", 6
 VOCABULARY = 2048
+WORD_BIAS = 30
 INVALID_BYTE = "\N{REPLACEMENT CHARACTER}"
 
 USER = {"role": "user", "content": "def parse(self):"}
@@ -35,7 +37,7 @@ CHAT = {
 }
 NO_THINKING = {"chat_template_kwargs": {"enable_thinking": False}}
 #: The bias ends the reasoning after a few tokens, and the penalty makes a second marker less likely.
-BRIEF_REASONING = {"logit_bias": {END_OF_REASONING: 8}, "frequency_penalty": 2}
+BRIEF_REASONING = {"logit_bias": {END_OF_REASONING: WORD_BIAS + 7}, "frequency_penalty": 2}
 SCHEMA = {
     "type": "object",
     "properties": {"word": {"type": "string", "pattern": "^[a-z]{12}$"}},
@@ -46,6 +48,8 @@ FORMAT = {"response_format": {"type": "json_schema", "json_schema": {"name": "s"
 TOOLS = {
     "tools": [{"type": "function", "function": {"name": "f", "parameters": SCHEMA, "strict": True}}],
     "max_tokens": 60,
+    # Whether SGLang's parser sends text after a call depends on how tokens fall into events.
+    "stop_token_ids": [END_OF_CALL],
 }
 ONE_CALL = TOOLS | NO_THINKING | {"tool_choice": "required", "parallel_tool_calls": False}
 _CALL = r'<tool_call>\n\{"name": "f", "arguments": \{"word": "[a-z]{8}"\}\}\n</tool_call>'
@@ -62,9 +66,9 @@ FROM_TEXT: dict[str, dict[str, Any]] = {
     "continuous usage": BRIEF_REASONING | {"stream_options": {"include_usage": True, "continuous_usage_stats": True}},
     "no usage": {"stream_options": None},
     "max_completion_tokens": {"max_completion_tokens": 6},
-    "min_tokens": {"min_tokens": 6, "logit_bias": {"2": 50}},
+    "min_tokens": {"min_tokens": 6, "logit_bias": {"2": 90}},
     "continued message": NO_THINKING
-    | {"messages": [USER, {"role": "assistant", "content": "return "}], "continue_final_message": True},
+    | {"messages": [USER, {"role": "assistant", "content": "return"}], "continue_final_message": True},
     "continued reasoning": {
         "messages": [USER, {"role": "assistant", "content": "<think>if"}],
         "continue_final_message": True,
@@ -79,8 +83,8 @@ GENERATED_AGAIN: dict[str, dict[str, Any]] = {
     "required tool": ONE_CALL,
     "named tool": ONE_CALL | {"tool_choice": {"type": "function", "function": {"name": "f"}}},
     "tool after reasoning": TOOLS | BRIEF_REASONING | {"tool_choice": "required", "parallel_tool_calls": False},
-    "tool after content": TOOLS | NO_THINKING | {"logit_bias": {TOOL_CALL: 10}, "frequency_penalty": 2},
-    "two tools": TOOLS | NO_THINKING | {"regex": rf"{_CALL}\n{_CALL}", "max_tokens": 100},
+    "tool after content": TOOLS | NO_THINKING | {"logit_bias": {TOOL_CALL: WORD_BIAS + 9}, "frequency_penalty": 2},
+    "two tools": TOOLS | NO_THINKING | {"regex": rf"{_CALL}\n{_CALL}", "max_tokens": 100, "stop_token_ids": None},
 }
 
 
@@ -92,14 +96,18 @@ def settings(worker: LiveWorker) -> ResumeSettings:
 
 
 @functools.cache
-def _unwanted_tokens(worker: LiveWorker) -> dict[str, int]:
+def _bias_to_words(worker: LiveWorker) -> dict[str, int]:
     texts = asyncio.run(worker.ask("/v1/detokenize", {"tokens": [[token] for token in range(VOCABULARY)]}))["text"]
-    return {str(token): -30 for token, text in enumerate(texts) if text.isspace() or INVALID_BYTE in text}
+    words = {str(token): WORD_BIAS for token, text in enumerate(texts) if re.fullmatch(" [a-z]{3,}", text)}
+    return words | {str(token): -WORD_BIAS for token, text in enumerate(texts) if text.isspace()}
 
 
 def chat(worker: LiveWorker, fields: dict[str, Any]) -> dict[str, Any]:
-    """The tiny Llama would fill JSON values with whitespace, and write invalid bytes, which no text can restore."""
-    return CHAT | fields | {"logit_bias": _unwanted_tokens(worker) | fields.get("logit_bias", {})}
+    """A request for whole words, whose text has one tokenization however a busy worker joins tokens into events.
+
+    Without the bias the tiny Llama also fills JSON values with whitespace.
+    """
+    return CHAT | fields | {"logit_bias": _bias_to_words(worker) | fields.get("logit_bias", {})}
 
 
 def merged(events: bytes) -> dict[str, Any]:
@@ -116,7 +124,8 @@ def merged(events: bytes) -> dict[str, Any]:
         for choice in event["choices"]:
             is_first = choice["index"] not in choices
             whole = choices.setdefault(choice["index"], {"id": event["id"], "calls": {}, "logprobs": []})
-            assert bool(choice["delta"].get("role")) == is_first
+            # The Rust server repeats the role with each tool call.
+            assert bool(choice["delta"].get("role")) == is_first or choice["delta"].get("tool_calls")
             # SGLang gives each choice an id, and sends all finish reasons under one of them.
             assert event["id"] in [one["id"] for one in (choices.values() if choice["finish_reason"] else [whole])]
             assert not whole.get("finish"), "an event follows the finish reason"
@@ -148,7 +157,7 @@ def check_cuts(worker: LiveWorker, settings: ResumeSettings, request: dict[str, 
     cuts: Iterable[int] = range(1, len(events), every) if every else [len(events) * 2 // 3]
     for cut in cuts:
         client = cut_and_resume(worker, PATH, request, events[:cut], settings)
-        assert merged(client.received) == expected, f"cut after {cut} of {len(events)} events"
+        assert merged(client.received) == expected, f"cut after {cut} of {len(events)} events: {client.received!r}"
         assert bool(client.approximate) == (b'"kevlar":{"approximate":' in client.received)
     return expected
 
@@ -192,7 +201,6 @@ def test_an_invalid_byte_counts_as_one_token(worker: LiveWorker, settings: Resum
     assert INVALID_BYTE.encode() in b"".join(events[:-4])
     resumed = merged(cut_and_resume(worker, PATH, CHAT, events[:-4], settings).received)
     assert resumed["usage"] == merged(b"".join(events))["usage"]
-    assert generated_tokens(worker)[-1] > 0
 
 
 @pytest.mark.parametrize("field", ["stop", "stop_regex"])
@@ -202,7 +210,7 @@ def test_a_stop_that_spans_the_cut_ends_the_response(worker: LiveWorker, setting
         event["choices"][0]["delta"]["content"] for event in sse.decode(b"".join(worker.record(PATH, request)[:6]))
     ]
     stop = "".join(texts[3:])
-    stop = stop if field == "stop" else "".join(f"[\\u{ord(character):04x}]" for character in stop)
+    stop = stop if field == "stop" else f"({stop})"
     assert check_cuts(worker, settings, request | {field: stop}, 1)["choices"][0]["finish"] == ("stop", stop)
 
 

@@ -17,6 +17,7 @@ from sglang_kevlar.router.resume.chat_attempt import Attempt, Event, ResumedChoi
 from sglang_kevlar.router.resume.chat_history import ChatHistory, DeliveredChoice, read_history
 from sglang_kevlar.router.resume.chat_hold import ToolCallHold
 from sglang_kevlar.router.resume.chat_prompt import Continuation
+from sglang_kevlar.router.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.resume.stream import CannotResumeError, Client, RelayedStream, ResumeSettings, Worker
 
 #: How often a part that is sampled without a seed is generated again, until it begins as the delivered part does.
@@ -87,7 +88,7 @@ class ChatStream(RelayedStream):
         """Write the rest of each choice's message. Returns the events that follow, as SGLang orders them."""
         wants_usage = chat_request.wants_usage(self.request, worker.facts)
         if chat_request.needs_whole_response(self.request, worker.facts):
-            attempts = [self._attempt(worker, client, Continuation(dict(self.request)), history.choices, 0)]
+            attempts = [self._attempt(client, Continuation(dict(self.request)), history.choices, 0)]
             await self._run(worker, attempts[0])
         else:
             needed = [choice for choice in history.choices if wants_usage or not choice.is_finished]
@@ -130,7 +131,7 @@ class ChatStream(RelayedStream):
         if latest and latest == len(choice.pieces):
             # The last token is generated again if its log-probs are missing, or a stop string may have cut it short.
             lacks_logprobs = request.get("logprobs") and not choice.logprob_ends[-1]
-            if lacks_logprobs or (is_repeatable and sampling.Stops(request)):
+            if lacks_logprobs or (is_repeatable and request.get("stop")):
                 starts.insert(0, latest - 1)
         if chat_request.has_grammar(request):
             starts.append(min(latest, choice.reasoning_pieces))
@@ -144,10 +145,10 @@ class ChatStream(RelayedStream):
             kept, attempt = starts.pop(0), None
             try:
                 prefix, stop = await self._prefix(worker, request, choice, kept)
-                attempt = self._attempt(worker, client, prefix, [choice], kept)
+                attempt = self._attempt(client, prefix, [choice], kept)
                 await self._run(worker, attempt)
-            except CannotResumeError:
-                if choice.is_finished and attempt and attempt.usage:
+            except CannotResumeError as error:
+                if choice.is_finished and isinstance(error, ReplayDivergedError) and attempt and attempt.usage:
                     # Only the usage is missing, which is not worth a replay.
                     self._mark(client, _USAGE_ESTIMATED)
                     counted = max(attempt.usage["completion_tokens"], len(choice.pieces))
@@ -185,9 +186,7 @@ class ChatStream(RelayedStream):
             prefix.body.update(max_tokens=0, max_completion_tokens=None, min_tokens=0)
         return prefix, stop
 
-    def _attempt(
-        self, worker: Worker, client: Client, prefix: Continuation, choices: Sequence[DeliveredChoice], kept: int
-    ) -> Attempt:
+    def _attempt(self, client: Client, prefix: Continuation, choices: Sequence[DeliveredChoice], kept: int) -> Attempt:
         def write(event: Event) -> None:
             if kept:
                 self._mark(client, _FROM_TEXT)
@@ -195,12 +194,10 @@ class ChatStream(RelayedStream):
                 self._replay_starts[event["choices"][0]["index"]] = kept
                 client.write(events)
 
-        # For some requests the Rust server uses a handler that ignores fields, among them continuous usage.
-        resumed = [ResumedChoice(choice, kept) for choice in choices]
-        return Attempt(self.request, prefix, resumed, write, must_report_usage=not worker.facts.fields)
+        return Attempt(self.request, prefix, [ResumedChoice(choice, kept) for choice in choices], write)
 
     async def _run(self, worker: Worker, attempt: Attempt) -> None:
-        await worker.stream(self.path, attempt.prefix.body, attempt.take)
+        await worker.stream(chat_prompt.CHAT_PATH, attempt.prefix.body, attempt.take)
         if not attempt.is_complete:
             raise ConnectionResetError("the worker's response ended without a finish reason")
         returned = {name for event in attempt.extra_events for name in event.get("sglext") or ()}

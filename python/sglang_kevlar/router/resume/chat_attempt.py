@@ -117,10 +117,8 @@ class Attempt:
         prefix: Continuation,
         choices: Sequence[ResumedChoice],
         write: Callable[[Event], None],
-        must_report_usage: bool = False,
     ) -> None:
-        """``request``: the client's. ``choices``: by their index in the worker's response. ``write``: sends an event.
-        ``must_report_usage``: accept the response only if its events have continuous usage."""
+        """``request`` is the client's. ``choices`` are in the order of their indexes in the worker's response."""
         self.prefix = prefix
         self.choices = choices
         #: the latest usage, as the whole response would count it
@@ -130,7 +128,7 @@ class Attempt:
         self.has_written = False
         self.is_complete = False
         self._write = write
-        self._must_report_usage = must_report_usage
+        self._has_value_grammar = chat_request.has_value_grammar(request)
         self._has_grammar = chat_request.has_grammar(request)
         self._wants_continuous_usage = chat_request.wants_continuous_usage(request)
         self._is_checked = not prefix.tokens
@@ -182,13 +180,14 @@ class Attempt:
         self._is_checked = True
         if first.kind == REASONING and self.prefix.last_kind == CONTENT:
             raise CannotResumeError("the worker's reasoning parser takes the continued content for reasoning")
-        if not usage:
-            if self._must_report_usage:
-                raise CannotResumeError("the worker ignores fields of the request that continues it")
-            return
-        # A worker counts reasoning tokens exactly while its grammar waits for the end marker.
-        waits, is_closed = bool(usage.get("reasoning_tokens")), self.prefix.reasoning_tokens is not None
-        if self._has_grammar and (waits if is_closed else not waits and self.prefix.last_kind == REASONING):
+        # A worker counts reasoning tokens exactly while its grammar waits for the end marker. The Rust server has no
+        # continuous usage for requests with tools.
+        waits = bool(usage.get("reasoning_tokens")) if usage else None
+        if self.prefix.reasoning_tokens is not None:
+            is_misplaced = self._has_grammar and waits is not False
+        else:
+            is_misplaced = self._has_value_grammar and not waits
+        if is_misplaced:
             raise CannotResumeError("the worker would not apply its grammar at the right position")
 
     def _stop(self, choice: Event) -> bool:
