@@ -1,0 +1,336 @@
+"""Resuming a chat, against a scripted worker whose tokens are characters. Real workers are in test/e2e."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import pytest
+
+from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.resume import chat_hold, reasoning_probe, routes, sse
+from sglang_kevlar.router.resume.chat import UNSEEDED_TRIES, ChatStream
+from sglang_kevlar.router.resume.chat_history import CONTENT, REASONING, Piece
+from sglang_kevlar.router.resume.chat_prompt import CHAT_PATH, marked_texts
+from sglang_kevlar.router.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
+from sglang_kevlar.router.resume.transcript import TranscriptBudget
+
+Json = dict[str, Any]
+
+THINK = ReasoningMarkers("<think>", "</think>")
+CHAT = {"messages": [{"role": "user", "content": "Q"}], "stream": True, "max_tokens": 50}
+TOOLS = {"tools": [{"type": "function", "function": {"name": "f"}}]}
+IMAGE = {"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}
+
+
+def facts(obeys_seeds: bool = True, **info: Any) -> ServerFacts:
+    fields = {CHAT_PATH: frozenset({"input_ids"}), "/v1/tokenize": frozenset({"messages"})}
+    info = {"reasoning_parser": "parser"} | info
+    return ServerFacts("1.0.1", 0, {}, served_name="m", obeys_seeds=obeys_seeds, fields=fields, info=info)
+
+
+def settings(**fields: Any) -> ResumeSettings:
+    return ResumeSettings(TranscriptBudget(64 << 20), **{"reasoning_markers": THINK} | fields)
+
+
+def event(delta: Json, finish: str | None = None, **more: Any) -> bytes:
+    return sse.encode({"id": "first", "choices": [{"index": 0, "delta": delta, "finish_reason": finish} | more]})
+
+
+def call(arguments: str, name: str | None = None, call_id: str | None = None) -> bytes:
+    return event({"tool_calls": [{"id": call_id, "index": 0, "function": {"name": name, "arguments": arguments}}]})
+
+
+ROLE = event({"role": "assistant"})
+END = event({}, "stop") + sse.DONE
+
+
+class ScriptedWorker:
+    """Sends ``responses`` in turn. ``opening`` ends the generation prompt; ``render`` changes a continued message."""
+
+    def __init__(self, *responses: bytes, opening: str = "", render: Callable[[str], str] = str) -> None:
+        self.facts = facts()
+        self.responses = list(responses)
+        self.opening = opening
+        self.render = render
+        self.bodies: list[Mapping[str, Any]] = []
+
+    def encode(self, text: str) -> list[int]:
+        return list(map(ord, text))
+
+    async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
+        if path == "/v1/detokenize":
+            return {"text": "".join(map(chr, body["tokens"]))}
+        if "prompt" in body:
+            return {"tokens": list(map(self.encode, body["prompt"]))}
+        continued = self.render(body["messages"][-1]["content"]) if body.get("continue_final_message") else ""
+        return {"tokens": list(map(ord, f"Q:{self.opening}{continued}"))}
+
+    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+        self.bodies.append(body)
+        take(self.responses.pop(0))
+
+    @property
+    def prompts(self) -> list[str]:
+        """For each generation the text of its ``input_ids``, or an empty string."""
+        return ["".join(map(chr, body.get("input_ids", ()))) for body in self.bodies]
+
+
+class Client:
+    def __init__(self) -> None:
+        self.received = b""
+        self.approximate: list[str] = []
+
+    def write(self, events: bytes) -> None:
+        self.received += events
+
+    def mark_approximate(self, why: str) -> None:
+        self.approximate.append(why)
+
+
+def opened(request: Json, worker_facts: ServerFacts | None = None, **fields: Any) -> ChatStream:
+    return ChatStream(CHAT_PATH, json.dumps(request).encode(), request, worker_facts or facts(), settings(**fields))
+
+
+def resume(worker: ScriptedWorker, delivered: Sequence[bytes], request: Json = CHAT, **fields: Any) -> Client:
+    stream, client = opened(request, worker.facts, **fields), Client()
+    for one in delivered:
+        stream.forward(one)
+    asyncio.run(stream.resume(worker, client))
+    assert stream.is_complete
+    return client
+
+
+# ---- the first attempt
+
+
+@pytest.mark.parametrize("value", [None, 5, -1.5, "x", True, [], [None, 5, {"function": 1, "content": [1]}], {"a": 1}])
+def test_invalid_values_reach_the_worker(value: object) -> None:
+    names = "messages tools tool_choice response_format regex temperature top_k n stream_options chat_template_kwargs"
+    for name in (*names.split(), "return_x", "seed"):
+        request = CHAT | TOOLS | {name: value}
+        stream = opened(request, holds_tool_calls=True)
+        ChatStream.is_reliable(request, facts(), settings())
+        assert {"seed": None} | json.loads(stream.first_body) == request | {"seed": stream.request.get("seed")}
+
+
+@pytest.mark.parametrize(
+    ("fields", "gets_seed"),
+    [
+        ({}, False),
+        (TOOLS, True),
+        (TOOLS | {"seed": None}, True),
+        (TOOLS | {"seed": 0}, False),
+        (TOOLS | {"temperature": 0}, False),
+        (TOOLS | {"tool_choice": "none"}, False),
+        ({"response_format": {"type": "json_object"}}, True),
+        ({"response_format": {"type": "text"}}, False),
+        ({"ebnf": "root ::= x"}, True),
+    ],
+)
+def test_only_a_sampled_request_with_tools_or_a_grammar_gets_a_seed(fields: Json, gets_seed: bool) -> None:
+    body = json.dumps(CHAT | fields).encode()
+    assert (opened(CHAT | fields).first_body != body) == gets_seed
+    assert opened(CHAT | fields, facts(obeys_seeds=False)).first_body == body
+
+
+def test_every_sampled_request_gets_a_seed_of_its_own_if_only_exact_resumes_are_allowed() -> None:
+    assert len({json.loads(opened(CHAT, exact_only=True).first_body)["seed"] for _ in range(2)}) == 2
+
+
+@pytest.mark.parametrize(
+    ("fields", "options", "is_reliable"),
+    [
+        ({}, {}, True),
+        ({}, {"exact_only": True}, False),
+        ({}, {"reasoning_markers": None}, False),
+        ({"separate_reasoning": False}, {"reasoning_markers": None}, True),
+        (TOOLS, {}, False),
+        (TOOLS, {"holds_tool_calls": True}, True),
+        ({"regex": "a"}, {}, False),
+        ({"return_routed_experts": True}, {}, False),
+    ],
+)
+def test_a_chat_is_reliable_if_no_part_must_be_replayed(fields: Json, options: Json, is_reliable: bool) -> None:
+    assert routes.is_reliable(CHAT_PATH, CHAT | fields, facts(), settings(**options)) == is_reliable
+
+
+def test_invocations_is_a_chat_only_with_messages() -> None:
+    streams = [routes.open_stream("/invocations", b"{}", body, facts(), settings()) for body in (CHAT, {"prompt": "Q"})]
+    assert [isinstance(stream, ChatStream) for stream in streams] == [True, False]
+
+
+# ---- held tool calls
+
+
+def test_tool_calls_are_held_until_the_response_ends() -> None:
+    stream, quoted = opened(CHAT | TOOLS, holds_tool_calls=True), event({CONTENT: '"tool_calls":[{'})
+    assert stream.forward(ROLE + quoted + call("", "f")) == ROLE + quoted
+    assert stream.forward(call("{}")) == b""
+    assert stream.settings.budget.used_bytes > 0
+    assert stream.forward(END) == call("", "f") + call("{}") + END
+    assert (stream.is_complete, stream.settings.budget.used_bytes) == (True, 0)
+
+
+def test_a_tool_call_beyond_the_bound_is_streamed() -> None:
+    stream, large = opened(CHAT | TOOLS, holds_tool_calls=True), call("x" * chat_hold.MAX_HELD_BYTES)
+    assert [stream.forward(one) for one in (call("", "f"), large, call("y"))] == [b"", call("", "f") + large, call("y")]
+
+
+def test_closing_a_stream_frees_its_held_tool_call() -> None:
+    stream = opened(CHAT | TOOLS, holds_tool_calls=True)
+    stream.forward(call("", "f"))
+    stream.close()
+    assert stream.settings.budget.used_bytes == 0
+
+
+# ---- the prompt of a resume
+
+
+@pytest.mark.parametrize(
+    ("opening", "markers", "pieces", "prompt"),
+    [
+        ("", THINK, [{REASONING: "\na"}], "Q:<think>\na"),
+        ("", THINK, [{REASONING: "a"}, {CONTENT: "\n b "}], "Q:<think>a</think>\n b "),
+        ("", THINK, [{CONTENT: "b"}], "Q:b"),
+        ("<think>\n", THINK, [{REASONING: "a"}, {CONTENT: "b"}], "Q:<think>\na</think>b"),
+        ("<think>\n", THINK, [{CONTENT: "b"}], "Q:<think>\n</think>b"),
+        ("<think></think>", THINK, [{CONTENT: "b"}], "Q:<think></think>b"),
+        ("", ReasoningMarkers("<think>", "</think>", model_writes_start=False), [{REASONING: "a"}], "Q:a"),
+    ],
+)
+def test_the_prompt_has_the_markers_that_the_model_wrote(
+    opening: str, markers: ReasoningMarkers, pieces: list[Json], prompt: str
+) -> None:
+    worker = ScriptedWorker(ROLE + END, opening=opening)
+    resume(worker, [ROLE, *map(event, pieces)], reasoning_markers=markers)
+    assert worker.prompts == [prompt]
+    assert worker.bodies[0]["max_tokens"] == CHAT["max_tokens"] - len(prompt) + len(f"Q:{opening}")
+
+
+def test_text_that_a_parser_held_back_is_tokenized_with_the_piece_before_it() -> None:
+    pieces = [Piece(REASONING, text) for text in ("a", " ", "<b", "c")]
+    assert marked_texts(pieces, THINK, is_open=True) == ["a", " <b", "c"]
+
+
+def test_a_tokenizer_that_prepends_a_space_gets_the_text_as_a_whole() -> None:
+    class SentencePieceWorker(ScriptedWorker):
+        def encode(self, text: str) -> list[int]:
+            return super().encode(" " + text)
+
+    worker = SentencePieceWorker(ROLE + END)
+    resume(worker, [ROLE, event({CONTENT: "a"}), event({CONTENT: "b"})])
+    assert worker.prompts == ["Q: ab"]
+
+
+def test_a_chat_with_an_image_continues_its_final_message() -> None:
+    worker = ScriptedWorker(ROLE + END)
+    resume(worker, [ROLE, event({CONTENT: "a "})], CHAT | IMAGE)
+    (body,) = worker.bodies
+    assert (body["messages"][-1], "input_ids" in body) == ({"role": "assistant", "content": "a "}, False)
+
+
+def test_a_template_that_strips_the_continued_message_causes_a_replay() -> None:
+    worker = ScriptedWorker(ROLE + event({CONTENT: "a b"}) + END, render=str.strip)
+    client = resume(worker, [ROLE, event({CONTENT: "a "})], CHAT | IMAGE | {"temperature": 0})
+    assert worker.bodies[0]["messages"] == IMAGE["messages"]
+    assert (b'"content":"b"' in client.received, client.approximate) == (True, [])
+
+
+def test_an_event_with_an_unknown_field_causes_a_replay() -> None:
+    worker = ScriptedWorker(ROLE + event({CONTENT: "a"}) + END)
+    resume(worker, [ROLE, event({CONTENT: "a", "audio": "x"})])
+    assert worker.prompts == [""]
+
+
+# ---- the response of a resume
+
+
+def test_a_tool_call_that_differs_after_the_text_is_replayed_from_the_start() -> None:
+    text, name = event({CONTENT: "a"}), call("", "f", "second")
+    worker = ScriptedWorker(ROLE + name + call("[") + END, ROLE + text + name + call('{"k": 1}') + END)
+    client = resume(worker, [ROLE, text, call("", "f", "first"), call('{"k')], CHAT | TOOLS)
+    assert (worker.prompts, client.approximate) == (["Q:a", ""], [])
+    rest = next(sse.decode(client.received))
+    assert rest is not None
+    assert rest["choices"][0]["delta"]["tool_calls"] == [
+        {"id": None, "index": 0, "function": {"name": None, "arguments": '": 1}'}}
+    ]
+
+
+@pytest.mark.parametrize(
+    "again",
+    [call("{", "g"), call("{", "fg"), call("[", "f"), call("", "f"), event({CONTENT: "more"}) + call("{", "f")],
+    ids=["name", "longer name", "arguments", "shorter", "text before"],
+)
+def test_a_tool_call_without_a_seed_is_sampled_a_bounded_number_of_times(again: bytes) -> None:
+    worker = ScriptedWorker(*[ROLE + again + END] * UNSEEDED_TRIES)
+    worker.facts = facts(obeys_seeds=False)
+    with pytest.raises(CannotResumeError, match="differed"):
+        resume(worker, [ROLE, call("{", "f")], CHAT | TOOLS)
+    assert worker.responses == []
+
+
+def test_content_that_the_worker_parses_as_reasoning_is_not_sent() -> None:
+    worker = ScriptedWorker(*[ROLE + event({REASONING: "b"}) + END] * UNSEEDED_TRIES)
+    with pytest.raises(CannotResumeError, match="reasoning parser"):
+        resume(worker, [ROLE, event({CONTENT: "a"})])
+
+
+def test_an_error_event_of_the_new_worker_fails_the_resume() -> None:
+    worker = ScriptedWorker(ROLE + event({CONTENT: "b"}) + sse.encode({"error": {"code": 500}}) + sse.DONE)
+    with pytest.raises(CannotResumeError, match="error event"):
+        resume(worker, [ROLE, event({CONTENT: "a"})])
+
+
+def test_a_response_without_a_finish_reason_is_not_complete() -> None:
+    with pytest.raises(ConnectionError):
+        resume(ScriptedWorker(ROLE + event({CONTENT: "b"}) + sse.DONE), [ROLE, event({CONTENT: "a"})])
+
+
+def test_a_finished_chat_without_usage_needs_no_worker() -> None:
+    assert resume(ScriptedWorker(), [ROLE, event({CONTENT: "a"}, "stop")]).received == sse.DONE
+
+
+# ---- the probe
+
+
+class ReasoningWorker(ScriptedWorker):
+    """A model with markers that only its template tells. ``knows_continuation``: whether its parser does."""
+
+    def __init__(self, knows_continuation: bool) -> None:
+        super().__init__()
+        self.knows_continuation = knows_continuation
+
+    async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
+        if path == "/separate_reasoning":
+            reasoning, _, text = body["text"].removeprefix("<mind>").rpartition("</mind>")
+            return {"reasoning_text": reasoning, "text": text}
+        if body.get("add_generation_prompt") is False:
+            return {"tokens": self.encode("<a>\n<mind>\n{reasoning_content}\n</mind>\n{content}".format(**body["messages"][-1]))}
+        return await super().ask(path, body)
+
+    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+        is_closed = self.knows_continuation and "</mind>" in body["messages"][-1]["content"]
+        take(event({CONTENT: "<mind>"} if is_closed or "separate_reasoning" in body else {REASONING: "x"}) + END)
+
+
+def probed(worker: ScriptedWorker) -> ReasoningMarkers | None:
+    found = settings()  # with the markers of another model
+    asyncio.run(reasoning_probe.probe(worker, found))
+    return found.reasoning_markers
+
+
+def test_the_probe_reads_the_markers_of_a_new_model_from_its_template() -> None:
+    assert probed(ReasoningWorker(knows_continuation=True)) == ReasoningMarkers("<mind>", "</mind>", True, "parser", "m")
+
+
+def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:
+    assert probed(ReasoningWorker(knows_continuation=False)) is None
+
+
+def test_the_probe_survives_a_worker_that_responds_with_nonsense(caplog: pytest.LogCaptureFixture) -> None:
+    assert probed(ScriptedWorker()) is None
+    assert "resume only by replay" in caplog.text
