@@ -290,6 +290,20 @@ def test_a_response_without_a_finish_reason_is_not_complete() -> None:
         resume(ScriptedWorker(ROLE + event({CONTENT: "b"}) + sse.DONE), [ROLE, event({CONTENT: "a"})])
 
 
+def test_an_event_with_only_unknown_fields_is_passed_on_or_fails_the_resume() -> None:
+    audio = event({"audio": "x"})
+    assert b'"audio":"x"' in resume(ScriptedWorker(ROLE + audio + END), [ROLE]).received
+    with pytest.raises(CannotResumeError, match="cannot compare"):
+        resume(ScriptedWorker(ROLE + audio + END), [ROLE, audio], CHAT | {"temperature": 0})
+
+
+def test_a_replay_sends_only_the_missing_events_after_the_finish_reason() -> None:
+    events = [ROLE, event({CONTENT: "a"}, "stop"), event({"hidden_states": [1]}), sse.encode({"sglext": {"k": 1}})]
+    worker = ScriptedWorker(b"".join(events) + sse.DONE)
+    received = resume(worker, events[:3], CHAT | {"return_hidden_states": True}).received
+    assert list(sse.decode(received)) == [{"sglext": {"k": 1}, "id": "first"}, None]
+
+
 def test_a_finished_chat_without_usage_needs_no_worker() -> None:
     assert resume(ScriptedWorker(), [ROLE, event({CONTENT: "a"}, "stop")]).received == sse.DONE
 
@@ -309,7 +323,11 @@ class ReasoningWorker(ScriptedWorker):
             reasoning, _, text = body["text"].removeprefix("<mind>").rpartition("</mind>")
             return {"reasoning_text": reasoning, "text": text}
         if body.get("add_generation_prompt") is False:
-            return {"tokens": self.encode("<a>\n<mind>\n{reasoning_content}\n</mind>\n{content}".format(**body["messages"][-1]))}
+            return {
+                "tokens": self.encode(
+                    "<a>\n<mind>\n{reasoning_content}\n</mind>\n{content}".format(**body["messages"][-1])
+                )
+            }
         return await super().ask(path, body)
 
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
@@ -324,7 +342,9 @@ def probed(worker: ScriptedWorker) -> ReasoningMarkers | None:
 
 
 def test_the_probe_reads_the_markers_of_a_new_model_from_its_template() -> None:
-    assert probed(ReasoningWorker(knows_continuation=True)) == ReasoningMarkers("<mind>", "</mind>", True, "parser", "m")
+    assert probed(ReasoningWorker(knows_continuation=True)) == ReasoningMarkers(
+        "<mind>", "</mind>", True, "parser", "m"
+    )
 
 
 def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:

@@ -18,10 +18,19 @@ from sglang_kevlar.router.resume.chat_history import ChatHistory, DeliveredChoic
 from sglang_kevlar.router.resume.chat_hold import ToolCallHold
 from sglang_kevlar.router.resume.chat_prompt import Continuation
 from sglang_kevlar.router.resume.replay import ReplayDivergedError
-from sglang_kevlar.router.resume.stream import CannotResumeError, Client, RelayedStream, ResumeSettings, Worker
+from sglang_kevlar.router.resume.stream import (
+    CannotResumeError,
+    Client,
+    RelayedStream,
+    ResumeSettings,
+    Worker,
+    WorkerRefusedError,
+)
 
 #: How often a part that is sampled without a seed is generated again, until it begins as the delivered part does.
 UNSEEDED_TRIES = 3
+#: A worker that responds with one of these would refuse a replay too.
+_BUSY_STATUSES = (429, 503)
 
 _FROM_TEXT = "it resumed from its text, whose tokens may be split differently"
 _USAGE_ESTIMATED = "its usage is an estimate"
@@ -154,7 +163,8 @@ class ChatStream(RelayedStream):
                     counted = max(attempt.usage["completion_tokens"], len(choice.pieces))
                     attempt.usage["completion_tokens"] = counted
                     return attempt
-                if not starts or (attempt and attempt.has_written):
+                is_busy = isinstance(error, WorkerRefusedError) and error.status in _BUSY_STATUSES
+                if is_busy or not starts or (attempt and attempt.has_written):
                     raise
                 request.pop("rid", None)  # the worker may not have aborted the last attempt yet
                 continue

@@ -98,6 +98,10 @@ class ResumedChoice:
         if choice.get("finish_reason") is not None:
             self._finish(choice)
             choice = choice | {"finish_reason": None} | ({"matched_stop": None} if "matched_stop" in choice else {})
+        elif not had_text and has_unknown_fields(choice):
+            if self.delivered.has_unknown_fields:
+                raise CannotResumeError("its events have fields that this router cannot compare")
+            has_text = True
         if not (has_text or logprobs or delta.get("role")):
             return None
         return choice | {"delta": delta, "logprobs": choice["logprobs"] | {"content": logprobs} if logprobs else None}

@@ -85,7 +85,7 @@ class DeliveredChoice:
 @dataclass
 class ChatHistory:
     choices: list[DeliveredChoice]
-    #: how many events without a choice and without usage were delivered, such as ``sglext``
+    #: how many events followed the finish reasons, such as ``sglext`` or hidden states
     extra_events: int = 0
     #: whether only ``[DONE]`` is missing, after the usage or an error
     has_ended: bool = False
@@ -101,6 +101,7 @@ async def read_history(transcript: Transcript, choices: int) -> ChatHistory:
         history.extra_events += not event.get("choices")
         for choice in event.get("choices") or ():
             delivered = history.choices[choice["index"]]
+            history.extra_events += delivered.is_finished
             delivered.head = delivered.head or {name: event[name] for name in _HEAD_FIELDS if name in event}
             first_head = first_head or delivered.head
             delivered.add(choice)

@@ -26,12 +26,18 @@ _STREAMS: Mapping[str, type[RelayedStream]] = {
 }
 
 
+def _route(path: str, request: Mapping[str, Any]) -> str:
+    """``/invocations``, SageMaker's only route, chooses the API by the fields of the body."""
+    return "/v1/completions" if path == "/invocations" and "messages" not in request else path
+
+
 def is_resumable(path: str) -> bool:
     return path in _STREAMS
 
 
 def is_reliable(path: str, request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> bool:
     """See `RelayedStream.is_reliable`."""
+    path = _route(path, request)
     return path in _STREAMS and _STREAMS[path].is_reliable(request, facts, settings)
 
 
@@ -39,4 +45,5 @@ def open_stream(
     path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
 ) -> RelayedStream | None:
     """The stream of a streamed request; None if the route is unknown. See `RelayedStream` for the parameters."""
+    path = _route(path, request)
     return _STREAMS[path](path, body, request, facts, settings) if path in _STREAMS else None
