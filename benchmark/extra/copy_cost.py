@@ -4,8 +4,7 @@
     python benchmark/extra/copy_cost.py [--quick] [--model DIR]
 
 Two groups with separate launchers replicate their KV to each other. The same load alternates between on and off; for
-off, every request opts out. The run is made twice: with separate copier processes, and with threads of the ranks
-(``--keep-kv off``).
+off, every request opts out.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ from options import parse_with_quick
 from servers import Server, WorkerGroup, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 
 LOADS = ("prefill", "decode")
-WAYS = {"copier": (), "threads": ("--keep-kv", "off")}
 
 
 class Pair:
@@ -52,15 +50,8 @@ class Pair:
             time.sleep(0.5)
 
     def cpu(self) -> float:
-        """CPU seconds of ranks and copiers."""
-        return sum(map(cpu_seconds, [*self._pids("sglang::scheduler"), *self.copiers()]))
-
-    def copiers(self) -> list[int]:
-        """The pids of the processes that copy KV."""
-        return self._pids("replication.copier")
-
-    def _pids(self, name: str) -> list[int]:
-        return [pid for launch in self._launches for pid in launch.pids_of(name)]
+        """CPU seconds of the ranks."""
+        return sum(cpu_seconds(pid) for launch in self._launches for pid in launch.pids_of("sglang::scheduler"))
 
 
 async def run(pair: Pair, prompts: list[list[int]], new_tokens: int, copied: bool) -> dict[str, float]:
@@ -80,7 +71,7 @@ async def run(pair: Pair, prompts: list[list[int]], new_tokens: int, copied: boo
         return {"tokens_s": len(prompts) * (len(prompts[0]) + new_tokens) / elapsed, "cpu_s": cpu}
 
 
-def measure(way: str, pair: Pair, args: argparse.Namespace, runs: dict[str, list[dict[str, float]]]) -> None:
+def measure(pair: Pair, args: argparse.Namespace, runs: dict[str, list[dict[str, float]]]) -> None:
     chance, tokens = random.Random(args.seed), vocabulary(args.model)
     for number in range(-1, args.pairs):  # the first one is a warm-up
         for load in LOADS:
@@ -88,9 +79,9 @@ def measure(way: str, pair: Pair, args: argparse.Namespace, runs: dict[str, list
             for copied in (True, False) if number % 2 else (False, True):
                 prompts = [random_prompt(chance, prompt, tokens) for _ in range(args.streams)]
                 found = asyncio.run(run(pair, prompts, new_tokens, copied))
-                print(f"{number + 1} {load} {way} {copied}: {found}", file=sys.stderr, flush=True)
+                print(f"{number + 1} {load} {copied}: {found}", file=sys.stderr, flush=True)
                 if number >= 0:
-                    runs.setdefault(f"{load} {way} {'on' if copied else 'off'}", []).append(found)
+                    runs.setdefault(f"{load} {'on' if copied else 'off'}", []).append(found)
 
 
 def table(runs: dict[str, list[dict[str, float]]]) -> str:
@@ -99,39 +90,35 @@ def table(runs: dict[str, list[dict[str, float]]]) -> str:
 
     rows = []
     for load in LOADS:
-        for way in [way for way in WAYS if f"{load} {way} on" in runs]:
-            on, off = f"{load} {way} on", f"{load} {way} off"
-            ratios = [
-                report.ratio_of_medians(of(on, "tokens_s"), of(off, "tokens_s")),
-                report.ratio_of_sums(of(on, "cpu_s"), of(off, "cpu_s")),
-            ]
-            rows.append([load, way, *(f"{middle:.3f} ({low:.3f} - {high:.3f})" for middle, low, high in ratios)])
-    return report.markdown(["load", "copied by", "throughput, on / off", "CPU of ranks and copiers, on / off"], rows)
+        on, off = f"{load} on", f"{load} off"
+        ratios = [
+            report.ratio_of_medians(of(on, "tokens_s"), of(off, "tokens_s")),
+            report.ratio_of_sums(of(on, "cpu_s"), of(off, "cpu_s")),
+        ]
+        rows.append([load, *(f"{middle:.3f} ({low:.3f} - {high:.3f})" for middle, low, high in ratios)])
+    return report.markdown(["load", "throughput, on / off", "CPU of ranks, on / off"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
-    parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
     parser.add_argument("--prompt-tokens", type=int, default=2000, help="input tokens per request in the prefill load")
     parser.add_argument("--new-tokens", type=int, default=200, help="output tokens per request in the decode load")
     parser.add_argument("--streams", type=int, default=16, help="concurrent streams")
-    parser.add_argument("--pairs", type=int, default=12, help="on/off pairs per load and method")
+    parser.add_argument("--pairs", type=int, default=12, help="on/off pairs per load")
     parser.add_argument("--port", type=int, default=30540, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("flags", nargs="*", help="after --: further flags of both groups")
-    args = parse_with_quick(parser, ways=["copier"], pairs=1, streams=2, prompt_tokens=200, new_tokens=20)
+    args = parse_with_quick(parser, pairs=1, streams=2, prompt_tokens=200, new_tokens=20)
     exit_on_sigterm()
     args.model = args.model or make_model()
     runs: dict[str, list[dict[str, float]]] = {}
     with report.keeping("copy_cost", args, runs) as machine:
-        with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
-            for way, flags in [(way, WAYS[way]) for way in args.ways]:
-                with contextlib.ExitStack() as stack:
-                    pair = Pair(args.model, args.port, Path(directory) / way, (*flags, *args.flags), stack)
-                    pair.server.wait_ready()
-                    pair.wait_linked()
-                    measure(way, pair, args, runs)
+        with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory, contextlib.ExitStack() as stack:
+            pair = Pair(args.model, args.port, Path(directory) / "pair", tuple(args.flags), stack)
+            pair.server.wait_ready()
+            pair.wait_linked()
+            measure(pair, args, runs)
     print(f"{report.describe(machine)}\n\n{table(runs)}")
 
 

@@ -29,7 +29,7 @@ import report
 from copy_cost import Pair
 from load import Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
-from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
+from servers import Server, exit_on_sigterm, make_model, vocabulary
 
 #: Prefill comes last, because its KV is still being replicated after the load has ended.
 LOADS = ("decode", "prefill")
@@ -90,16 +90,16 @@ def share_of(stacks: str) -> float:
     return ours / total
 
 
-async def sample(ranks: list[int], copiers: list[int], seconds: float, directory: Path) -> dict[str, float]:
-    """The CPU seconds of ranks and copiers, and the part that went into KV persistence and replication."""
+async def sample(ranks: list[int], replicates: bool, seconds: float, directory: Path) -> dict[str, float]:
+    """The CPU seconds of the ranks, and the part that went into KV persistence and replication."""
 
     def spent() -> np.ndarray:
         return np.array([thread_seconds(pid) for pid in ranks])
 
     # Read the CPU time before py-spy starts, because it stops all threads for each sample.
-    before, copied = spent(), sum(map(cpu_seconds, copiers))
+    before = spent()
     await asyncio.sleep(seconds)
-    (main, others), copied = (spent() - before).T, sum(map(cpu_seconds, copiers)) - copied
+    main, others = (spent() - before).T
     command = ["py-spy", "record", "--format", "raw", "--full-filenames", "--rate", str(SAMPLES_A_SECOND)]
     command += ["--duration", f"{seconds / 2:.0f}"]
     spies = [
@@ -113,8 +113,8 @@ async def sample(ranks: list[int], copiers: list[int], seconds: float, directory
     if any([await spy.wait() for spy in spies]):
         raise RuntimeError(f"py-spy failed: {' '.join(command)} --pid {ranks[0]}")
     shares = np.array([share_of((directory / str(pid)).read_text()) for pid in ranks])
-    ours = (shares * main).sum() + copied + (others.sum() if copiers else 0)
-    return {"ours": float(ours), "all": float(main.sum() + others.sum() + copied)}
+    ours = (shares * main).sum() + (others.sum() if replicates else 0)
+    return {"ours": float(ours), "all": float(main.sum() + others.sum())}
 
 
 def fullness(server: Server) -> float:
@@ -123,12 +123,10 @@ def fullness(server: Server) -> float:
     return min(store["tokens"] / store["capacity_tokens"] for store in stores)
 
 
-async def measure(
-    server: Server, ranks: list[int], copiers: list[int], args: argparse.Namespace, runs: dict[str, Any]
-) -> None:
+async def measure(server: Server, ranks: list[int], args: argparse.Namespace, runs: dict[str, Any]) -> None:
     chance, tokens, url = random.Random(args.seed), vocabulary(args.model), server.url
     async with client_session() as session:
-        if copiers:
+        if args.copies:
             # The first write to a page costs more than the copy itself.
             body = lambda: request_body(random_prompt(chance, args.prompt_tokens, tokens), 1)  # noqa: E731
             async with asyncio.timeout(600), busy(session, url, max(args.streams), body):
@@ -144,7 +142,7 @@ async def measure(
                 await asyncio.sleep(args.seconds)
                 for _ in range(args.rounds):
                     with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
-                        found = await sample(ranks, copiers, args.seconds, Path(directory))
+                        found = await sample(ranks, args.copies, args.seconds, Path(directory))
                     runs.setdefault(f"{load}, {streams} concurrent", []).append(found)
                     print(f"{load}, {streams} concurrent: {found}", file=sys.stderr, flush=True)
 
@@ -179,13 +177,12 @@ def main() -> None:
                 pair = Pair(args.model, args.port, directory / "pair", ("--shadow-memory", STORE), stack)
                 pair.server.wait_ready()
                 pair.wait_linked()
-                server, copiers = pair.server, pair.copiers()
+                server = pair.server
             else:
                 server = stack.enter_context(Server(args.model, args.port, directory / "log"))
                 server.wait_ready()
-                copiers = []
             ranks = [pid for group in server.status()["groups"] for pid in group["pids"]["ranks"]]
-            asyncio.run(measure(server, ranks, copiers, args, runs))
+            asyncio.run(measure(server, ranks, args, runs))
     print(f"{report.describe(machine)}\n\n{table(runs)}")
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import random
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -101,11 +100,6 @@ class World:
         finally:
             for reader in readers:
                 reader.close()
-
-    def copiers(self) -> list[int]:
-        """Processes that copy KV to the other host."""
-        pids = [pid for name in WORKERS for pid in self.hosts[name].pids()]
-        return [pid for pid in pids if b"replication.copier" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
     # ---- what has to happen
 
@@ -339,8 +333,8 @@ def test_multi_rank_groups_survive_host_faults(models: Path, tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_host_loss_recomputes_little_despite_copier_crashes(world: World) -> None:
-    """KV goes to the other host by processes of its own. Each of them is killed again and again."""
+def test_host_loss_recomputes_little(world: World) -> None:
+    """The ranks replicate their persistent pools to the other host."""
 
     def lag(status: dict[str, Any]) -> list[int]:
         return [group["shadow"]["lag_tokens"] if group["shadow"]["to"] else 10**6 for group in status["groups"]]
@@ -349,14 +343,10 @@ def test_host_loss_recomputes_little_despite_copier_crashes(world: World) -> Non
 
     expected = run_all(world.server, cases)
     flush(world.server)
-    before, chance = world.failovers(), random.Random(5)
+    before = world.failovers()
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(run_all, world.server, cases)
         world.server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on every group", PATIENCE)
-        for _ in range(4):
-            time.sleep(chance.uniform(0, 0.5))
-            for pid in world.copiers():
-                os.kill(pid, signal.SIGKILL)
         for _ in range(2):
             time.sleep(1)  # counters are written twice a second
             world.server.wait(lambda s: max(lag(s)) <= 32, "shadows of all", PATIENCE)

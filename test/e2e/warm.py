@@ -81,7 +81,6 @@ _SUPERVISION = (
     "sglang_kevlar.cluster.multinode.follower",
     "sglang_kevlar.cluster.multinode.head",
     "sglang_kevlar.cluster.multinode.launch",
-    "sglang_kevlar.kv.replication.copier_processes",
     "sglang_kevlar.entrypoints.launcher",
 )
 _MESSAGE = 1 << 17

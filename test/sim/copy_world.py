@@ -1,6 +1,6 @@
 """A simulated rank whose KV cache is copied while it runs: reader and writer interleave line by line.
 
-The copying is done by `kv.persistent.reader` and `kv.replication.copier`. The rank is that of `pool_world`.
+The copying is done by `kv.persistent.reader`. The rank is that of `pool_world`.
 """
 
 from __future__ import annotations
@@ -8,30 +8,24 @@ from __future__ import annotations
 import random
 import sys
 import threading
-from functools import partial
 from types import FrameType
 from typing import Any
 
 import numpy as np
 from faults import Faults
-from pool_world import Killed, Memory, Rank, Sequence, Wrong, kv
+from pool_world import Killed, Memory, Rank, Wrong, kv
 
 from sglang_kevlar.kv.persistent import page_hashes
 from sglang_kevlar.kv.persistent import reader as reading
-from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, words_of
 from sglang_kevlar.kv.persistent.reader import PoolReader
-from sglang_kevlar.kv.replication import copier
-from sglang_kevlar.kv.replication.protocol import Layout
 
 STEPS = 60
-LAYOUT = partial(Layout, version=0, upstream="", model="", shard="", kv_dtype="", rows=[8])
 NAMESPACES = [bytes([number]) * page_hashes.HASH_BYTES for number in (1, 2)]
 #: lines that read what the other rank writes
 _READING = {
     page_hashes.__file__: {"find", "_search", "hashes_along", "proof", "written"},
     reading.__file__: {"copy", "_copy_pages"},
-    copier.__file__: {"_read"},
 }
 
 
@@ -130,11 +124,15 @@ class CopyWorld:
         if (hashed != wanted[: len(hashed)]).any():
             raise Wrong(f"these are not the hashes of {tokens}")
         self.hashed += len(hashed)
-        pages = np.array(self.chance.sample(range(len(self._own) // self.page), whole))
-        there = len(self._rank.table.find(wanted))  # now
+        self._copy(namespace, tokens, wanted)
+
+    def _copy(self, namespace: bytes, tokens: Any, hashes: np.ndarray, hint: np.ndarray | None = None) -> None:
+        """Copy the pages with these hashes, and check their KV. ``hint``: where the pages were a moment ago."""
+        pages = np.array(self.chance.sample(range(len(self._own) // self.page), len(hashes)))
+        there = len(self._rank.table.find(hashes))  # now
         sys.settrace(self._trace_reads)
         try:
-            copied = self._reader.copy(wanted, [self._own.view(np.uint8).reshape(-1, 8)], pages)
+            copied = self._reader.copy(hashes, [self._own.view(np.uint8).reshape(-1, 8)], pages, hint)
         finally:
             sys.settrace(None)
         self.copied += copied
@@ -158,64 +156,29 @@ class CopyWorld:
             thread.join()
 
 
-class CopierWorld(CopyWorld):
-    """What copies is a process that was told which pages a request has, and reads their tokens, too."""
-
-    def __init__(self, seed: int, only: frozenset[str] | None = None) -> None:
-        super().__init__(seed, only)
-        copying = self._copier = copier.Copier.__new__(copier.Copier)
-        copying._width = self.chance.choice([1, 2])
-        copying._layout = LAYOUT(page_size=self.page, block_tokens=copying._width * self.page)
-        copying._reader, copying._sequences = self._reader, {}
-        copying._requests = self  # type: ignore[assignment]
-        copying._hashes = self._rank.table
-        copying._namespace = lambda its_hash: Namespace(its_hash.hex(), None, None) if its_hash in NAMESPACES else None  # type: ignore[method-assign]
-        self._slots: list[int] = []
-        #: Whose `_sequences` there are. While it is held here, no other request gets its `id`.
-        self._copied: Sequence | None = None
-
-    def pages(self, _: int, first: int, last: int) -> np.ndarray:
-        return np.array(self._slots[first * self.page : last * self.page : self.page], np.int64) // self.page
+class RequestCopyWorld(CopyWorld):
+    """The reader takes the pages of a running request from the request table, which may be stale by then."""
 
     def step(self) -> None:
-        """Copy what a request has, or had a moment ago."""
         self._let_it_run(self.chance.randrange(1, 60))
         running = [request for request in self._rank._running if len(request.slots) >= 2 * self.page]
         if not running:
             return
-        request, copying = self.chance.choice(running), self._copier
-        self._slots, number = list(request.slots), id(request)
-        if request is not self._copied:
-            self._copied = request
-            copying._sequences.clear()
-        blocks = len(self._slots) // self.page // copying._width
+        request = self.chance.choice(running)
+        namespace, count = request.namespace, len(request.slots) // self.page
+        tokens = request.tokens[: count * self.page]
+        there = np.array(request.slots[: count * self.page : self.page], np.int64) // self.page
         sys.settrace(self._trace_reads)
         try:
-            found = copying._read(number, number, blocks)
-            pages = self.pages(0, 0, blocks * copying._width)
-            memory = np.empty(blocks * copying._layout.block_bytes, np.uint8)
-            rows = found and copier._Pages(self._reader, copying._layout, found.hashes[:], pages, memory).read(
-                0, len(found.tokens)
-            )
+            hashes = self._rank.table.hashes_along(namespace, there, np.array(tokens).reshape(count, self.page))
         finally:
             sys.settrace(None)
-        if found:
-            # Its KV may be read much later, in other pages that have these hashes.
-            tokens, namespace = tuple(found.tokens), bytes.fromhex(found.content)
-            if b"".join(hashes_behind(namespace, np.array(tokens).reshape(-1, self.page))) != bytes(found.hashes):
-                raise Wrong(f"what has these hashes is not the KV of {tokens}")
-        if not found or not rows:
-            self.faults.counts["written meanwhile"] += 1
-            copying._sequences.clear()
-            return
-        self.copied += blocks
-        for position, value in enumerate(rows[0][0].view(np.uint64).reshape(-1).tolist()):
-            if value != kv(namespace, tokens[: position + 1]):
-                raise Wrong(f"what was copied is not the KV of {tokens[: position + 1]}")
+        if len(hashes):
+            self._copy(namespace, tokens, hashes, there[: len(hashes)])
 
 
-def simulate_copier(seed: int) -> CopierWorld:
-    world = CopierWorld(seed)
+def simulate_request_copies(seed: int) -> RequestCopyWorld:
+    world = RequestCopyWorld(seed)
     world.run(STEPS)
     return world
 

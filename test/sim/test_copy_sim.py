@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from copy_world import simulate, simulate_copier
+from copy_world import simulate, simulate_request_copies
 from seeds import find_out, simulate_from_run_seed
 
 from sglang_kevlar.kv.persistent import reader
@@ -30,15 +30,15 @@ def test_kv_copied_from_a_running_rank_is_correct():
     assert sum(world.faults.counts["written meanwhile"] for world in worlds) > SEEDS
 
 
-def test_kv_sent_by_a_copier_is_correct():
-    worlds = [simulate_copier(seed) for seed in range(SEEDS)]
+def test_kv_copied_from_the_pages_of_a_request_is_correct():
+    worlds = [simulate_request_copies(seed) for seed in range(SEEDS)]
     assert sum(world.copied for world in worlds) > 10 * SEEDS
     assert sum(world.faults.counts["written meanwhile"] for world in worlds) > SEEDS
 
 
 def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate, 5)
-    simulate_from_run_seed(simulate_copier, 5)
+    simulate_from_run_seed(simulate_request_copies, 5)
 
 
 # What the judgement is worth: each of these leaves one check out, and must be found out.
@@ -75,8 +75,7 @@ def test_unverified_hashes_are_noticed(monkeypatch):
     find_out(simulate, "not the hashes", first=0)
 
 
-def test_a_copier_that_checks_only_once_is_noticed(monkeypatch):
-    """At the hashes of the KV that it reads."""
+def test_checking_the_pages_of_a_request_only_once_is_noticed(monkeypatch):
     proof, known = PageHashTable.proof, {}
 
     def told_twice(table, pages):
@@ -88,9 +87,9 @@ def test_a_copier_that_checks_only_once_is_noticed(monkeypatch):
         return known["proof"]
 
     monkeypatch.setattr(PageHashTable, "proof", told_twice)
-    find_out(simulate_copier, "is not the KV", first=463)
+    find_out(simulate_request_copies, "is not the KV")
 
 
-def test_a_copier_that_does_not_compare_what_it_reads_is_noticed(monkeypatch):
+def test_trusting_the_request_table_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "hashes_along", lambda table, before, pages, tokens: table._hashes[pages])
-    find_out(simulate_copier, "is not the KV")
+    find_out(simulate_request_copies, "is not the KV", first=9)

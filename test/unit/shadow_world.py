@@ -3,7 +3,6 @@ them."""
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import zlib
@@ -129,7 +128,7 @@ class Source:
     @property
     def windows(self) -> int:
         """How many there were."""
-        return self.sender._last_window - (os.getpid() << 32)
+        return self.sender._last_window
 
     def transport_to(self, endpoint: str) -> Transport:
         """As `lines.Links`, with `dial`."""

@@ -221,14 +221,6 @@ class Paths:
     def shadow_counters(self, group: int, epoch: int, rank: int) -> str:
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.shadow"
 
-    def copy_order(self, group: int, epoch: int, rank: int) -> str:
-        """Exists if a separate copier process replicates the rank's KV, and lists the copier's targets."""
-        return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.copy"
-
-    def copier_counters(self, group: int, epoch: int, rank: int) -> str:
-        """The counters of the rank's copier process."""
-        return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.copied"
-
     def weights(self, group: int, epoch: int, rank: int) -> str:
         """A rank writes the outcome of its last weight transfer here."""
         return f"{self.run_dir}/g{group}e{epoch}.rank{rank}.weights"

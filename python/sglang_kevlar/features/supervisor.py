@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.features import is_installed
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.main import Supervisor, run_on_one_host
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorPlugin
@@ -13,10 +12,6 @@ from sglang_kevlar.runtime.supervisor.plugins import SupervisorPlugin
 
 def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
     found: list[type[SupervisorPlugin]] = []
-    if is_installed("kv"):
-        from sglang_kevlar.kv.replication.copier_processes import Copiers
-
-        found.append(Copiers)
     if plan.keeps_on_device:  # the preparation has made sure that both packages are installed
         from sglang_kevlar.kv.persistent.supervisor_plugin import DevicePoolGuard
         from sglang_kevlar.weights.supervisor_plugin import DeviceWeightsGuard

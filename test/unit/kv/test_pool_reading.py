@@ -4,20 +4,81 @@ from __future__ import annotations
 
 import os
 import weakref
+import zlib
+from array import array
 
 import numpy as np
 import pytest
 import shadow_world
-from test_copier import NAMESPACE, PAGES, Rank, kv
 
-from sglang_kevlar.kv.persistent.memory import disown
-from sglang_kevlar.kv.persistent.namespaces import Namespace
-from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, rows_of
+from sglang_kevlar.kv.persistent.memory import PoolMemory, disown
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, hashes_behind, rows_of
 from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.kv.persistent.request_table import RequestTableWriter
 from sglang_kevlar.runtime.processes import persistent_memory
 
 A = list(range(100, 180))
 B = [*A[:40], *range(500, 540)]
+PAGES, RUNNING = 200, 4
+NAMESPACE = Namespace("weights", "adapter", "salt")
+
+
+def kv(tokens: list[int], width: int) -> bytes:
+    """The KV of the last of these tokens, in a buffer with the given row size."""
+    return zlib.crc32(array("q", tokens).tobytes()).to_bytes(4, "little") * (width // 4)
+
+
+class Rank:
+    """Runs requests in a pool that other processes read."""
+
+    def __init__(self, path: str, page: int) -> None:
+        self.page = page
+        memory = self.memory = PoolMemory(path)
+        self.kv = []
+        for number, width in enumerate(shadow_world.LAYOUT.rows):
+            piece = np.frombuffer(memory.take(PAGES * page * width, f"kv {number}"), np.uint8)
+            self.kv.append(piece.reshape(-1, width))
+            memory.add_kv(piece.ctypes.data, PAGES * page, width)
+        self.hashes = PageHashTable(memory.take, PAGES, page)
+        self.namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "roots"))
+        self.writer = RequestTableWriter(memory.take, RUNNING, PAGES, page)
+        memory.recognise("model")
+        memory.sign("model")
+        self.free = list(range(1, PAGES))
+        self.slots: dict[str, np.ndarray] = {}
+        self.tokens: dict[str, list[int]] = {}
+
+    def run(self, request: str, tokens: list[int], namespace: Namespace = NAMESPACE) -> None:
+        """A forward pass that appends these tokens to the request."""
+        had = self.tokens.setdefault(request, [])
+        first = len(had) // self.page
+        pages = np.array([self.free.pop(0) for _ in range(len(tokens) // self.page)], np.int64)
+        self.hashes.allocate(pages)
+        slots = (pages[:, None] * self.page + np.arange(self.page)).reshape(-1)
+        self.slots[request] = np.append(self.slots.get(request, np.zeros(0, np.int64)), slots)
+        before = self.hashes.hash_of(int(self.slots[request][first * self.page - 1]) // self.page) if first else None
+        had += tokens
+        for position in range(first * self.page, len(had)):
+            for buffer in self.kv:
+                row = kv(had[: position + 1], buffer.shape[1])
+                buffer[self.slots[request][position]] = np.frombuffer(row, np.uint8)
+        begins = self.namespaces.add(namespace) if before is None else before
+        assert begins is not None
+        rows = rows_of(np.array(tokens, np.int64), self.page, 0)
+        self.hashes.keep(Written(begins, pages, rows), self.hashes.allocations)
+        self.writer.note(request, self.slots[request], len(had) // self.page, moving=False)
+
+    def end(self, request: str) -> None:
+        self.writer.end(request)
+
+    def evict(self, request: str) -> None:
+        """Reallocate the request's pages."""
+        pages = self.slots.pop(request)[:: self.page] // self.page
+        self.hashes.allocate(pages)
+        for buffer in self.kv:
+            buffer.reshape(PAGES, -1)[pages] = 255
+        self.free += pages.tolist()
 
 
 @pytest.fixture(params=[1, 4])

@@ -371,6 +371,35 @@ def test_copies_that_failed_are_nobodys_loss_at_the_target(world: World, monkeyp
         assert set(world.keys(req)) <= world.sender.sent.keys()
 
 
+def test_kv_of_other_weights_is_not_sent(world: World) -> None:
+    running, finished = (world.request(name, list(range(start, start + 64)), row=row) for name, start, row in CASES)
+    world.sender.blocks = 0
+    world.prefill(running, finished)
+    world.tree.cached[tuple(range(100, 164))] = world.table[1, :64].tolist()
+    world.decode(1, finished, last=True)
+    world.sender.blocks = 100
+    world.exporter.set_content("")
+    during_update = world.request("c", list(range(200, 264)), row=2)
+    world.prefill(during_update)
+    world.exporter.set_content("new weights")
+    world.decode(DECODE_INTERVAL_STEPS, running, during_update)
+    world.exporter.idle()
+    assert not world.sender.sent
+    new = world.request("d", list(range(300, 364)), row=3)
+    world.prefill(new)
+    assert list(world.sender.sent) == world.keys(new, "new weights")
+
+
+def test_a_finished_request_that_was_evicted_before_its_export_counts_as_dropped(world: World) -> None:
+    req = world.request("a", list(range(64)), row=0)
+    world.sender.blocks = 0
+    world.prefill(req)
+    world.decode(1, req, last=True)
+    world.sender.blocks = 100
+    world.exporter.idle()
+    assert not world.sender.sent and world.counters.dropped_tokens == 64
+
+
 def test_a_prefill_does_not_make_it_forget_what_others_miss(world: World) -> None:
     behind, new = world.request("a", list(range(32 * BLOCK)), row=0), world.request("b", [7] * 64, row=1)
     world.sender.blocks = 4

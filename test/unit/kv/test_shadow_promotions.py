@@ -6,6 +6,7 @@ import time
 from array import array
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,10 +16,12 @@ from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent import prefetch
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, rank
+from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT, RankShadow
+from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
 
@@ -47,7 +50,7 @@ class World:
         self.rank.awaited = KvPrefetcher(self.rank._lookups)
         self.rank.content = "old"
         self.rank._flushing = self.rank._flushed = False
-        self.rank._copier = self.rank.exporter = self.rank._sender = None
+        self.rank.exporter, self.rank._sender = Mock(Exporter), Mock(ShadowSender)
         self.spare = 1000
         self.audit = False
         self.rank.promoter = SimpleNamespace(spare_tokens=lambda: self.spare)  # type: ignore[assignment]

@@ -43,7 +43,7 @@ class Steps:
         from sglang_kevlar.observability.metrics import shadow_gauges
 
         file_name = os.environ["PROMETHEUS_MULTIPROC_DIR"] + "/counters"
-        paths = SimpleNamespace(shadow_counters=lambda *at: file_name, copier_counters=lambda *at: "")
+        paths = SimpleNamespace(shadow_counters=lambda *at: file_name)
         with open(file_name, "wb") as file:
             file.write(
                 msgspec.json.encode(ShadowCounters(lag_tokens=9, lag_ms=250.0, token_bytes=4, lookups=3, hits=2))

@@ -62,7 +62,7 @@ def test_a_standby_is_promotable_only_if_all_ranks_hold_the_same_complete_weight
         Path(paths.shared_weights(0, rank)).touch()
 
     def why(lasting: bool = False) -> str:
-        context = SupervisorContext(paths, plan, 0, print, print, print)
+        context = SupervisorContext(paths, plan, 0)
         return "".join(plugin(context).why_state_is_unusable(lasting) for plugin in plugins(plan))
 
     gpu_manifest.write(first, "0", b"weights")

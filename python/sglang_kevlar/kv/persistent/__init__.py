@@ -7,5 +7,5 @@ Start reading at `startup`, which a rank calls when it builds its scheduler, and
 * Writers: `host_pool` and `page_hashing` on CPUs, `device_pool` on GPUs. `auxiliary_states` covers models that need
   more than KV.
 * Restore after a restart: `pool`, `page_paths` and `lazy_restore`.
-* Concurrent readers: other groups (`peer_copy`, `reader`) and the copier processes of `kv.replication`.
+* Concurrent readers: other groups (`peer_copy`, `reader`).
 """

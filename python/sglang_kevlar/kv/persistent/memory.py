@@ -14,7 +14,7 @@ import numpy as np
 logger = logging.getLogger(__name__)
 
 #: incremented on every change of the memory's format
-FORMAT = 4
+FORMAT = 5
 _DIGEST_BYTES = 16
 #: Header words: digest of the description (two words), the pool's memory budget in bytes, 1 from a restore until the
 #: rank has served, length of the description, restored and copied tokens. The description follows them.

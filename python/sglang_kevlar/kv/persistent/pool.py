@@ -85,11 +85,6 @@ class PersistentPool:
         if self.auxiliary.plain:  # hybrid models need the free slots to find their pages
             self._left = self._find_left()  # overlaps with the frontend's connecting to this rank
 
-    @property
-    def path(self) -> str:
-        """Where other processes find the memory."""
-        return self._memory.path
-
     def follow(self, content: str, at_once: bool = True) -> None:
         """Set the name of the weights. The first name restores the previous rank's KV.
 

@@ -78,10 +78,8 @@ class PoolReader:
                 best = pages[: len(hashes)], hashes
         return best
 
-    def copy(
-        self, hashes: np.ndarray, pool: Sequence[Any], pages: np.ndarray | None, there: np.ndarray | None = None
-    ) -> int:
-        """Copy the KV with these hashes into ``pages`` of ``pool``, or into its first pages if ``pages`` is None.
+    def copy(self, hashes: np.ndarray, pool: Sequence[Any], pages: np.ndarray, there: np.ndarray | None = None) -> int:
+        """Copy the KV with these hashes into ``pages`` of ``pool``.
 
         Returns how many leading pages were copied intact: the peer may reuse a page before or during the copy.
 
@@ -94,8 +92,6 @@ class PoolReader:
         if there is None or (table.proof(there)[:, :2] != hashes[: len(there)]).any():
             there = table.find(hashes)
         proof = table.proof(there)
-        if pages is None:
-            pages = np.arange(len(there))
         unchanged = self._copy_pages(pool, pages[: len(there)], there, proof)
         if self.look() is not table:
             return 0

@@ -15,10 +15,10 @@ import numpy as np
 class Rows(Protocol):
     """KV that is queued for sending. It may still be in transit to host memory."""
 
-    def read(self, first: int, tokens: int) -> Sequence[np.ndarray] | None:
+    def read(self, first: int, tokens: int) -> Sequence[np.ndarray]:
         """The rows of ``tokens`` tokens from index ``first`` on, in the format of `by_width`.
 
-        Returns None if the KV is gone. Must not be called on the scheduler thread.
+        Must not be called on the scheduler thread.
         """
 
 

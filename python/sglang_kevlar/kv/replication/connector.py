@@ -11,7 +11,6 @@ from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
 from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
 from sglang_kevlar.kv.replication import rank as replication
-from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.rank import RankShadow
@@ -30,8 +29,6 @@ class ReplicationConnector(KVConnector):
 
     #: None on a rank whose KV is the same as another rank's (MLA): that rank sends and stores it
     shadow: RankShadow | None = None
-    #: None without `shadow`, and if a copier process exports the KV
-    exporter: Exporter | None = None
     promoter: Promoter
 
     def __init__(
@@ -47,12 +44,11 @@ class ReplicationConnector(KVConnector):
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, persistent = self._incarnation, self._persistent
         place = (incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch, self._rank)
-        self.shadow, promoter = replication.start(scheduler, *place, self._faults, persistent.pool, persistent.peers)
+        self.shadow, promoter = replication.start(scheduler, *place, self._faults, persistent.peers)
         if promoter is None:
             return False
         self._scheduler, self.promoter = scheduler, promoter
         if self.shadow is not None:
-            self.exporter = self.shadow.exporter
             persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
 
@@ -87,22 +83,23 @@ class ReplicationConnector(KVConnector):
         return (PromoteReq,)
 
     def on_request_started(self, req: Req) -> None:
-        if self.exporter is not None:
-            self.exporter.begin(req)
+        if self.shadow is not None:
+            self.shadow.exporter.begin(req)
 
     def before_result(self, batch: ScheduleBatch, result: Any) -> None:
-        if self.exporter is not None:
-            self.exporter.before_result(batch)
+        if self.shadow is not None:
+            self.shadow.exporter.before_result(batch)
         self.promoter.auditor.before_result(batch)
 
     def after_result(self, batch: ScheduleBatch) -> None:
-        if self.exporter is not None:
-            self.exporter.after_result(batch)
+        if self.shadow is not None:
+            self.shadow.exporter.after_result(batch)
 
     def on_idle(self) -> bool:
-        if self.exporter is not None:
-            self.exporter.idle()
-        if self.shadow is None or not self.shadow.awaited:
+        if self.shadow is None:
+            return False
+        self.shadow.exporter.idle()
+        if not self.shadow.awaited:
             return False
         time.sleep(POLL_INTERVAL_S)  # the thread that receives KV needs the GIL meanwhile
         return True

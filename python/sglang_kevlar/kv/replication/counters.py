@@ -1,4 +1,4 @@
-"""Publishes a process's replication counters in a file, for other processes to read."""
+"""Publishes a rank's replication counters in a file, for other processes to read."""
 
 from __future__ import annotations
 

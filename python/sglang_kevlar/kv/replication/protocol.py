@@ -65,20 +65,6 @@ class StoreAddress(msgspec.Struct, frozen=True):
     endpoint: str
 
 
-class CopyOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank's instructions to its copier process (`kv.replication.copier`), passed in a file."""
-
-    #: file with the memory of the rank's pool
-    pool: str
-    layout: Layout
-    #: how many ranks have the same KV
-    ranks: int
-    #: name of the weights; empty during a weight update
-    content: str = ""
-    #: the replication target, if any
-    store: StoreAddress | None = None
-
-
 class HelloMessage(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     session: str
     #: launch of the source; two launches may both have a group 0

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-import os
 import threading
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
 from sglang.srt.managers.io_struct import FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import PeerPools
-from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
@@ -32,14 +27,7 @@ from sglang_kevlar.kv.replication.links import LOOPBACK, Links
 from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promoter import Promoter
-from sglang_kevlar.kv.replication.protocol import (
-    SHADOW_VERSION,
-    CopyOrder,
-    Layout,
-    ShadowCounters,
-    ShadowTarget,
-    StoreAddress,
-)
+from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, ShadowTarget, StoreAddress
 from sglang_kevlar.kv.replication.sender import FaultInjector, ShadowSender
 from sglang_kevlar.kv.replication.server import Port, ShadowServer
 from sglang_kevlar.kv.replication.sockets import Network, listen
@@ -86,34 +74,6 @@ class Place:
         return self.plan.tp_size if self.rows.replicated else 1
 
 
-class CopierOrders:
-    """Writes the file that tells the copier process what to replicate, and where to (`kv.replication.copier`)."""
-
-    def __init__(self, path: str, order: CopyOrder) -> None:
-        self._path = path
-        self._order = order
-        self._written = True
-        write_atomically(path, msgspec.json.encode(order))
-
-    def follow(self, content: str, store: StoreAddress | None) -> None:
-        order = msgspec.structs.replace(self._order, content=content, store=store)
-        if order == self._order and self._written:
-            return
-        self._order = order
-        try:
-            write_atomically(self._path, msgspec.json.encode(order))
-            self._written = True
-        except OSError as error:  # for example a full disk, which must not stop this rank's requests
-            logger.warning(
-                "Cannot write the copier's settings; this rank's KV is not replicated until the next plan: %s", error
-            )
-            self._written = False
-            # Without the file the copier exits. With the stale file, it might label KV of new weights as that of old
-            # ones.
-            with contextlib.suppress(OSError):
-                os.unlink(self._path)
-
-
 class RankShadow:
     """The sender, store and lookups of one rank. The scheduler calls all methods, on its thread."""
 
@@ -122,7 +82,6 @@ class RankShadow:
         scheduler: Scheduler,
         place: Place,
         faults: FaultInjector | None = None,
-        pool: PersistentPool | None = None,
         peers: PeerPools | None = None,
     ) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
@@ -156,27 +115,17 @@ class RankShadow:
         self.content = ""
         #: whether other groups may still have KV from before a flush, and whether this one was flushed since the plan
         self._flushing = self._flushed = False
-        #: set if a copier process replicates this rank's KV
-        self._copier: CopierOrders | None = None
-        #: both set if there is no copier process
-        self._sender: ShadowSender | None = None
-        self.exporter: Exporter | None = None
-        # Fault injection commands arrive in this process, so they need the in-process sender.
-        if pool is not None and pool.is_readable and faults is None:
-            order = CopyOrder(pool=pool.path, layout=layout, ranks=place.sharers)
-            self._copier = CopierOrders(paths.copy_order(group, epoch, rank), order)
-        else:
-            bandwidth = args.shadow_bandwidth * 1e6
-            self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, links, self.counters, faults)
-            self.exporter = Exporter(
-                place.rows,
-                layout.block_tokens,
-                scheduler.req_to_token_pool.req_to_token,
-                scheduler.tree_cache,
-                self._sender,
-                args.shadow_min_context,
-                self.counters,
-            )
+        bandwidth = args.shadow_bandwidth * 1e6
+        self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, links, self.counters, faults)
+        self.exporter = Exporter(
+            place.rows,
+            layout.block_tokens,
+            scheduler.req_to_token_pool.req_to_token,
+            scheduler.tree_cache,
+            self._sender,
+            args.shadow_min_context,
+            self.counters,
+        )
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
         self._server = ShadowServer(ports, layout, self._store, self.counters, report)
         self.promoter = _promoter(scheduler, place, self._store, self.counters)
@@ -193,8 +142,7 @@ class RankShadow:
         #: the earliest monotonic time for the next promotion ahead
         self._ahead_at = math.inf if args.shadow_audit else 0.0
         self._server.start()
-        if self._sender is not None:
-            self._sender.start()
+        self._sender.start()
 
     def stop(self) -> None:
         """Stop the threads in the background. The stored KV is lost, as in a crash."""
@@ -209,12 +157,8 @@ class RankShadow:
             self._store.clear()
             self._flushed = False
         self.content, self._flushing = plan.content, plan.flushing
-        store = None if plan.target is None else self._store_of(plan.target)
-        if self._copier is not None:
-            self._copier.follow(plan.content, store)
-        if self.exporter is not None and self._sender is not None:
-            self.exporter.set_content(plan.content)
-            self._sender.retarget(store)
+        self.exporter.set_content(plan.content)
+        self._sender.retarget(None if plan.target is None else self._store_of(plan.target))
 
     def _store_of(self, target: ShadowTarget) -> StoreAddress | None:
         """The store of the target's corresponding rank. None if that rank has no store, or needs no replica."""
@@ -227,9 +171,8 @@ class RankShadow:
         """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
         self._flushed = True
         self._store.clear()
-        if self.exporter is not None and self._sender is not None:
-            self.exporter.forget()
-            self._sender.flushed()
+        self.exporter.forget()
+        self._sender.flushed()
 
     def with_promotions(self, messages: list[Any]) -> list[Any]:
         """First rank only: this step's messages, with a `PromoteReq` before each request that has KV in the store."""
@@ -269,9 +212,8 @@ class RankShadow:
         return isinstance(message, FlushCacheReqInput)
 
 
-def _end(sender: ShadowSender | None, server: ShadowServer, store: ShadowStore, network: Network) -> None:
-    if sender is not None:
-        sender.stop()
+def _end(sender: ShadowSender, server: ShadowServer, store: ShadowStore, network: Network) -> None:
+    sender.stop()
     server.stop()
     store.close()
     network.close()
@@ -285,7 +227,6 @@ def start(
     epoch: int,
     rank: int,
     faults: FaultInjector | None = None,
-    pool: PersistentPool | None = None,
     peers: PeerPools | None = None,
 ) -> tuple[RankShadow | None, Promoter | None]:
     """Start replication on this rank. ``faults`` damages the KV that is sent.
@@ -298,7 +239,7 @@ def start(
         return None, None
     shadow = promoter = None
     try:
-        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults, pool, peers)
+        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults, peers)
     except (ValueError, TransportError, keys.ClusterKeyError) as reason:
         logger.warning("KV cache replication is off: %s. Requests are recomputed after a failover.", reason)
     # Promotion is a collective, so it must work on all ranks.
@@ -317,7 +258,6 @@ def _make(
     epoch: int,
     rank: int,
     faults: FaultInjector | None,
-    pool: PersistentPool | None,
     peers: PeerPools | None,
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or ClusterKeyError with the reason why replication is not possible."""
@@ -339,7 +279,7 @@ def _make(
         common_blocks.check()
     if place.keeper != rank:
         return None, _promoter(scheduler, place, None, ShadowCounters())
-    shadow = RankShadow(scheduler, place, faults, pool, peers)
+    shadow = RankShadow(scheduler, place, faults, peers)
     return shadow, shadow.promoter
 
 

@@ -104,8 +104,8 @@ class ShadowSender:
         ``lines`` provides sockets and transports. ``harm`` injects faults in chaos tests.
         """
         self._launch, self._at = launch, at
-        #: number of the last window. Another process may have sent for this rank before.
-        self._last_window = os.getpid() << 32
+        #: number of the last window
+        self._last_window = 0
         self._layout = layout
         self._bandwidth = bandwidth
         self._counters = counters
@@ -402,13 +402,8 @@ class ShadowSender:
         size = len(keys) * self._layout.block_bytes
         if (room := self.link.send(size, len(tokens), self._sent_sequence, piece.at)) is None:
             return False
-        if (rows := piece.rows.read(piece.first, len(tokens))) is None:
-            # The KV is gone. This message's acknowledgement frees the window space, and the blocks count as missing.
-            self._send(StillMessage(session=self._session, sequence=self._next_sequence()))
-            self.link.known.difference_update(keys)
-            return True
         out = self._window.bytes[room : room + size].reshape(len(keys), -1)
-        pack(rows, width, out)
+        pack(piece.rows.read(piece.first, len(tokens)), width, out)
         checksums = [checksum(block.data) for block in out]
         digests = [] if self._transport.authentic else [digest(block.data) for block in out]
         if self._fault_injector is not None:

@@ -26,8 +26,7 @@ class ShadowReader:
         found = {}
         for rank in range(self._ranks):
             if (counters := _read(self._paths.shadow_counters(group, epoch, rank))) is not None:
-                sent = _read(self._paths.copier_counters(group, epoch, rank))
-                found[rank] = counters if sent is None else _merged(counters, sent)
+                found[rank] = counters
         return found
 
     def status(self, group: int, epoch: int) -> dict[str, Any] | None:
@@ -39,12 +38,6 @@ def _read(path: str) -> ShadowCounters | None:
         return read_json(path, ShadowCounters)
     except (OSError, msgspec.DecodeError):
         return None
-
-
-def _merged(rank: ShadowCounters, copier: ShadowCounters) -> ShadowCounters:
-    """Merge the counters of a rank and its copier. Each leaves at zero what only the other counts."""
-    counted = {name: getattr(copier, name) or getattr(rank, name) for name in ShadowCounters.__struct_fields__}
-    return ShadowCounters(**counted)
 
 
 def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:

@@ -106,7 +106,7 @@ class Supervisor(EpochController[Member]):
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
         self._forks = ForkServerClient(fork_server, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
-        context = SupervisorContext(paths, plan, group, self._log, self._watch, self._unwatch)
+        context = SupervisorContext(paths, plan, group)
         self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
         super().__init__(
@@ -138,8 +138,6 @@ class Supervisor(EpochController[Member]):
                 record(self._paths.processes, f"template{self._group}", started.identity)
             if now >= self._start_at():
                 self._start()
-            for plugin in self._plugins:
-                plugin.step()
             self._early.step()
             if now >= self._next_report:
                 self._report()
@@ -158,8 +156,7 @@ class Supervisor(EpochController[Member]):
         """Handle messages from other hosts. The supervisors of multi-node groups override this."""
 
     def _timeout_ms(self) -> int:
-        deadlines = [self._next_report, self._next_deadline(), self._forks.next_deadline, self._early.next_deadline]
-        deadline = min(deadlines + [plugin.next_deadline for plugin in self._plugins])
+        deadline = min(self._next_report, self._next_deadline(), self._forks.next_deadline, self._early.next_deadline)
         return max(0, int((deadline - time.monotonic()) * 1000) + 1)
 
     def _watch(self, source: object, handler: Callable[[], None], flags: int = zmq.POLLIN) -> None:
@@ -214,8 +211,6 @@ class Supervisor(EpochController[Member]):
             each.has_served = True
         if self._plan.makes_next:
             self._early.begin(self._members.values())
-        for plugin in self._plugins:
-            plugin.on_epoch_ready(self._epoch)
         if self._status is not None:
             self._status.send({"status": "ready"})
 
@@ -280,9 +275,6 @@ class Supervisor(EpochController[Member]):
             self._log("processes of an earlier epoch do not exit")
 
     def _on_epoch_gone(self) -> None:
-        if not self._members:
-            for plugin in self._plugins:
-                plugin.on_group_empty()
         for member in self._dead:
             self._clean_up(member.record_name)
             forget(self._paths.processes, f"g{self._group}.{member.record_name}")
@@ -432,7 +424,7 @@ class Supervisor(EpochController[Member]):
     def _reap_adopted(self) -> None:
         """Reap adopted orphans, such as the children of dead members."""
         members = {member.process.pid for member in self._all()}
-        reap_adopted(members.union(self._forks.pids, *(plugin.pids for plugin in self._plugins)))
+        reap_adopted(members.union(self._forks.pids))
 
     def _log(self, text: str) -> None:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S")
