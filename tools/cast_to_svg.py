@@ -19,9 +19,9 @@ from itertools import groupby, pairwise
 from pathlib import Path
 
 #: most frames a second. The recording has more; they would only make the file larger.
-RATE = 6.0
+FRAMES_PER_S = 6.0
 #: seconds that the last frame stays, before it begins again
-REST = 5.0
+FINAL_PAUSE_S = 5.0
 CELL_WIDTH, LINE_HEIGHT = 8.43, 17  # of a font of 14 px
 MARGIN, BAR, BASELINE = 14, 34, 13
 #: what separates the panes of tmux; text beside it is text of its own, so that the same line is the same in all panes
@@ -65,7 +65,7 @@ class Frame:
 
 
 def frames(header: dict, events: list) -> list[Frame]:
-    """Sample the screen at most ``RATE`` times a second. The last frame is the final screen."""
+    """Sample the screen at most ``FRAMES_PER_S`` times a second. The last frame is the final screen."""
     import pyte  # the tests, which do not draw recordings, have none
 
     screen = pyte.Screen(header["width"], header["height"])
@@ -83,8 +83,8 @@ def frames(header: dict, events: list) -> list[Frame]:
     for (at, data), (following, _) in pairwise([*output, (float("inf"), "")]):
         stream.feed(data)
         # What comes next is later than a frame may be: this state is seen.
-        if following >= shown + 1 / RATE:
-            shown = max(at, shown + 1 / RATE)
+        if following >= shown + 1 / FRAMES_PER_S:
+            shown = max(at, shown + 1 / FRAMES_PER_S)
             take(shown)
     return found
 
@@ -122,7 +122,7 @@ def draw(shown: list[Frame], columns: int, title: str) -> str:
     """Render the frames. ``shown`` must not be empty, and all frames must have the same number of rows."""
     inner = len(shown[0].rows) * LINE_HEIGHT
     width, height = columns * CELL_WIDTH + 2 * MARGIN, inner + BAR + MARGIN
-    seconds = shown[-1].at - shown[0].at + REST
+    seconds = shown[-1].at - shown[0].at + FINAL_PAUSE_S
     shared = Shared()
     names = [shared.name(_frame(each, shared)) for each in shown]
     times = [f"{(each.at - shown[0].at) / seconds:.5f}".rstrip("0").rstrip(".") for each in shown]

@@ -43,8 +43,8 @@ COLUMNS, LINES, SHELL_LINES = 120, 38, 24
 #: of each answer: enough that they run until the killed group is back, and a little longer, on two cores
 TOKENS = 1000
 #: seconds in which one reads what was printed
-READING = 1.5
-START_TIMEOUT, ANSWER_TIMEOUT = 300.0, 120.0
+READING_PAUSE_S = 1.5
+START_TIMEOUT_S, RESPONSE_TIMEOUT_S = 300.0, 120.0
 PROMPTS = ("def main():", "Return the", "class Server:", "import threading", "Raised when", "The path of the")
 ASK = """\
 curl -sN localhost:30000/v1/completions -H 'Content-Type: application/json' -d @requests/$1 |
@@ -200,7 +200,7 @@ class Tmux:
         alone = self("display-message", "-p", "-t", pane, "#{pane_current_command}") == "bash"
         return alone and self("capture-pane", "-p", "-t", pane).endswith("$")
 
-    def run(self, text: str, timeout: float = ANSWER_TIMEOUT) -> None:
+    def run(self, text: str, timeout: float = RESPONSE_TIMEOUT_S) -> None:
         self.type(text)
         time.sleep(0.3)
         until(self.idle, timeout, text)
@@ -234,34 +234,34 @@ def all_ready() -> bool:
 
 def play(tmux: Tmux, recording: Recording, home: Path) -> None:
     tmux.run(SERVE.strip())
-    with recording.cut("until both groups serve") as said:
-        until(all_ready, START_TIMEOUT, "the server is ready")
+    with recording.cut("until both groups serve") as caption:
+        until(all_ready, START_TIMEOUT_S, "the server is ready")
         time.sleep(1)  # the shadows find each other
-    tmux.run(said())
+    tmux.run(caption())
     tmux.run("cat ask")
     tmux.type(f"seq {len(PROMPTS)} | xargs -P {len(PROMPTS)} -I N sh -c './ask N > undisturbed/N'")
-    with recording.cut("six answers that nothing disturbs, to compare with") as said:
-        until(tmux.idle, ANSWER_TIMEOUT, "the baseline responses")
-    tmux.run(said())
+    with recording.cut("six answers that nothing disturbs, to compare with") as caption:
+        until(tmux.idle, RESPONSE_TIMEOUT_S, "the baseline responses")
+    tmux.run(caption())
     time.sleep(0.5)
     for number, pane in enumerate(tmux.streams, 1):
         tmux("send-keys", "-t", pane, f"./ask {number} | tee killed/{number}", "Enter")
     time.sleep(0.5)
     tmux.run("python -m sglang_kevlar.ctl status")
-    time.sleep(READING)
+    time.sleep(READING_PAUSE_S)
     victim = max(groups(), key=lambda each: each["running"])
     if not victim["running"]:
         raise SystemExit("no request is running any more; raise --tokens")
     tmux.run(f"kill -9 {victim['pids']['ranks'][0]}")
     time.sleep(1)
     tmux.run("python -m sglang_kevlar.ctl failovers")
-    time.sleep(READING)
-    until(all_ready, START_TIMEOUT, "the killed group is back")
+    time.sleep(READING_PAUSE_S)
+    until(all_ready, START_TIMEOUT_S, "the killed group is back")
     tmux.run("python -m sglang_kevlar.ctl status")
     if not any(each["running"] for each in groups()):
         raise SystemExit("the streams finished too early; raise --tokens")
     for pane in tmux.streams:
-        until(lambda pane=pane: tmux.idle(pane), ANSWER_TIMEOUT, "the streams end")
+        until(lambda pane=pane: tmux.idle(pane), RESPONSE_TIMEOUT_S, "the streams end")
     tmux.run("diff -rs undisturbed killed")
     for number in map(str, range(1, len(PROMPTS) + 1)):
         before, after = (home / folder / number for folder in ("undisturbed", "killed"))

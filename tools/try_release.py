@@ -35,9 +35,9 @@ from sglang_kevlar.runtime.supervisor.free_port import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT_IN = ROOT / "python/sglang_kevlar/demo/model"
-ANSWERS, TOKENS = 8, 200
+REQUESTS, TOKENS = 8, 200
 #: seconds for a large model to load, and for an answer
-START, ANSWER = 1800, 300
+START_TIMEOUT_S, RESPONSE_TIMEOUT_S = 1800, 300
 
 
 class TrialError(Exception):
@@ -75,7 +75,7 @@ class Running:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def wait(self) -> None:
-        deadline = time.monotonic() + START
+        deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline and self.process.poll() is None:
             try:
                 urllib.request.urlopen(f"{self.url}/health", timeout=30).close()
@@ -100,7 +100,7 @@ def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, flo
     )
     event: dict[str, Any] = {}
     pause, last = 0.0, time.monotonic()
-    with urllib.request.urlopen(request, timeout=ANSWER) as response:
+    with urllib.request.urlopen(request, timeout=RESPONSE_TIMEOUT_S) as response:
         for line in response:
             if not line.startswith(b"data: {"):
                 continue
@@ -114,11 +114,11 @@ def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, flo
     return event["output_ids"], "kevlar" in event["meta_info"], pause
 
 
-def answers(url: str, kill: Running | None = None) -> list[tuple[list[int], bool, float]]:
+def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], bool, float]]:
     """Send all requests at once, and kill a server when each has a quarter of its tokens."""
-    started = [0] * ANSWERS
-    with ThreadPoolExecutor(ANSWERS) as pool:
-        asked = [pool.submit(ask, url, number, started) for number in range(ANSWERS)]
+    started = [0] * REQUESTS
+    with ThreadPoolExecutor(REQUESTS) as pool:
+        asked = [pool.submit(ask, url, number, started) for number in range(REQUESTS)]
         if kill is not None:
             while min(started) < TOKENS // 4 and not any(each.done() for each in asked):
                 time.sleep(0.01)
@@ -139,19 +139,19 @@ def try_release(python: str, model: str, flags: list[str], ended: ExitStack, fol
     front = Running("router", router, folder)
     ended.callback(front.end, signal.SIGTERM)
     front.wait()
-    with urllib.request.urlopen(f"{servers[0].url}/server_info", timeout=ANSWER) as info:
+    with urllib.request.urlopen(f"{servers[0].url}/server_info", timeout=RESPONSE_TIMEOUT_S) as info:
         version = json.load(info)["version"]
-    undisturbed, got = answers(servers[0].url), answers(front.url, kill=servers[1])
-    same = sum(one[0] == other[0] for one, other in zip(undisturbed, got, strict=True))
-    moved, pause = sum(each[1] for each in got), max(each[2] for each in got)
-    print(f"SGLang {version}: {same} of {ANSWERS} responses exact, {moved} migrated, longest stall {pause:.2f} s")
-    if not moved:
+    baseline, got = responses(servers[0].url), responses(front.url, kill=servers[1])
+    same = sum(one[0] == other[0] for one, other in zip(baseline, got, strict=True))
+    migrated, pause = sum(each[1] for each in got), max(each[2] for each in got)
+    print(f"SGLang {version}: {same} of {REQUESTS} responses exact, {migrated} migrated, longest stall {pause:.2f} s")
+    if not migrated:
         raise TrialError("the server that was killed had no request")
     # The router has one server left, whose cache both of each comparison find.
     requests = list(differential.catalogue(servers[0].url))
     found = differential.compare(servers[0].url, front.url, requests)
     print(*found, f"{len(found)} of {len(requests)} responses of the router differ from the server's own", sep="\n")
-    return same == ANSWERS
+    return same == REQUESTS
 
 
 def main() -> int:

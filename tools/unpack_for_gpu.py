@@ -42,21 +42,21 @@ class Pieces(io.RawIOBase):
 def main() -> str | None:
     here = Path(__file__).resolve().parent
     folder = Path(sys.argv[1] if len(sys.argv) > 1 else "/tmp/kevlar-gpu").resolve()
-    kept = folder / "pieces"
-    kept.mkdir(parents=True, exist_ok=True)
+    verified = folder / "pieces"
+    verified.mkdir(parents=True, exist_ok=True)
     sums: dict[str, str] = json.loads((here / "pieces.json").read_text())
     missing = []
     for name, digest in sums.items():
         if (here / name).exists():
-            shutil.copy(here / name, kept / name)
-        if not (kept / name).exists() or hashlib.sha256((kept / name).read_bytes()).hexdigest() != digest:
+            shutil.copy(here / name, verified / name)
+        if not (verified / name).exists() or hashlib.sha256((verified / name).read_bytes()).hexdigest() != digest:
             missing.append(name)
     if missing:
         return f"{len(sums) - len(missing)} of {len(sums)} pieces are here; missing: {' '.join(missing)}"
-    with tarfile.open(fileobj=io.BufferedReader(Pieces([kept / name for name in sums])), mode="r|xz") as packed:
+    with tarfile.open(fileobj=io.BufferedReader(Pieces([verified / name for name in sums])), mode="r|xz") as packed:
         # Debian's Python 3.11 has no filters yet. The checksums say that the pieces are ours.
         packed.extractall(folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
-    shutil.rmtree(kept)
+    shutil.rmtree(verified)
     (folder / "environment").write_text(ENVIRONMENT.format(folder=folder))
     print(f"unpacked; next: . {folder}/environment")
     return None

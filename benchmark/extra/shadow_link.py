@@ -117,7 +117,7 @@ def source(directory: str, transport_name: str, host: str, endpoint: str, megaby
     started, used, sent = time.monotonic(), cpu(), 0
     while sent < blocks:
         due = blocks if not rate else int((time.monotonic() - started) * rate / LAYOUT.block_bytes)
-        count = min(32, blocks - sent, sender.room(), due - sent)
+        count = min(32, blocks - sent, sender.free_blocks(), due - sent)
         if count > 0:
             # Each block belongs to another sequence, so that it evicts no block that is still awaited.
             sequence = SentSequence(b"", str(sent), (None, None), BLOCK)

@@ -64,7 +64,7 @@ async def busy(session: aiohttp.ClientSession, url: str, streams: int, make_body
 
 
 def thread_seconds(pid: int) -> np.ndarray:
-    """The CPU time of a rank's main thread, and of the threads that receive KV or carry messages."""
+    """The CPU time of a rank's main thread, and of the threads that send or receive KV, or carry messages."""
     main = others = 0.0
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with contextlib.suppress(OSError):

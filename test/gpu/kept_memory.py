@@ -90,7 +90,7 @@ def main() -> None:
 
 def keep(keeper: DescriptorKeeper) -> None:
     while select.select([keeper], [], []):
-        keeper.answer()
+        keeper.handle_request()
 
 
 if __name__ == "__main__":

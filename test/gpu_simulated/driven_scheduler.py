@@ -99,7 +99,7 @@ class Copies:
     The first copy is read at once, and the others much later, when their slots are used again.
     """
 
-    least_room, waiting_tokens = 4, 0
+    min_free_blocks, waiting_tokens = 4, 0
 
     def __init__(self, block: int) -> None:
         self.link = ShadowLink(1 << 30)
@@ -109,7 +109,7 @@ class Copies:
 
     # -- for the exporter
 
-    def room(self) -> int:
+    def free_blocks(self) -> int:
         return 64
 
     def queue(self, sequence: SentSequence, last: int, rows: Staged, first: int = 0) -> None:

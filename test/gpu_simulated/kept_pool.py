@@ -202,4 +202,4 @@ def kept_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
 
 def keep(keeper: DescriptorKeeper) -> None:
     while select.select([keeper], [], []):
-        keeper.answer()
+        keeper.handle_request()

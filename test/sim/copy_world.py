@@ -62,7 +62,7 @@ class CopyWorld:
         self._own = np.zeros(pages * self.page, np.uint64)
         self._reader = PoolReader.__new__(PoolReader)
         self._reader._page = self.page
-        self._reader.look = lambda: self._rank.table  # type: ignore[method-assign]
+        self._reader.refresh = lambda: self._rank.table  # type: ignore[method-assign]
         self._reader._kv = [self._rank.kv.view(np.uint8).reshape(-1, 8 * self.page)]
         self.copied = self.hashed = 0
 

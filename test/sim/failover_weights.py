@@ -87,7 +87,7 @@ class SimWeights:
 
     # -- ControlRequests
 
-    def changes_under_way(self) -> bool:
+    def has_pending_changes(self) -> bool:
         return False
 
     def check(self, request: Any, channels: Any) -> None: ...

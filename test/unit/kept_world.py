@@ -96,7 +96,7 @@ class World:
     def closed(self) -> bool:
         """Whether request r runs and cannot be taken up."""
         run = self.runs.find_rid("", "r")
-        return isinstance(run, Run) and run.kept.closed is not None
+        return isinstance(run, Run) and run.retained.closed is not None
 
     def get(self, path: str, **headers: str) -> Exchange:
         return Exchange(

@@ -151,7 +151,7 @@ class Source:
         if link is None:
             return False
         first = link.missing(keys, 0)
-        last = min(len(keys), first + self.sender.room())
+        last = min(len(keys), first + self.sender.free_blocks())
         if first < last:
             rows = np.concatenate([part.reshape(-1) for part in rows_of(keys[first:last])])
             sent = SentSequence(request or b"", "", ORIGIN, TOKENS)

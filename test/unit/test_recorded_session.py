@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cast_to_svg import CELL_WIDTH, LINE_HEIGHT, REST, Frame, Piece, draw
+from cast_to_svg import CELL_WIDTH, FINAL_PAUSE_S, LINE_HEIGHT, Frame, Piece, draw
 from record_session import Recording
 from waiting import eventually
 
@@ -71,7 +71,7 @@ def test_each_step_shows_what_the_terminal_showed() -> None:
 
 def test_each_step_lasts_as_long_as_it_was_seen() -> None:
     animation = _animation(ET.fromstring(draw(_session(), 20, "title")))
-    seconds = 2.0 + REST
+    seconds = 2.0 + FINAL_PAUSE_S
     assert animation["dur"] == f"{seconds:.2f}s" and animation["calcMode"] == "discrete"
     shares = [float(share) for share in animation["keyTimes"].split(";")]
     assert shares == pytest.approx([0, 0.5 / seconds, 2.0 / seconds], abs=1e-5)

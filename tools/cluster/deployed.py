@@ -22,7 +22,7 @@ from sglang_kevlar.config import keys
 
 MANIFESTS = Path(__file__).parent / "manifests"
 #: seconds for new pods to serve, on a busy machine
-PATIENCE = 1200
+ROLLOUT_TIMEOUT_S = 1200
 #: how long `kubectl rollout status` blocks between two checks for failed pods
 ROLLOUT_POLL_INTERVAL_S = 5
 LOG_TAIL_LINES = 30
@@ -88,7 +88,7 @@ class Deployed:
             return False
 
         print(f"waiting for {what}", file=sys.stderr, flush=True)
-        until(what, is_done, PATIENCE)
+        until(what, is_done, ROLLOUT_TIMEOUT_S)
 
     def _describe(self, failure: PodFailure) -> str:
         summary = f"container {failure.container} of pod {failure.pod} {failure.description}"
@@ -130,7 +130,7 @@ class Deployed:
 
 class Result(NamedTuple):
     is_right: bool
-    said: str
+    output: str
 
 
 class Streams:
@@ -154,17 +154,17 @@ class Streams:
 
     def result(self) -> Result:
         """Return the tally of the responses that have finished since the last call."""
-        self._tell("")
+        self._send("")
         return self._judge()
 
     def fewer(self) -> None:
         """Keep only the clients with long responses."""
-        self._tell("fewer")
+        self._send("fewer")
 
     def more(self) -> None:
-        self._tell("more")
+        self._send("more")
 
-    def _tell(self, order: str) -> None:
+    def _send(self, order: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{order}\n")
         self._process.stdin.flush()
@@ -178,6 +178,6 @@ class Streams:
         return result
 
     def _judge(self) -> Result:
-        said = self._read()
-        found = json.loads(said)
-        return Result(found["right"] == found["answers"], said)
+        output = self._read()
+        found = json.loads(output)
+        return Result(found["right"] == found["answers"], output)

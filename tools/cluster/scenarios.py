@@ -25,9 +25,9 @@ GROUP, FRONTEND, SERVER, ROUTER = (
 SERVICES = {"groups": "kevlar", "upgrade": "kevlar", "router": "kevlar-router"}
 #: In the scenario in which groups follow the load: requests of each group, and how many readings there are before one
 #: goes, as an autoscaler waits for a lull to last.
-OF_EACH_GROUP, READINGS = 20, 4
+REQUESTS_PER_GROUP, SCALE_DOWN_READINGS = 20, 4
 #: seconds after which Kubernetes has given a node up that is cut off, and made new pods
-GIVEN_UP = 100
+NODE_EVICTION_S = 100
 
 
 class Scene(NamedTuple):
@@ -94,7 +94,7 @@ def _cut(scene: Scene) -> None:
     taken = set(scene.deployed.pods(FRONTENDS).values())
     node = next(node for node in scene.deployed.pods(GROUPS).values() if node not in taken)
     scene.cluster.nodes[node].plug("down")
-    time.sleep(GIVEN_UP)
+    time.sleep(NODE_EVICTION_S)
     scene.cluster.nodes[node].plug("up")
 
 
@@ -108,13 +108,13 @@ def _autoscale(scene: Scene) -> None:
 
 def _follow_load(deployed: Deployed, last: int) -> None:
     """Scale with the load until there are ``last`` groups."""
-    needed: deque[int] = deque([0], READINGS)
+    needed: deque[int] = deque([0], SCALE_DOWN_READINGS)
 
     def decide() -> bool:
         requests = _requests(deployed)
-        needed.append(max(1, math.ceil(requests / OF_EACH_GROUP)))
+        needed.append(max(1, math.ceil(requests / REQUESTS_PER_GROUP)))
         groups, runs = max(needed), len(deployed.pods(GROUPS))
-        if groups > runs or (groups < runs and len(needed) == READINGS):
+        if groups > runs or (groups < runs and len(needed) == SCALE_DOWN_READINGS):
             print(f"{requests:g} requests need {groups} groups, and there are {runs}", flush=True)
             deployed.scale(GROUP, groups)
             runs = groups
@@ -126,8 +126,8 @@ def _follow_load(deployed: Deployed, last: int) -> None:
 def _requests(deployed: Deployed) -> float:
     requests = 0.0
     for pod in deployed.pods(FRONTENDS):
-        said = deployed.kubectl("get", f"--raw=/api/v1/namespaces/default/pods/{pod}:30000/proxy/metrics")
-        requests += sum(map(float, re.findall(r"^sglang_kevlar_(?:group|held)_requests(?:{.*})? (\S+)$", said, re.M)))
+        output = deployed.kubectl("get", f"--raw=/api/v1/namespaces/default/pods/{pod}:30000/proxy/metrics")
+        requests += sum(map(float, re.findall(r"^sglang_kevlar_(?:group|held)_requests(?:{.*})? (\S+)$", output, re.M)))
     return requests
 
 
@@ -167,11 +167,11 @@ def play(cluster: Cluster, names: Iterable[str]) -> bool:
             scenario.act(Scene(cluster, deployed, streams))
             deployed.wait()
             took = time.monotonic() - began
-            is_right, said = streams.result()
+            is_right, output = streams.result()
             all_right &= is_right
-            print(f"{name}: {scenario.about}, {took:.0f} s: {said}", flush=True)
+            print(f"{name}: {scenario.about}, {took:.0f} s: {output}", flush=True)
         assert streams is not None
-        is_right, said = streams.end()
+        is_right, output = streams.end()
         all_right &= is_right
-        print(f"responses that finished later: {said}", flush=True)
+        print(f"responses that finished later: {output}", flush=True)
     return all_right

@@ -32,11 +32,11 @@ def write(path: Path, text: str) -> Path:
     return path
 
 
-def until(what: str, condition: Callable[[], object], patience: float = 120) -> None:
-    deadline = time.monotonic() + patience
+def until(what: str, condition: Callable[[], object], timeout: float = 120) -> None:
+    deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            raise SystemExit(f"error: {what}: timed out after {patience:g} s")
+            raise SystemExit(f"error: {what}: timed out after {timeout:g} s")
         time.sleep(0.3)
 
 
@@ -62,7 +62,7 @@ class Services:
         write(self._pids / name, f"{found.pid} {found.start_ticks}")
         return process.pid
 
-    def stop(self, name: str, first: signal.Signals = signal.SIGTERM, patience: float = 10) -> None:
+    def stop(self, name: str, first: signal.Signals = signal.SIGTERM, timeout: float = 10) -> None:
         """Stop the service, if it exists."""
         file = self._pids / name
         if not file.exists():
@@ -71,7 +71,7 @@ class Services:
         for sent in (first, signal.SIGKILL):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, sent if _runs(process) else 0)
-            deadline = time.monotonic() + patience
+            deadline = time.monotonic() + timeout
             while _runs(process) and time.monotonic() < deadline:
                 time.sleep(0.05)
         file.unlink()

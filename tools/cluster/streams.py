@@ -30,10 +30,10 @@ SEED = 7
 #: log-probabilities that are closer are a tie: sums in another batch have another order
 TIE = 1e-4
 #: seconds of silence after which a stream has hung
-SILENCE = 300
+READ_TIMEOUT_S = 300
 
 
-async def undisturbed(http: aiohttp.ClientSession, url: str, file: Path, load: Load) -> list[Reference]:
+async def baselines(http: aiohttp.ClientSession, url: str, file: Path, load: Load) -> list[Reference]:
     if file.exists():
         return msgspec.json.decode(file.read_bytes(), type=list[Reference])
     prompts = make_prompts(load, SEED)
@@ -46,15 +46,15 @@ async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -
     """``longest``: the maximum response length in tokens. A fifth of the clients request long responses."""
     few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(longest // 2, longest))
     most = msgspec.structs.replace(few, clients=streams - few.clients, output_tokens=(20, max(21, longest // 10)))
-    async with session(None, SILENCE) as http:
-        known = await undisturbed(http, url, folder / "undisturbed.json", few)
+    async with session(None, READ_TIMEOUT_S) as http:
+        known = await baselines(http, url, folder / "undisturbed.json", few)
         prompts = make_prompts(few, SEED)
         with Report(folder) as report:
             tally = Tally(report.record)
             come = asyncio.Event()
 
-            def take(answer: RequestResult) -> None:
-                tally.add(answer)
+            def take(result: RequestResult) -> None:
+                tally.add(result)
                 come.set()
 
             def begin(load: Load) -> Clients:
@@ -72,13 +72,13 @@ async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -
                 elif order == "more\n":
                     with_short = begin(most)
                 else:
-                    print(said(tally), file=out, flush=True)
+                    print(summary(tally), file=out, flush=True)
                     tally = Tally(report.record)
             await asyncio.gather(with_long.stop(), with_short.stop())
-            print(said(tally), file=out, flush=True)
+            print(summary(tally), file=out, flush=True)
 
 
-def said(tally: Tally) -> str:
+def summary(tally: Tally) -> str:
     result = {
         "answers": tally.ends.total(),
         "right": tally.ends["complete"] + tally.ends["tie"],
@@ -100,5 +100,5 @@ if __name__ == "__main__":
     )
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
-    with redirect_stdout(sys.stderr):  # a report shows each wrong answer
+    with redirect_stdout(sys.stderr):  # a report shows each wrong response
         asyncio.run(run(args.url, args.folder, args.streams, args.longest, sys.__stdout__))

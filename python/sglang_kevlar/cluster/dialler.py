@@ -71,7 +71,7 @@ class Dialler(SessionDriver):
         self._hang_up()
         self._context.term()
 
-    def turn(self) -> bool:
+    def step(self) -> bool:
         now = time.monotonic()
         dealer, more = self._dealer, False
         if dealer is not None:
@@ -114,7 +114,7 @@ class Dialler(SessionDriver):
         else:
             if isinstance(effect, NotJoined):
                 self._log("not joined", "Cannot join the %s at %s: %s", self._whom, self.address, effect.reason)
-            self._tell(effect, f"the {self._whom} at {self.address}")
+            self._notify(effect, f"the {self._whom} at {self.address}")
 
     def _dial(self, now: float) -> None:
         self._hang_up()

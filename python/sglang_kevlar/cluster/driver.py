@@ -93,7 +93,7 @@ class SessionDriver(ABC):
         self._logger = logger
         self._tick = tick
         self._tick_at = 0.0
-        self._driver = Driver(self.turn, self._log, tick)
+        self._driver = Driver(self.step, self._log, tick)
         self._pending: deque[Effect] = deque()
         self._executing = False
 
@@ -106,16 +106,16 @@ class SessionDriver(ABC):
     def sockets(self) -> list[zmq.Socket[bytes]]:
         """The sockets for a caller that polls with ZMQ.
 
-        The caller calls `turn` when one is readable, and at every tick. The list may change after each call.
+        The caller calls `step` when one is readable, and at every tick. The list may change after each call.
         """
 
     def poll(self, seconds: float) -> None:
         """Wait up to ``seconds`` for a message, and handle it."""
         wait(self.sockets, seconds)
-        self.turn()
+        self.step()
 
     @abstractmethod
-    def turn(self) -> bool:
+    def step(self) -> bool:
         """Handle received messages and due timers. Returns whether more work may be pending."""
 
     @abstractmethod
@@ -140,7 +140,7 @@ class SessionDriver(ABC):
             self._executing = False
         self._driver.soon()
 
-    def _tell(self, event: Event, where: str) -> None:
+    def _notify(self, event: Event, where: str) -> None:
         try:
             self.on_event(event)
         except Exception:

@@ -35,7 +35,7 @@ from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import PARENT_ENV
 
 #: the first and the longest delay before all frontends are queried again, in seconds
-BACKOFF_BASE, BACKOFF_CAP = 0.5, 10.0
+BACKOFF_BASE_S, BACKOFF_CAP_S = 0.5, 10.0
 #: the time between two log lines while no frontend responds
 LOG_INTERVAL_S = 30.0
 
@@ -50,7 +50,7 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
     During a rollout, some frontends may have other flags than the existing groups, and wait for the first group with
     theirs. Raises JoinRefusedError.
     """
-    backoff = Backoff(BACKOFF_BASE, BACKOFF_CAP)
+    backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP_S)
     logged_at = -LOG_INTERVAL_S
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 

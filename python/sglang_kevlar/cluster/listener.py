@@ -77,7 +77,7 @@ class Listener(SessionDriver):
         self._driver.stop()
         self._router.close()
 
-    def turn(self) -> bool:
+    def step(self) -> bool:
         now = time.monotonic()
         arrivals, more = self._router.read(now)
         for arrival in arrivals:
@@ -121,4 +121,4 @@ class Listener(SessionDriver):
             assert not isinstance(effect, Dial)
             if isinstance(effect, Joined) and (end := self.sessions.session(effect.session)) is not None:
                 self._router.joined(end.sender)
-            self._tell(effect, f"session {getattr(effect, 'session', '')}")
+            self._notify(effect, f"session {getattr(effect, 'session', '')}")

@@ -57,12 +57,12 @@ _NOT_FOR_GROUPS = """
 
 def for_groups(argv: Sequence[str]) -> list[str]:
     """This launch's SGLang flags with their values, including those in its --config file, except host-local ones."""
-    kept: list[str] = []
+    remaining: list[str] = []
     skipping = False
     _, theirs = cli.separate(given_flags.with_file(argv), cli.options(KevlarArgs.__struct_fields__))
     for token in theirs:
         if token.startswith("--"):
             skipping = token.partition("=")[0] in _NOT_FOR_GROUPS
         if not skipping:
-            kept.append(token)
-    return kept
+            remaining.append(token)
+    return remaining

@@ -46,5 +46,5 @@ class KvPlugin(ServerPlugin):
         counts = read_counts(self._paths.pool(group, self._ranks[0]))
         return {
             "shadow": self._shadows.status(group, epoch),
-            "kv": None if counts is None else {"kept_tokens": counts.kept, "copied_tokens": counts.copied},
+            "kv": None if counts is None else {"kept_tokens": counts.restored, "copied_tokens": counts.copied},
         }

@@ -59,7 +59,7 @@ class RetainedModel:
 
     def __init__(self) -> None:
         self._load = model_runner.load_model_with_memory_saver
-        self._kept: Any = None
+        self._loaded: Any = None
         #: the communicators that the retained model refers to
         self._groups: dict[str, Group] = {}
         self._preloading = False
@@ -83,7 +83,7 @@ class RetainedModel:
             pass
         finally:
             self._preloading = False
-        assert self._kept is not None
+        assert self._loaded is not None
         self.unbind()
         communicators.release()
         communicators.finish()
@@ -97,14 +97,14 @@ class RetainedModel:
 
     def unbind(self) -> None:
         """Remove the epoch's communicators from the model. They are closed when nothing refers to them."""
-        if self._kept is not None:
-            self._groups = communicators.unbind(self._kept.model, self._groups)
+        if self._loaded is not None:
+            self._groups = communicators.unbind(self._loaded.model, self._groups)
 
     def observe(self, messages: list[Any]) -> None:
         """Called with all messages that the scheduler receives, before it dispatches them."""
-        if self._kept is not None and any(isinstance(message, MAY_CHANGE_WEIGHTS) for message in messages):
+        if self._loaded is not None and any(isinstance(message, MAY_CHANGE_WEIGHTS) for message in messages):
             logger.info("The weights may change now, so the next epoch loads them again.")
-            self._kept = None
+            self._loaded = None
 
     def _free_before_load(
         self, device: str, gpu_id: int, distributed: bool = False, empty_cache: bool = True, cpu_group: Any = None
@@ -115,9 +115,11 @@ class RetainedModel:
         as free. (SGLang itself adds the weights of a weight cache daemon.) With ``distributed``, the result is the
         minimum over all ranks, some of which may have retained no weights.
         """
-        own = self._kept is not None and not cache_daemon.holds(self._kept)
-        kept = size(self._kept.model) if own else 0
-        here = torch.tensor(self._free(device, gpu_id, empty_cache=empty_cache) * _GB + kept, dtype=torch.float32)
+        own = self._loaded is not None and not cache_daemon.holds(self._loaded)
+        retained_bytes = size(self._loaded.model) if own else 0
+        here = torch.tensor(
+            self._free(device, gpu_id, empty_cache=empty_cache) * _GB + retained_bytes, dtype=torch.float32
+        )
         if distributed:
             torch.distributed.all_reduce(here, op=torch.distributed.ReduceOp.MIN, group=cpu_group)
         return here.item() / _GB
@@ -126,14 +128,14 @@ class RetainedModel:
         """Returns the retained model, and loads one only if there is none."""
         if options["is_draft_worker"]:
             return self._load(**options)
-        if self._kept is None:
-            self._kept = self._load(**options)
+        if self._loaded is None:
+            self._loaded = self._load(**options)
         else:
-            communicators.rebind(self._kept.model, self._groups, communicators.groups())
+            communicators.rebind(self._loaded.model, self._groups, communicators.groups())
         self._groups = communicators.groups()
         if self._preloading:
             raise _Loaded
-        return self._kept
+        return self._loaded
 
 
 def size(model: torch.nn.Module) -> int:

@@ -98,14 +98,14 @@ class Incarnation:
             os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = f"tcp://{order.dist_host}:{order.dist_port}"
         self.instance_id = instance_id(self.plan.launch_id, self.group, self.epoch)
         self.heartbeat = HeartbeatWriter(self.paths.heartbeat(self.group, self.epoch, membership.member))
-        self._until_turn = contextlib.ExitStack()
+        self._until_promotion = contextlib.ExitStack()
         _set_startup_logging(not order.ahead)
 
     def begin_ahead(self) -> None:
         """Call this before a rank of a warm standby allocates memory."""
-        self._until_turn.enter_context(raised_oom_score())  # the OOM killer spares the serving epoch
+        self._until_promotion.enter_context(raised_oom_score())  # the OOM killer spares the serving epoch
 
-    def wait_for_turn(self) -> None:
+    def wait_for_promotion(self) -> None:
         """Report that this warm standby is ready, and block until it is promoted."""
         self.send({"status": "waits"})
         order = self.membership.orders.next()
@@ -113,7 +113,7 @@ class Incarnation:
             os._exit(0)  # the supervisor has exited
         assert order.epoch == self.epoch, f"an order for epoch {order.epoch} came to epoch {self.epoch}"
         self.ahead, self.afresh = False, order.afresh
-        self._until_turn.close()
+        self._until_promotion.close()
         _set_startup_logging(True)
 
     def send(self, message: dict[str, object]) -> None:

@@ -241,7 +241,7 @@ class ControlRequests:
 
     def _communicator_for(self, request: str) -> GroupCommunicator | None:
         """The communicator that awaits replies to a request of this type, or None."""
-        waiting = (one for one in self._communicators.values() if tag_of(type(one.under_way)) == request)
+        waiting = (one for one in self._communicators.values() if tag_of(type(one.in_progress)) == request)
         return next(waiting, None)
 
     def group_lost(self, member: GroupEpoch) -> None:

@@ -95,7 +95,7 @@ class GroupCommunicator:
         self._control = control
         self._lock = asyncio.Lock()
         #: the request whose replies are outstanding, or None
-        self.under_way: Any = None
+        self.in_progress: Any = None
         self._expected: set[GroupEpoch] = set()
         self._replies: dict[GroupEpoch, Any] = {}
         #: Each group's outstanding replies to requests that timed out. They must not count for the next request.
@@ -125,7 +125,7 @@ class GroupCommunicator:
                 self._control.none_succeeded(request, self._name, {})
                 raise HTTPException(503, f"{self._name}: no worker group serves")
             lost: set[GroupEpoch] = set()
-            self.under_way = request
+            self.in_progress = request
             try:
                 async with asyncio.timeout(self._control.timeout):
                     while turns and not lost and all(map(messages_api.succeeded, self._replies.values())):
@@ -139,7 +139,7 @@ class GroupCommunicator:
                 pass
             finally:
                 # There is no await from here to the end of the method, so the result is settled before other tasks run.
-                self.under_way = None
+                self.in_progress = None
                 expected, self._expected = self._expected, set()
                 timed_out = sorted(expected - self._replies.keys())
                 self._late_replies.update(timed_out)

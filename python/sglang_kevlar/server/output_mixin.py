@@ -82,7 +82,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
-        marked = self.failover.dispatcher.redirected or self.rolling.under_way or self.has_worker_meta
+        marked = self.failover.dispatcher.redirected or self.rolling.in_progress or self.has_worker_meta
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
             # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
             batch.customized_info = {}

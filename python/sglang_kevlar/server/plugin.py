@@ -85,7 +85,7 @@ class Rollout:
     """A rolling weight update, as far as it concerns the server. This base class stands for "never"."""
 
     #: true while groups with old and new weights serve side by side
-    under_way = False
+    in_progress = False
 
     def version_of(self, weights: WeightsName) -> str | None:
         """The operator's name of these weights, or None when no update is under way."""

@@ -152,7 +152,7 @@ class ReplayingControlRequests(ControlRequests):
 
     def _settle(self) -> None:
         if self.rolling is None and self._awaited is None:
-            self._changes.settle([one.under_way for one in self._communicators.values()])
+            self._changes.settle([one.in_progress for one in self._communicators.values()])
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
         return self._transfers.answer(member, reply) or super().answer(member, reply)
@@ -387,15 +387,15 @@ class ReplayingControlRequests(ControlRequests):
         """Roll back a failed rolling update. No up-to-date group may have its weights."""
         self._retract(request, "the weight update")
 
-    def changes_under_way(self) -> bool:
+    def has_pending_changes(self) -> bool:
         """Whether an update still awaits replies from groups."""
-        sent = [communicator.under_way for communicator in self._communicators.values()]
+        sent = [communicator.in_progress for communicator in self._communicators.values()]
         return self._awaited is not None or any(self._changes.is_change(one) for one in sent if one is not None)
 
     def weights_change(self) -> bool:
         """Whether a weight update is in progress."""
         return self.rolling is not None or any(
-            communicator.under_way is not None and changes_weights(communicator.under_way)
+            communicator.in_progress is not None and changes_weights(communicator.in_progress)
             for communicator in self._communicators.values()
         )
 

@@ -146,7 +146,7 @@ class PublishedWeights:
 
     async def _rolling_update(self, update: UpdateWeightFromDiskReqInput) -> str | None:
         await self._admin.roll_weights(update, WEIGHTS_GRACE_S)
-        while self._admin.rolling.under_way:
+        while self._admin.rolling.in_progress:
             await asyncio.sleep(POLL_INTERVAL_S)
         status = self._admin.rolling.status()
         return None if status is None else status["error"]

@@ -34,7 +34,7 @@ class RollingState(Rollout):
         self._connected = failover.groups
         self._requests = failover.dispatcher
         self._name_weights = name_weights
-        self.under_way = False
+        self.in_progress = False
         #: name of the weights that the last update replaces
         self.old = CHANGING
         #: the weight versions of the old and the new weights, by internal name
@@ -42,11 +42,11 @@ class RollingState(Rollout):
 
     def version_of(self, weights: WeightsName) -> str | None:
         """The weight version of these weights, or None when no update is in progress."""
-        return self._versions.get(weights) if self.under_way else None
+        return self._versions.get(weights) if self.in_progress else None
 
     def refuse_if_in_progress(self) -> None:
         """Raise HTTPException 409 while a rolling update is in progress."""
-        if self.under_way:
+        if self.in_progress:
             raise HTTPException(409, ROLLING)
 
     def status(self) -> dict[str, Any] | None:

@@ -117,7 +117,7 @@ class RollingUpdater(RollingState):
         """
         self.refuse_if_in_progress()
         channels = [self._connected.channels[group] for group in self._serving()]
-        if self._control.changes_under_way() or self._changes.update_open:
+        if self._control.has_pending_changes() or self._changes.update_open:
             raise HTTPException(409, "another update of weights or adapters is in progress")
         if self._changes.paused:
             raise HTTPException(
@@ -143,7 +143,7 @@ class RollingUpdater(RollingState):
         self._request, self._grace, self._failure = request, grace, None
         self._versions = {old: version, new: request.weight_version}
         self._began, self._activity, self._lost_groups = time.monotonic(), "", 0
-        self._control.rolling, self.under_way = self, True
+        self._control.rolling, self.in_progress = self, True
         logger.info("rolling update to %s: started", request.model_path)
         self._failover.spawn(self._run(self._update))
 
@@ -152,7 +152,7 @@ class RollingUpdater(RollingState):
         if update is None:
             return None
         serving = self._serving()
-        state = "running" if self.under_way else "done" if self._failure is None else "failed"
+        state = "running" if self.in_progress else "done" if self._failure is None else "failed"
         return {
             "state": state,
             "error": self._failure,
@@ -163,7 +163,7 @@ class RollingUpdater(RollingState):
             "groups_done": sorted(group for group, weights in serving.items() if weights == update.new),
             "groups_left": sorted(group for group, weights in serving.items() if weights == update.old),
             "requests_left": self._old_requests(),
-            "seconds": round((time.monotonic() if self.under_way else self._ended) - self._began, 3),
+            "seconds": round((time.monotonic() if self.in_progress else self._ended) - self._began, 3),
         }
 
     # ---- the update ----------------------------------------------------------------------------------------------
@@ -233,7 +233,7 @@ class RollingUpdater(RollingState):
 
     def progress(self) -> Progress | None:
         update = self._update
-        if update is None or not self.under_way:
+        if update is None or not self.in_progress:
             return None
         groups = {c.group: (c.epoch, c.lifecycle.weights, c.lifecycle.is_updating_weights) for c in self._fit()}
         return Progress(update.old, update.new, self._versions, update.switched, groups)
@@ -244,7 +244,7 @@ class RollingUpdater(RollingState):
         for channel in self._connected.channels.values():
             channel.lifecycle.is_updating_weights = False
         self._requests.journal.other_weights = None
-        self._control.rolling, self.under_way = None, False
+        self._control.rolling, self.in_progress = None, False
         self._failover.route()
 
     def _seconds(self) -> float:

@@ -286,12 +286,12 @@ class UpdateLog:
         """Whether ``request`` is an update that can still be rolled back."""
         return any(request is recorded for recorded, _ in self._recent)
 
-    def settle(self, under_way: Collection[Any]) -> None:
+    def settle(self, in_progress: Collection[Any]) -> None:
         """Drop the requests that can no longer fail, because one of them may hold all weights of a model.
 
-        ``under_way``: the requests that still await replies from groups.
+        ``in_progress``: the requests that still await replies from groups.
         """
-        while self._recent and all(self._recent[0][0] is not request for request in under_way):
+        while self._recent and all(self._recent[0][0] is not request for request in in_progress):
             self._settled = self._after(self._settled, *self._recent.popleft())
 
     def check_weight_files(self) -> None:
@@ -359,12 +359,12 @@ class UpdateLog:
 
     def retract(self, request: Any) -> None:
         """Roll back ``request``, because no group has applied it. Other updates stay, including later ones."""
-        kept = deque(change for change in self._recent if change[0] is not request)
-        if len(kept) == len(self._recent):
+        remaining = deque(change for change in self._recent if change[0] is not request)
+        if len(remaining) == len(self._recent):
             return
-        self._recent = kept
+        self._recent = remaining
         self._changes = self._settled
-        for change in kept:
+        for change in remaining:
             self._changes = self._after(self._changes, *change)
         self.save_groups()
 

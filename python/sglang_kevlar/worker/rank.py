@@ -115,7 +115,7 @@ def _create_scheduler(
 
     def wait_for_promotion() -> None:
         incarnation.heartbeat.start()
-        incarnation.wait_for_turn()
+        incarnation.wait_for_promotion()
 
     try:
         incarnation.label_metrics()

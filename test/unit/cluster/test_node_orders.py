@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sglang_kevlar.cluster.multinode.coordination import RUNNING, Follower, Kill, Nodes, Order, Tell
+from sglang_kevlar.cluster.multinode.coordination import RUNNING, Follower, Kill, Nodes, NotifyHeldUp, Order
 from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode, encode
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
@@ -55,10 +55,10 @@ def test_each_node_is_told_once_that_a_rank_elsewhere_is_held_up() -> None:
     assert nodes.suspicions == ["node 1 (h1): rank1 is held up"]
     assert nodes.held_up(False) == [], "the other one does not serve yet"
     nodes.on_state(2, state(1, "ready"))
-    assert nodes.held_up(False) == [Tell("s2", 1, True)]
-    assert nodes.held_up(True) == [Tell("s1", 1, True)] and nodes.held_up(True) == []
+    assert nodes.held_up(False) == [NotifyHeldUp("s2", 1, True)]
+    assert nodes.held_up(True) == [NotifyHeldUp("s1", 1, True)] and nodes.held_up(True) == []
     nodes.on_state(1, state(1, "ready"))
-    assert nodes.held_up(False) == [Tell("s1", 1, False), Tell("s2", 1, False)]
+    assert nodes.held_up(False) == [NotifyHeldUp("s1", 1, False), NotifyHeldUp("s2", 1, False)]
     nodes.end("why")
     assert nodes.held_up(True) == []
 

@@ -296,7 +296,7 @@ def test_a_query_gets_the_reply_of_each_dp_rank(play, monkeypatch) -> None:
 
 
 def test_a_change_marks_the_group_down_for_other_frontends_until_it_restarts(play, monkeypatch) -> None:
-    monkeypatch.setattr(shared_group, "CHANGES_GRACE", 0.3)
+    monkeypatch.setattr(shared_group, "CHANGES_GRACE_S", 0.3)
 
     async def script(w: World) -> None:
         w.first.channel.send(UpdateWeightFromDiskReqInput(model_path="m"))
@@ -398,7 +398,7 @@ def test_a_refused_group_waits_for_other_frontends_for_a_limited_time(play, monk
     async def script(w: World) -> None:
         w.shared.refused, w.shared._was_joined = {w.addresses[0]: "other flags"}, False
         assert not w.shared.is_refused
-        monkeypatch.setattr(shared_group, "REFUSED_GRACE", 0.0)
+        monkeypatch.setattr(shared_group, "REFUSED_GRACE_S", 0.0)
         assert w.shared.is_refused
 
     play(script)

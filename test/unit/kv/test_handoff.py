@@ -184,7 +184,7 @@ def test_requests_waiting_for_capacity_are_not_all_compared_with_all_groups(monk
         compared: list[int] = []
         kv_path = world.actor.hook(PdRoles).kv_path
         monkeypatch.setattr(world.actor.hook(PdRoles), "kv_path", lambda *ends: compared.append(1) or kv_path(*ends))
-        world.actor.hook(handoff.Handoffs).look()
+        world.actor.hook(handoff.Handoffs).check_pending()
         assert len(asked(world)) == 1 and len(compared) == 2, "one request with two groups"
 
     play(script, ARGS)

@@ -58,7 +58,7 @@ class World:
                 self.here = len(order.tokens)
 
     def missing(self) -> list[int]:
-        return [answer.missing for answer in self.neighbours.early.answers()]
+        return [answer.missing for answer in self.neighbours.early.take_replies()]
 
 
 @pytest.mark.parametrize(("here", "pieces"), [(0, [32, 64, 96]), (50, [80, 96]), (99, [])])
@@ -117,8 +117,8 @@ def test_a_context_that_needs_a_state_is_copied_at_once(usable: int, missing: in
     world.pool.auxiliary = SimpleNamespace(usable=lambda source: usable, better_pages=lambda view: None)
     neighbours = HybridPeerPools(world.pool, None, {}, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]
     table = SimpleNamespace(find=lambda hashes, better: np.arange(len(hashes)))
-    neighbours._views = {7: SimpleNamespace(has=lambda name: True, look=lambda: table, view=None)}  # type: ignore[dict-item]
+    neighbours._views = {7: SimpleNamespace(has=lambda name: True, refresh=lambda: table, view=None)}  # type: ignore[dict-item]
     orders = neighbours.with_copies([CopyKvEarlyReq(rid="a", extra_key=None, cache_salt="salt", tokens=TOKENS)])
     assert [len(order.tokens) for order in orders] == [usable * PAGE] * bool(usable)
     assert not neighbours.with_copies([])
-    assert [answer.missing for answer in neighbours.early.answers()] == [missing]
+    assert [answer.missing for answer in neighbours.early.take_replies()] == [missing]

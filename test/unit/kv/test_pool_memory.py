@@ -91,10 +91,10 @@ def other(tmp_path):
 
 def test_peer_reads_a_pool_of_any_size(path, other):
     view = PoolView(other, pool_at(path, 10).description("model"))
-    assert not view.look(), "nobody was there yet"
+    assert not view.refresh(), "nobody was there yet"
     for slots in (20, 200, 5):
         pool_at(other, slots)
-        assert view.look() and len(view.pieces["names"]) == 100
+        assert view.refresh() and len(view.pieces["names"]) == 100
         assert [rows.shape for rows in view.kv] == [(slots, 8)] * 2
         assert [rows.min() for rows in view.kv] == [rows.max() for rows in view.kv] == [slots, slots + 1]
 
@@ -102,27 +102,27 @@ def test_peer_reads_a_pool_of_any_size(path, other):
 @pytest.mark.parametrize("different", [{"row_bytes": 16}, {"owner": "other model"}])
 def test_incompatible_pool_is_not_read(path, other, different):
     pool_at(other, 10, **different)
-    assert not PoolView(other, pool_at(path, 10).description("model")).look()
+    assert not PoolView(other, pool_at(path, 10).description("model")).refresh()
 
 
 def test_pool_of_another_format_version_is_not_read(other, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(memory_module, "FORMAT", memory_module.FORMAT + 1)
         pool_at(other, 10)
-        assert PoolView(other, None).look()
-    assert not PoolView(other, None).look()
+        assert PoolView(other, None).refresh()
+    assert not PoolView(other, None).refresh()
 
 
 def test_reader_survives_the_end_of_the_pool(path, other):
     memory = pool_at(other, 10_001)
     view = PoolView(other, pool_at(path, 10).description("model"))
-    assert view.look()
+    assert view.refresh()
     kept = view.kv[0]
     del memory
     PoolMemory(other, afresh=True)
-    assert not kept.any() and not view.look()
+    assert not kept.any() and not view.refresh()
     os.unlink(other)
-    assert not PoolView(other, pool_at(path, 10).description("model")).look()
+    assert not PoolView(other, pool_at(path, 10).description("model")).refresh()
 
 
 def test_flush_invalidates_the_persistent_kv(path):
@@ -130,16 +130,16 @@ def test_flush_invalidates_the_persistent_kv(path):
     memory, _ = open_pieces(path)
     memory.sign("model")
     view = PoolView(path, None)
-    view.look()
+    view.refresh()
     assert "kv" in view.pieces
 
     starting, _ = open_pieces(path)
     assert starting.recognise("model")
     disown(path)
-    view.look()
+    view.refresh()
     assert not starting.is_signed and not view.pieces
     starting.sign_again()
-    view.look()
+    view.refresh()
     assert starting.is_signed and "kv" in view.pieces
 
     disown(path)
@@ -188,7 +188,7 @@ def test_namespaces_without_pages_are_dropped_for_new_ones():
         return np.array([each in recent for each in hashes])
 
     for number in range(1500):
-        namespaces.make_room(begun)
+        namespaces.compact_if_full(begun)
         namespace = Namespace("0", None, f"{number}")
         recent = [*recent[-99:], namespaces.add(namespace)]
         reader_saw = reader.read()

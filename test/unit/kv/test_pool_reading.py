@@ -139,8 +139,8 @@ def test_pages_that_have_moved_are_searched_for(rank):
 
 def test_unreadable_pool_is_unmapped(rank):
     reader = PoolReader(rank.memory.path, None, rank.page, 0)
-    assert reader.look() is not None
+    assert reader.refresh() is not None
     pieces = [weakref.ref(piece) for piece in reader.view.pieces.values()]
     disown(rank.memory.path)
-    assert reader.look() is None
+    assert reader.refresh() is None
     assert pieces and not any(piece() for piece in pieces)

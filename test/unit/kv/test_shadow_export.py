@@ -38,7 +38,7 @@ class Rows:
 class Sender:
     def __init__(self) -> None:
         self.link: ShadowLink | None = ShadowLink(1 << 20)
-        self.least_room = 16
+        self.min_free_blocks = 16
         self.blocks = 1000
         self.waiting_tokens = 0
         #: by key: the slots of the block
@@ -47,7 +47,7 @@ class Sender:
         self.ended_requests: list[bytes] = []
         self.origin: tuple[str | None, str | None] = (None, None)
 
-    def room(self) -> int:
+    def free_blocks(self) -> int:
         return self.blocks if self.link is not None else 0
 
     def queue(self, sequence: SentSequence, last: int, rows: list[int], first: int = 0) -> None:
@@ -286,7 +286,7 @@ def test_who_has_fallen_behind_goes_on_as_soon_as_there_is_room(world: World) ->
     world.sender.blocks = 4
     world.prefill(req)
     world.assert_holds(req, 4)
-    enough = world.sender.least_room
+    enough = world.sender.min_free_blocks
     for room, holds in ((enough - 1, 4), (enough, 4 + enough), (28 - enough, 4 + enough)):
         world.sender.blocks = room
         world.decode(1, req)
@@ -317,7 +317,7 @@ def test_a_target_that_keeps_nothing_of_a_finished_request_is_not_sent_it_for_ev
     world.prefill(req)
     world.tree.cached[tuple(range(160))] = list(range(160))
     world.decode(1, req, last=True)
-    world.sender.least_room = 1
+    world.sender.min_free_blocks = 1
     sent = 0
     for _ in range(20):
         world.sender.blocks = 4  # less than it is: it goes in parts

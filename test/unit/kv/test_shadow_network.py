@@ -274,7 +274,7 @@ def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch)
         time.sleep(0.005)
     assert source.counters.resyncs >= 1 and not source.counters.linked
     assert source.slowest < 0.1 and source.most_staged <= source.sender.window_bytes
-    assert source.sender.room() == 0, "nothing is copied for nobody"
+    assert source.sender.free_blocks() == 0, "nothing is copied for nobody"
     cable.passes.set()
     eventually(lambda: source.sender.link is not None, 20)
     source.send(keys, b"request", 10)

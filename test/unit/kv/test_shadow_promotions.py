@@ -20,7 +20,7 @@ from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
-from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT, RankShadow
+from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT_S, RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
@@ -252,7 +252,7 @@ class Awaiting(World):
         return [(promote.first, len(promote.keys)) for promote in found]
 
     def missing(self) -> list[int]:
-        return [answer.missing for answer in self.rank.awaited.answers()]
+        return [answer.missing for answer in self.rank.awaited.take_replies()]
 
 
 def test_copies_of_a_request_that_will_come_are_taken_over_as_they_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,7 +286,7 @@ def test_what_does_not_arrive_in_time_is_missing(monkeypatch: pytest.MonkeyPatch
     world = Awaiting(monkeypatch)
     world.put(LONG[: 2 * BLOCK])
     assert world.take() == [(0, 2)] and world.missing() == []
-    world.clock.now += ARRIVAL_TIMEOUT
+    world.clock.now += ARRIVAL_TIMEOUT_S
     assert world.take() == [] and world.missing() == [2 * BLOCK] and not world.rank.awaited
 
 

@@ -127,7 +127,7 @@ def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world
     keys = sequence(1, 60)
     for _ in range(20):
         assert not source.offer(keys), "it has not even accepted"
-    assert source.sender.room() == 0 and source.sender.waiting_tokens == 0
+    assert source.sender.free_blocks() == 0 and source.sender.waiting_tokens == 0
     store.start()
     source.linked()
     with store.store._lock:  # the store stalls mid-transfer
@@ -176,7 +176,7 @@ def test_target_can_change_in_the_middle_of_a_transfer(world):
     assert first.has(keys) < 40
     source.to(None)
     eventually(lambda: source.counters.to is None and not source.counters.linked)
-    assert source.sender.link is None and source.sender.room() == 0
+    assert source.sender.link is None and source.sender.free_blocks() == 0
     assert not source.offer(keys)
 
 

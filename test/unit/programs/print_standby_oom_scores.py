@@ -23,5 +23,5 @@ membership = SimpleNamespace(
 incarnation = Incarnation(membership, order)
 incarnation.begin_ahead()
 print(int(score.read_text()))
-incarnation.wait_for_turn()
+incarnation.wait_for_promotion()
 print(int(score.read_text()))

@@ -115,7 +115,7 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
 def test_ranks_of_which_some_kept_nothing_agree_on_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else their pools would be of different sizes, and they would decide differently."""
     kept = retained_model.RetainedModel.__new__(retained_model.RetainedModel)
-    kept._kept = SimpleNamespace(
+    kept._loaded = SimpleNamespace(
         model=torch.nn.Linear(1024, 1024, bias=False), loader=SimpleNamespace(preloaded_weights_bytes=0)
     )
     kept._free = lambda *_, **__: 10.0

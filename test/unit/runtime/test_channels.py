@@ -75,7 +75,7 @@ def test_waiting_for_a_connection_ends_with_the_channel():
 
 
 def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
-    monkeypatch.setattr(channels, "CONNECT_TIMEOUT", 0.1)
+    monkeypatch.setattr(channels, "CONNECT_TIMEOUT_S", 0.1)
 
     async def main() -> None:
         with tempfile.TemporaryDirectory() as directory:

@@ -23,7 +23,7 @@ def path(tmp_path: Path) -> Iterator[str]:
     def serve() -> None:
         while not over.is_set():
             if select.select([keeper], [], [], 0.05)[0]:
-                keeper.answer()
+                keeper.handle_request()
 
     thread = threading.Thread(target=serve)
     thread.start()

@@ -104,7 +104,7 @@ class Groups:
 async def end(node: Node, seconds: float, groups: Any) -> None:
     """As `KevlarTokenizerManager.sigterm_watchdog` does."""
     last = GracefulShutdown(
-        groups, [ResumableStreamsPlugin(node.runs), Relaying(node.peers.under_way)], lambda: 0, seconds
+        groups, [ResumableStreamsPlugin(node.runs), Relaying(node.peers.relayed)], lambda: 0, seconds
     )
     await last.end()
     await node.peers.close()

@@ -337,7 +337,7 @@ def test_records_of_all_peers_share_one_memory_limit() -> None:
     joined(one, "a", opened("r"), yielded("r", 0, 1, b"x" * 5_000))
     one.lost("a", 0.0)
     joined(one, "c", opened("s"), yielded("s", 0, 1, b"x" * 4_000))
-    one.make_room(6_000)
+    one.evict_to_limit(6_000)
     check_books(one)
     kept = [record for each in (one._peers["c"], one._lost["a1"]) for record in each.records.values()]
     assert {record.opened.rid: record.lost is not None for record in kept} == {"r": True, "s": False}

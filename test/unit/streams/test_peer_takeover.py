@@ -435,8 +435,8 @@ def test_client_disconnect_ends_the_forwarded_request():
             await Events(first).next()
             await Events(second).next()
             (run,) = c["a"].runs._runs.values()
-            assert run.kept.clients == 2
-        await eventually(lambda: run.kept.clients == 0)
+            assert run.retained.clients == 2
+        await eventually(lambda: run.retained.clients == 0)
 
     play(script)
 

@@ -20,7 +20,7 @@ from sglang_kevlar.streams.peers.protocol import (
     why_not_recorded,
     without_content,
 )
-from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, make_room, successor_of
+from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, evict_to_limit, successor_of
 from steps import exponent
 
 
@@ -88,16 +88,16 @@ def test_largest_records_are_evicted_across_all_peers() -> None:
     for one, rid, size in ((first, "small", 100), (first, "large", 5_000), (second, "larger", 6_000)):
         one.apply(opened(rid))
         one.apply(yielded(rid, 0, 1, b"x" * size))
-    make_room([first, second], 8_000)
+    evict_to_limit([first, second], 8_000)
     lost = {name[1] for one in (first, second) for name, record in one.records.items() if record.lost}
     assert lost == {"larger"} and first.bytes + second.bytes <= 8_000
     # Later outputs of an evicted stream are discarded, and are not a contradiction.
     second.apply(yielded("larger", 1, 2, b"x" * 6_000))
-    make_room([first, second], 8_000)
+    evict_to_limit([first, second], 8_000)
     assert first.records[P, "large"].lost is None
     check_books(first)
     check_books(second)
-    make_room([first, second], 1)  # nothing is left to evict
+    evict_to_limit([first, second], 1)  # nothing is left to evict
     assert all(record.lost for one in (first, second) for record in one.records.values())
 
 
@@ -106,8 +106,8 @@ def test_evicted_records_are_not_scanned_for_each_token() -> None:
         one = source()
         for number in range(requests):
             one.apply(opened(str(number)))
-        make_room([one], 0)
-        return lambda: make_room([one], 0)
+        evict_to_limit([one], 0)
+        return lambda: evict_to_limit([one], 0)
 
     assert exponent(token, 20, 200) < 0.1
 

@@ -99,7 +99,7 @@ def test_requests_of_both_frontends_finish_on_their_initial_weights(run: Any) ->
             two.second.actor.dispatcher.call_ended(call)
         await asyncio.sleep(5)
         assert two.driver.status()["state"] == "done"  # type: ignore[index]
-        assert not two.followed.under_way and sorted(two.second.actor.groups.router.having("new")) == [0, 1]
+        assert not two.followed.in_progress and sorted(two.second.actor.groups.router.having("new")) == [0, 1]
 
     run(script)
 

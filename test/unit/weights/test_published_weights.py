@@ -44,7 +44,7 @@ class Manager:
         self.loaded: list[tuple[str, str]] = []
         self.changes = SimpleNamespace(weights=None, weight_version=None)
         self.manager = self
-        self.rolling = SimpleNamespace(under_way=False, status=lambda: {"error": self.error})
+        self.rolling = SimpleNamespace(in_progress=False, status=lambda: {"error": self.error})
         self.error: str | None = None
 
     def count_groups(self) -> int:
@@ -56,11 +56,11 @@ class Manager:
     async def roll_weights(self, update: Any, deadline: float) -> None:
         if self.serving < 2:
             raise HTTPException(409, "1 worker group serves")
-        self.rolling.under_way = True
+        self.rolling.in_progress = True
         asyncio.get_running_loop().call_later(0.01, self._end, update, "one by one")
 
     def _end(self, update: Any, way: str) -> None:
-        self.rolling.under_way = False
+        self.rolling.in_progress = False
         self.error = "no group can load it" if update.weight_version in self.bad else None
         if self.error is None:
             self.loaded.append((update.weight_version, way))

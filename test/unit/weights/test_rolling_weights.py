@@ -36,7 +36,7 @@ class Control:
 
     def end_rolling(self) -> None: ...
 
-    def changes_under_way(self) -> bool:
+    def has_pending_changes(self) -> bool:
         return False
 
     def check(self, request: Any, channels: Any) -> None: ...

@@ -38,7 +38,7 @@ class World:
         self.weights: dict[int, str] = {}
         #: groups that do not answer any more
         self.silent: set[int] = set()
-        self.under_way = False
+        self.in_progress = False
         #: called with each request, before the group acts on it
         self.hook: Callable[[int, Any], None] = lambda group, request: None
         self.sent_to: list[tuple[int, type]] = []
@@ -50,7 +50,7 @@ class World:
         metrics.weight_transfer = lambda outcome, size, seconds: self.counted.append(outcome)  # type: ignore[method-assign]
         self.changes = UpdateLog(frozenset())
         self.update()
-        self.transfers = WeightTransfers(self, self.changes, lambda: self.under_way, TIMEOUT, metrics)  # type: ignore[arg-type]
+        self.transfers = WeightTransfers(self, self.changes, lambda: self.in_progress, TIMEOUT, metrics)  # type: ignore[arg-type]
 
     # -- what a channel and the actor do
 
@@ -212,9 +212,9 @@ def test_update_mid_transfer_restarts_the_transfer(when: type) -> None:
         world.start(1, serving=False)
 
         def updated() -> None:
-            world.under_way = True
+            world.in_progress = True
             world.update()
-            world.loop.call_later(3.0, setattr, world, "under_way", False)
+            world.loop.call_later(3.0, setattr, world, "in_progress", False)
 
         world.at(when, updated)
         content, reason = await world.bring(1)

@@ -43,12 +43,12 @@ from sglang_kevlar.worker.messages import StartedReqOutput
 logger = logging.getLogger(__name__)
 
 #: the time between two reports of the group's load
-STATE_INTERVAL = 1.0
+STATE_INTERVAL_S = 1.0
 #: How long a new group that one frontend refuses waits for another frontend, which may not be up yet.
-REFUSED_GRACE = 300.0
+REFUSED_GRACE_S = 300.0
 #: How long a server that has changed the group has to reconnect. After that, the group restarts without the changes, so
 #: that the other frontends can use it.
-CHANGES_GRACE = 30.0
+CHANGES_GRACE_S = 30.0
 
 
 class SharedGroup:
@@ -129,7 +129,7 @@ class SharedGroup:
         """Whether all frontends refuse the group, or some do and no other has accepted it within the grace period."""
         if self._diallers and len(self.refused) == len(self._diallers):
             return True
-        waited = time.monotonic() - self._began > REFUSED_GRACE
+        waited = time.monotonic() - self._began > REFUSED_GRACE_S
         return len(self.refused) > 0 and not self._was_joined and waited
 
     def doubt(self, why: str | None) -> None:
@@ -183,7 +183,7 @@ class SharedGroup:
         if self._doubts:
             state = msgspec.structs.replace(state, suspicions=[*state.suspicions, *self._doubts])
         previous, at = self._stated.get(number, (None, 0.0))
-        if previous is not None and _without_load(previous) == _without_load(state) and now - at < STATE_INTERVAL:
+        if previous is not None and _without_load(previous) == _without_load(state) and now - at < STATE_INTERVAL_S:
             return
         self._stated[number] = state, now
         self._diallers[number].change_state(state)
@@ -222,7 +222,7 @@ class SharedGroup:
             self._away_since = None
         elif self._away_since is None:
             self._away_since = now
-        elif now - self._away_since > CHANGES_GRACE:
+        elif now - self._away_since > CHANGES_GRACE_S:
             self.group.kill(epoch, "the server that changed its weights, adapters or settings is gone", planned=True)
 
     def _forget(self, number: int) -> None:

@@ -36,7 +36,7 @@ class Kill:
 
 
 @dataclass(frozen=True)
-class Tell:
+class NotifyHeldUp:
     """Tell a node whether a rank of another one is held up (`core.failure_detection`)."""
 
     session: str
@@ -45,7 +45,7 @@ class Tell:
 
 
 #: `EpochEnd`: the group's epoch cannot continue. It is ``passing`` if a restart with the same flags may succeed.
-Effect = Order | Kill | Tell | EpochEnd
+Effect = Order | Kill | NotifyHeldUp | EpochEnd
 
 
 class _Node:
@@ -57,8 +57,8 @@ class _Node:
         self.wanted: int | None = None
         #: the epoch that the node was ordered to start, until it reports that epoch
         self.ordered: int | None = None
-        #: what the node was told last, in this epoch (`Tell`)
-        self.told_held_up = False
+        #: what the node was told last, in this epoch (`NotifyHeldUp`)
+        self.knows_held_up = False
         #: why the node is absent
         self.reason = "it has not joined"
 
@@ -104,9 +104,9 @@ class Nodes:
                 continue
             others = (other.state for other in self._nodes.values() if other is not node)
             held_up = here or any(state is not None and state.suspicions for state in others)
-            if node.state.phase == "ready" and held_up is not node.told_held_up:
-                node.told_held_up = held_up
-                effects.append(Tell(node.session, node.state.epoch, held_up))
+            if node.state.phase == "ready" and held_up is not node.knows_held_up:
+                node.knows_held_up = held_up
+                effects.append(NotifyHeldUp(node.session, node.state.epoch, held_up))
         return effects
 
     def state(self, rank: int) -> GroupState | None:
@@ -119,7 +119,7 @@ class Nodes:
         for node in self._nodes.values():
             assert node.state is not None and node.session is not None
             node.wanted = node.ordered = node.state.epoch + 1
-            node.told_held_up = False
+            node.knows_held_up = False
             effects.append(Order(node.session, node.state.epoch, start))
         return effects
 

@@ -66,7 +66,7 @@ class Follower(NodeSupervisor):
         self._heartbeat.listen()
         self._check_ranks()
         self._send_state()
-        self._dialler.turn()
+        self._dialler.step()
         self._watch_connection()
 
     def _watch_connection(self) -> None:

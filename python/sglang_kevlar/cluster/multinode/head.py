@@ -71,7 +71,7 @@ class Head(NodeSupervisor):
         super()._disconnect()
 
     def _poll_other_nodes(self) -> None:
-        self._listener.turn()
+        self._listener.step()
         lost, self._lost = self._lost, None
         if lost is not None and self._members and not self._ending:
             self._end_epoch(lost)
@@ -111,7 +111,7 @@ class Head(NodeSupervisor):
                 self._listener.requests(effect.session, effect.after, encode(effect.start))
             elif isinstance(effect, coordination.Kill):
                 self._listener.kill(effect.session, effect.epoch, effect.cause)
-            elif isinstance(effect, coordination.Tell):
+            elif isinstance(effect, coordination.NotifyHeldUp):
                 self._listener.requests(
                     effect.session, effect.epoch, encode(HeldUpElsewhereMessage(now=effect.held_up))
                 )

@@ -69,16 +69,16 @@ class FrontendSession:
         if isinstance(message, JoinMessage | AskMessage | AskWeightsMessage):
             problem = "received a second join"
         elif isinstance(message, OverMessage):
-            return self.end("over", message.reason, now, tell=False)
+            return self.end("over", message.reason, now, notify=False)
         elif isinstance(message, BeatMessage):
             problem = link.on_beat(message)
         else:
             problem = link.arrived(message.number)
         if problem is not None:
             return self.end("protocol", problem, now)
-        effects = link.heard(now)
+        effects = link.on_received(now)
         if isinstance(message, LeaveMessage):
-            return effects + self.end("left", message.reason, now, tell=False)
+            return effects + self.end("left", message.reason, now, notify=False)
         if isinstance(message, StateMessage):
             if message.state.epoch < self.state.epoch:
                 return effects + self.end("protocol", f"epoch {message.state.epoch} came after {self.state.epoch}", now)
@@ -91,7 +91,7 @@ class FrontendSession:
     def tick(self, now: float) -> list[Effect]:
         assert not self.over
         effects = self.link.tick(now, self.sender)
-        return self.end("silent", self.link.silent_for(), self.link.heard_at) if effects is None else effects
+        return self.end("silent", self.link.silent_for(), self.link.last_received_at) if effects is None else effects
 
     def requests(self, epoch: int, payload: bytes, now: float, more: bool = False) -> list[Effect]:
         """Send an encoded SGLang message to the group. Raises ValueError if it is too large.
@@ -122,14 +122,14 @@ class FrontendSession:
     def leave(self, reason: str, now: float) -> list[Effect]:
         number = self.link.next
         leave_message = LeaveMessage(session=self.session, number=number, reason=clip(reason))
-        return [Send(self.sender, leave_message), *self.end("left", reason, now, tell=False)]
+        return [Send(self.sender, leave_message), *self.end("left", reason, now, notify=False)]
 
-    def end(self, kind: EndKind, reason: str, since: float, *, tell: bool = True) -> list[Effect]:
-        """End this session. ``tell``: notify the group, which may not know yet."""
+    def end(self, kind: EndKind, reason: str, since: float, *, notify: bool = True) -> list[Effect]:
+        """End this session. ``notify``: notify the group, which may not know yet."""
         assert not self.over, f"session {self.session} ended twice"
         self.over = True
         notice: list[Effect] = (
-            [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if tell else []
+            [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if notify else []
         )
         return [*notice, HangUp(self.sender), Ended(self.session, kind, reason, since)]
 
@@ -211,7 +211,7 @@ class Sessions:
     def on_closed(self, sender: bytes, reason: str, now: float) -> list[Effect]:
         """The connection has closed."""
         peer = self._by_sender.get(sender)
-        return [] if peer is None else self._drop_if_ended(peer, peer.end("closed", reason, now, tell=False))
+        return [] if peer is None else self._drop_if_ended(peer, peer.end("closed", reason, now, notify=False))
 
     def on_unread(self, sender: bytes, now: float) -> list[Effect]:
         """The socket's send queue for this group is full."""

@@ -95,7 +95,7 @@ class GroupSession:
             return []
         link = self._current()
         effects = link.tick(now, b"")
-        return self._ended("silent", link.silent_for(), link.heard_at, now) if effects is None else effects
+        return self._ended("silent", link.silent_for(), link.last_received_at, now) if effects is None else effects
 
     def on_connected(self, now: float) -> list[Effect]:
         if self.phase != "dialling":
@@ -116,7 +116,7 @@ class GroupSession:
     def on_closed(self, reason: str, now: float) -> list[Effect]:
         """The connection has closed, or could not be established."""
         if self.phase == "joined":
-            return self._ended("closed", reason, now, now, tell=False)
+            return self._ended("closed", reason, now, now, notify=False)
         return self._failed(reason, now) if self.phase in ("dialling", "joining") else []
 
     def on_bad_frame(self, problem: str, now: float) -> list[Effect]:
@@ -140,7 +140,7 @@ class GroupSession:
         link = self._current()
         problem: str | None
         if isinstance(message, OverMessage):
-            return self._ended("over", message.reason, now, now, tell=False)
+            return self._ended("over", message.reason, now, now, notify=False)
         if isinstance(message, WelcomeMessage | RefusedMessage | ToldMessage | WeightsAtMessage):
             problem = "received a second reply to the join"
         elif isinstance(message, BeatMessage):
@@ -149,9 +149,9 @@ class GroupSession:
             problem = link.arrived(message.number)
         if problem is not None:
             return self._on_violation(problem, now)
-        effects = link.heard(now)
+        effects = link.on_received(now)
         if isinstance(message, LeaveMessage):
-            return effects + self._ended("left", message.reason, now, now, tell=False)
+            return effects + self._ended("left", message.reason, now, now, notify=False)
         # The frontend may have sent this before it learned of the current epoch. Such a message is stale.
         if isinstance(message, RequestsMessage) and message.epoch == self.state.epoch:
             self._chunks.append(message)
@@ -229,10 +229,10 @@ class GroupSession:
         self._wait(wait, now)
         return [HangUp(b""), NotJoined(reason, wait)]
 
-    def _ended(self, kind: EndKind, reason: str, since: float, now: float, *, tell: bool = True) -> list[Effect]:
+    def _ended(self, kind: EndKind, reason: str, since: float, now: float, *, notify: bool = True) -> list[Effect]:
         assert self.phase == "joined", f"session {self.session} ended twice"
         self._wait(self._backoff.failed(now - self._joined_at), now)
-        notice: list[Effect] = [Send(b"", OverMessage(session=self.session, reason=clip(reason)))] if tell else []
+        notice: list[Effect] = [Send(b"", OverMessage(session=self.session, reason=clip(reason)))] if notify else []
         return [*notice, HangUp(b""), Ended(self.session, kind, reason, since)]
 
     def _wait(self, seconds: float, now: float) -> None:

@@ -144,7 +144,7 @@ class Link:
         self.next = 0
         #: Sequence number of the next message to receive.
         self.expected = 0
-        self.heard_at = now
+        self.last_received_at = now
         self._ticked_at = now
         self._silence_s = 0.0
         self._beat_at = now
@@ -170,9 +170,9 @@ class Link:
     def silent_for(self) -> str:
         return f"nothing heard for {self._silence_s:.1f} s"
 
-    def heard(self, now: float) -> list[Effect]:
+    def on_received(self, now: float) -> list[Effect]:
         """Renew the lease after a valid message. Returns `Trusted` if the peer was suspect."""
-        self.heard_at = max(now, self.heard_at)
+        self.last_received_at = max(now, self.last_received_at)
         self._silence_s = 0.0
         was_suspect, self.suspect = self.suspect, False
         return [Trusted(self.session)] if was_suspect else []

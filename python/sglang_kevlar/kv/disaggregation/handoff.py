@@ -95,7 +95,7 @@ class Handoffs(RequestHooks):
     async def poll(self) -> None:
         if self._groups.router.roles:
             async with self._lock:
-                self.look()
+                self.check_pending()
 
     def on_first_output(self, request: InFlight) -> None:
         assert isinstance(request, SglangRequest)
@@ -111,7 +111,7 @@ class Handoffs(RequestHooks):
             self.copied(channel, message)
         return is_ours
 
-    def look(self) -> None:
+    def check_pending(self) -> None:
         """Expire overdue copies, and retry the handoffs for which no decode group had capacity."""
         if not self._groups.router.roles:
             self._copies.clear()

@@ -131,7 +131,7 @@ class PeerCopyConnector(KVConnector):
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         messages, self._deferred = self._peers.until_plan([*self._deferred, *messages])
         messages = self._peers.with_copies(messages)
-        for reply in self._peers.early.answers():
+        for reply in self._peers.early.take_replies():
             self._scheduler.send_to_frontend(reply)
         return messages
 

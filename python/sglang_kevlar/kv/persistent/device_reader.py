@@ -48,8 +48,8 @@ class DeviceReader(PoolReader):
         #: (local buffer, peer's buffer); the last pair is the allocation stamps
         self._pairs: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def look(self) -> PageHashTable | None:
-        return None if self._refused else super().look()
+    def refresh(self) -> PageHashTable | None:
+        return None if self._refused else super().refresh()
 
     def _copy_pages(
         self, pool: Sequence[Any], pages: np.ndarray, there: np.ndarray, proof: np.ndarray

@@ -117,7 +117,7 @@ class HybridPeerPools(PeerPools):
 
     def _source(self, view: PoolReader, hashes: np.ndarray) -> Source | None:
         """The pages with these hashes in the peer's pool, up to the first missing one."""
-        table = view.look()
+        table = view.refresh()
         if table is None:
             return None
         pages = table.find(hashes, self._pool.auxiliary.better_pages(view.view))

@@ -71,7 +71,7 @@ class Counts(NamedTuple):
     """Tokens whose KV a rank did not compute."""
 
     #: restored when the rank started
-    kept: int
+    restored: int
     #: copied from other groups since then
     copied: int
 
@@ -262,7 +262,7 @@ class PoolView:
         #: by name; empty if the peer's layout is incompatible
         self.pieces: dict[str, mmap.mmap] = {}
 
-    def look(self) -> bool:
+    def refresh(self) -> bool:
         """Refresh the view, and return whether KV can be copied. `pieces` is a new object after a layout change."""
         if self._header is None and not self._open():
             return False

@@ -53,7 +53,7 @@ class NamespaceTable:
         self._namespaces: dict[bytes, Namespace] = {}
         #: how far `read` has got: generation, and bytes of records
         self._seen = (-1, 0)
-        #: new namespaces to wait for before `make_room` compacts the table again
+        #: new namespaces to wait for before `compact_if_full` compacts the table again
         self._adds_until_compaction = 0
         self._was_full = False
 
@@ -94,7 +94,7 @@ class NamespaceTable:
             hash_ = self._hashes[namespace] = namespace.hash
         return hash_
 
-    def make_room(self, begun: Callable[[Sequence[bytes]], np.ndarray]) -> None:
+    def compact_if_full(self, begun: Callable[[Sequence[bytes]], np.ndarray]) -> None:
         """Drop namespaces without pages if the table is filling up.
 
         Call this before `add`, whose new namespaces have no pages yet. ``begun`` tells which of the given hashes are
@@ -125,10 +125,10 @@ class NamespaceTable:
         while at < used:
             begin = at + _LENGTH_BYTES
             at = begin + int.from_bytes(records[at:begin], "little")
-            parts = json.loads(bytes(records[begin:at]))
-            if not isinstance(parts, list) or len(parts) != len(Namespace._fields):
+            fields = json.loads(bytes(records[begin:at]))
+            if not isinstance(fields, list) or len(fields) != len(Namespace._fields):
                 raise ValueError("the namespace table is being rewritten")
-            namespace = Namespace(*parts)
+            namespace = Namespace(*fields)
             hash_ = self._hashes[namespace] = namespace.hash
             self._namespaces[hash_] = namespace
         self._seen = generation, used

@@ -73,7 +73,7 @@ class PersistentPool:
         self._rest_namespaces: dict[bytes, Namespace] = {}
         self._counted: CountedAsEvictable | None = None
         self._proven = False
-        self._counts = Counts(kept=0, copied=0)
+        self._counts = Counts(restored=0, copied=0)
         self._allocate = self.allocator.alloc
 
     def _begin(self, owner: str) -> None:
@@ -131,7 +131,7 @@ class PersistentPool:
         free[0] = False
         self._free_pages(free)
         restored = slots - self.allocator.available_size()
-        self._counts = self._counts._replace(kept=restored)
+        self._counts = self._counts._replace(restored=restored)
         self._memory.count(self._counts)
         if restored:
             self._memory.prove(False)
@@ -240,7 +240,7 @@ class PersistentPool:
             self._proven = True
             self._memory.prove(True)
         if self.content:
-            self._namespaces.make_room(self._hashes.begun)
+            self._namespaces.compact_if_full(self._hashes.begun)
             self._hash_pages(batch, result, begun)
         else:
             self._cached_of = ""

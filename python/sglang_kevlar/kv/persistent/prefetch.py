@@ -95,10 +95,10 @@ class KvPrefetcher:
         while self._contexts:
             self._end(self._contexts.popleft())
 
-    def answers(self) -> list[CopiedKvOutput]:
+    def take_replies(self) -> list[CopiedKvOutput]:
         """Take the replies that are still to be sent to the frontend."""
-        answers, self._replies = self._replies, []
-        return answers
+        replies, self._replies = self._replies, []
+        return replies
 
     def _end(self, context: Context) -> None:
         self._replies.append(CopiedKvOutput(rid=context.rid, missing=self._source.missing(context)))

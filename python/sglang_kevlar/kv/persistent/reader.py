@@ -33,9 +33,9 @@ class PoolReader:
         #: for each buffer of the pool, one row of bytes per page
         self._kv: list[np.ndarray] = []
 
-    def look(self) -> PageHashTable | None:
+    def refresh(self) -> PageHashTable | None:
         """Refresh the view, and return the peer's page hash table. None if nothing can be copied now."""
-        if not self.view.look():
+        if not self.view.refresh():
             self._pieces = self._hashes = self.requests = None  # drop the references, so that the memory can be freed
             self._kv = []
         elif self._pieces is not self.view.pieces:
@@ -47,12 +47,12 @@ class PoolReader:
         return self._hashes
 
     def has(self, page_hash: bytes) -> bool:
-        hashes = self.look()
+        hashes = self.refresh()
         return hashes is not None and hashes.has(page_hash)
 
     def count(self, hashes: np.ndarray) -> int:
         """How many of these consecutive pages the peer has, counted from the first."""
-        table = self.look()
+        table = self.refresh()
         return 0 if table is None else len(table.find(hashes))
 
     def of_request(self, namespace: bytes, tokens: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -61,7 +61,7 @@ class PoolReader:
         ``namespace`` is a namespace hash, and ``tokens`` is in the format of `rows_of`. This fast path neither computes
         nor searches hashes, which would take most of the time until a migrated request resumes.
         """
-        table = self.look()
+        table = self.refresh()
         none = np.empty(0, np.int64), np.empty((0, 2), np.uint64)
         if table is None or self.requests is None or not len(tokens):
             return none
@@ -86,14 +86,14 @@ class PoolReader:
         ``pool`` may omit the last KV buffers, which have no rows for these pages. ``there`` is a hint for where the
         pages are in the peer's pool.
         """
-        table = self.look()
+        table = self.refresh()
         if table is None:
             return 0
         if there is None or (table.proof(there)[:, :2] != hashes[: len(there)]).any():
             there = table.find(hashes)
         proof = table.proof(there)
         unchanged = self._copy_pages(pool, pages[: len(there)], there, proof)
-        if self.look() is not table:
+        if self.refresh() is not table:
             return 0
         valid = unchanged & (proof[:, :2] == hashes[: len(there)]).all(axis=1)
         valid &= (proof == table.proof(there)).all(axis=1)
@@ -109,9 +109,9 @@ class PoolReader:
         """
         kv = list(zip(map(self._by_page, pool), self._kv[: len(pool)], strict=True))
         max_pages = max(1, _STEP_BYTES // max(to.shape[1] for to, _ in kv))
-        parts = _copy_ranges(pages, there, max_pages)
+        ranges = _copy_ranges(pages, there, max_pages)
         for to, source in kv:
-            for here, other in parts:
+            for here, other in ranges:
                 if isinstance(here, slice) and not isinstance(other, slice):
                     source.take(other, 0, to[here], "clip")  # fancy indexing would make an extra copy
                 else:
@@ -134,14 +134,14 @@ def _copy_ranges(
     ends = np.flatnonzero((np.diff(pages) != 1) | (np.diff(there) != 1)) + 1
     begins, ends = np.append(0, ends), np.append(ends, len(there))
     long = ends - begins >= _RUN_PAGES
-    parts: list[tuple[slice | np.ndarray, slice | np.ndarray]] = [
+    ranges: list[tuple[slice | np.ndarray, slice | np.ndarray]] = [
         (slice(pages[begin], pages[begin] + end - begin), slice(there[begin], there[begin] + end - begin))
         for begin, end in zip(begins[long].tolist(), ends[long].tolist(), strict=True)
     ]
     single = np.flatnonzero(~np.repeat(long, ends - begins))
     for begin in range(0, len(single), max_pages):
-        part = single[begin : begin + max_pages]
-        here = pages[part]
+        batch = single[begin : begin + max_pages]
+        here = pages[batch]
         in_a_row = here[-1] - here[0] == len(here) - 1 and (np.diff(here) == 1).all()
-        parts.append((slice(here[0], here[-1] + 1) if in_a_row else here, there[part]))
-    return parts
+        ranges.append((slice(here[0], here[-1] + 1) if in_a_row else here, there[batch]))
+    return ranges

@@ -93,7 +93,9 @@ class PoolStart:
         width = plan.tp_size // plan.attention_parts
         first = rank - rank % plan.tp_size
         same_shard = [
-            (other, first + part * width + rank % width) for other in groups for part in range(plan.attention_parts)
+            (other, first + dp_rank * width + rank % width)
+            for other in groups
+            for dp_rank in range(plan.attention_parts)
         ]
         self._peer_paths = {
             number: paths.pool(*place) for number, place in enumerate(same_shard) if place != (group, rank)

@@ -66,7 +66,7 @@ class ReplicationConnector(KVConnector):
         if not messages and not self.shadow.awaited and self._may_promote_ahead():
             return list(self.shadow.promotions_ahead())
         messages = self.shadow.with_promotions(messages)
-        for reply in self.shadow.awaited.answers():
+        for reply in self.shadow.awaited.take_replies():
             self._scheduler.send_to_frontend(reply)
         return messages
 

@@ -105,7 +105,7 @@ class Exporter:
         if (link := self._current_link()) is not None:
             if batch.forward_mode.is_decode():
                 self._decode_steps += 1
-                behind = self._has_backlog and self._room() >= self._sender.least_room
+                behind = self._has_backlog and self._free_blocks() >= self._sender.min_free_blocks
                 if behind or self._decode_steps >= DECODE_INTERVAL_STEPS:
                     self._decode_steps = 0
                     self._has_backlog = self._export(batch, link)
@@ -146,7 +146,7 @@ class Exporter:
         copies: list[_Copy] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        room, wanted = self._room(), 0
+        free, wanted = self._free_blocks(), 0
         # Longest first: they would cost most to recompute.
         for req, tokens in sorted(self._with_kv(batch), key=lambda each: each[1], reverse=True):
             sequence = req.__dict__.get("kevlar_sequence")
@@ -161,11 +161,11 @@ class Exporter:
             if not sequence.is_whole_at_target():
                 continue
             first = link.missing(sequence.chain.keys[:blocks], sequence.sent, queued)
-            last = min(blocks, first + room)
+            last = min(blocks, first + free)
             slots = self._req_to_token[req.kv.req_pool_idx, first * self._block : last * self._block]
             copies.append(_Copy(sequence, first, slots))
             queued.update(sequence.chain.keys[first:last])
-            room -= last - first
+            free -= last - first
             wanted += blocks
         self._copy(copies)
         lag = (wanted - sum(copy.sequence.sent for copy in copies)) * self._block
@@ -177,9 +177,9 @@ class Exporter:
         had = len(sequence.tokens)
         sequence.tokens += tokens_of(req, had, max(had, blocks * self._block))
 
-    def _room(self) -> int:
+    def _free_blocks(self) -> int:
         """How many blocks may be exported now."""
-        return 0 if time.monotonic() < self._not_before else self._sender.room()
+        return 0 if time.monotonic() < self._not_before else self._sender.free_blocks()
 
     def _copy(self, copies: list[_Copy]) -> bool:
         """Read all ``copies`` from the pool at once and queue them. Returns False if there is no memory for that."""
@@ -231,7 +231,7 @@ class Exporter:
     def _catch_up(self, link: ShadowLink) -> None:
         """Send the KV of finished requests from the radix tree, newest first, while the sender has capacity."""
         while self._behind:
-            room = self._room()
+            free = self._free_blocks()
             sequence = self._behind[-1]
             sequence.chain.grow_to(sequence.tokens)
             keys = sequence.chain.keys
@@ -239,11 +239,11 @@ class Exporter:
             sequence.follow(link)
             # A store that is full of running requests evicts this sequence each time, so resends are limited.
             if first < len(keys) and sequence.is_whole_at_target():
-                if room < min(len(keys) - first, self._sender.least_room):
+                if free < min(len(keys) - first, self._sender.min_free_blocks):
                     return
                 slots = self._cached(sequence)
                 end = max(first, len(slots) // self._block)
-                last = min(end, first + room)
+                last = min(end, first + free)
                 sequence.sent = first
                 part = slots[first * self._block : last * self._block]
                 if len(part) and not self._copy([_Copy(sequence, first, part)]):

@@ -81,7 +81,7 @@ class StoreIndex:
             if parent_block is None:
                 return None, []
             parent_block.pins += 1  # the parent must not be evicted for its own child
-        evicted = self._make_room(live)
+        evicted = self._evict_if_full(live)
         if parent_block is not None:
             parent_block.pins -= 1
         if not self._free:
@@ -174,7 +174,7 @@ class StoreIndex:
         while (key := self._oldest_idle()) is not None:
             self._drop(key)
 
-    def _make_room(self, live: bool) -> list[bytes]:
+    def _evict_if_full(self, live: bool) -> list[bytes]:
         if self._free:
             return []
         victim = self._oldest_idle()

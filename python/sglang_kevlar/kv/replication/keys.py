@@ -30,9 +30,9 @@ def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> byt
     ``content`` names the weights. SGLang has a separate radix tree for each ``extra_key`` and ``cache_salt``.
     """
     digest = blake2b(digest_size=KEY_BYTES)
-    for part in (content, extra_key, cache_salt):
+    for field in (content, extra_key, cache_salt):
         # SGLang treats a missing value and an empty one alike.
-        data = (part or "").encode("utf-8", "surrogatepass")
+        data = (field or "").encode("utf-8", "surrogatepass")
         digest.update(len(data).to_bytes(8, "little"))
         digest.update(data)
     return digest.digest()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 #: how long a handed-over request waits for its KV; the frontend waits slightly longer
-ARRIVAL_TIMEOUT = 8.0
+ARRIVAL_TIMEOUT_S = 8.0
 #: the interval between searches for KV to promote ahead of a failover
 AHEAD_INTERVAL_S = 0.1
 
@@ -64,7 +64,7 @@ class Place:
         return self.rank // self.plan.tp_size
 
     @property
-    def keeper(self) -> int:
+    def storing_rank(self) -> int:
         """The rank that sends and stores this rank's KV: the first of its stage if their KV is identical (MLA)."""
         return self.stage * self.plan.tp_size if self.rows.replicated else self.rank
 
@@ -182,7 +182,7 @@ class RankShadow:
             if isinstance(message, CopyKvEarlyReq):
                 # The last token is computed in any case, for its logits.
                 names = self._lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
-                deadline = time.monotonic() + ARRIVAL_TIMEOUT if content else 0.0
+                deadline = time.monotonic() + ARRIVAL_TIMEOUT_S if content else 0.0
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
             if self._invalidates_kv(message):
@@ -277,7 +277,7 @@ def _make(
         if plan.node is not None and len(plan.ranks) < plan.tp_size:
             raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")
         common_blocks.check()
-    if place.keeper != rank:
+    if place.storing_rank != rank:
         return None, _promoter(scheduler, place, None, ShadowCounters())
     shadow = RankShadow(scheduler, place, faults, peers)
     return shadow, shadow.promoter

@@ -95,13 +95,13 @@ class ShadowSender:
         at: tuple[int, int, int],
         layout: Layout,
         bandwidth: float,
-        lines: Links,
+        links: Links,
         counters: ShadowCounters,
-        harm: FaultInjector | None = None,
+        fault_injector: FaultInjector | None = None,
     ) -> None:
         """``at`` is the source's group, epoch and rank. ``bandwidth`` is in bytes per second; 0 means no limit.
 
-        ``lines`` provides sockets and transports. ``harm`` injects faults in chaos tests.
+        ``links`` provides sockets and transports. ``fault_injector`` injects faults in chaos tests.
         """
         self._launch, self._at = launch, at
         #: number of the last window
@@ -112,7 +112,7 @@ class ShadowSender:
         counters.token_bytes = layout.token_bytes
         self.window_bytes = max(WINDOW_BYTES, WINDOW_BLOCKS * layout.block_bytes)
         #: free blocks needed to justify an early copy, or a copy of a finished request
-        self.least_room = self.window_bytes // layout.block_bytes // 4
+        self.min_free_blocks = self.window_bytes // layout.block_bytes // 4
         #: maximum blocks per parcel
         self._parcel_blocks = 1
         #: ZMQ's send limit: every parcel that fits into the window, plus an allowance for all other messages
@@ -128,8 +128,8 @@ class ShadowSender:
         self._wanted: StoreAddress | None = None
         self._wake = os.eventfd(0, os.EFD_NONBLOCK)
         weakref.finalize(self, os.close, self._wake).atexit = False
-        self._links = lines
-        self._fault_injector = harm
+        self._links = links
+        self._fault_injector = fault_injector
         self._socket: zmq.Socket[bytes] | None = None
         self._session = ""
         self._window: Outgoing | None = None
@@ -166,7 +166,7 @@ class ShadowSender:
             self._wanted = target
             self._notify()
 
-    def room(self) -> int:
+    def free_blocks(self) -> int:
         """How many more blocks may be queued now."""
         if self.link is None:
             return 0
@@ -333,10 +333,10 @@ class ShadowSender:
     ) -> None:
         """Raises zmq.Again if the send queue is full, which means that the target is not reading."""
         assert self._socket is not None
-        parts: list[bytes | memoryview] = [msgspec.msgpack.encode(message)]
+        frames: list[bytes | memoryview] = [msgspec.msgpack.encode(message)]
         if payload is not None:
-            parts.append(payload.data)
-        for each in [parts] if self._fault_injector is None else self._fault_injector.frames(parts):
+            frames.append(payload.data)
+        for each in [frames] if self._fault_injector is None else self._fault_injector.frames(frames):
             self._socket.send_multipart(each, zmq.NOBLOCK, copy=False)
 
     def _receive(self) -> None:
@@ -400,20 +400,20 @@ class ShadowSender:
         keys = sequence_state.chain.keys[piece.start : piece.end]
         tokens = sequence_state.tokens[piece.start * width : piece.end * width]
         size = len(keys) * self._layout.block_bytes
-        if (room := self.link.send(size, len(tokens), self._sent_sequence, piece.at)) is None:
+        if (offset := self.link.send(size, len(tokens), self._sent_sequence, piece.at)) is None:
             return False
-        out = self._window.bytes[room : room + size].reshape(len(keys), -1)
+        out = self._window.bytes[offset : offset + size].reshape(len(keys), -1)
         pack(piece.rows.read(piece.first, len(tokens)), width, out)
         checksums = [checksum(block.data) for block in out]
         digests = [] if self._transport.authentic else [digest(block.data) for block in out]
         if self._fault_injector is not None:
             self._fault_injector.flip(out)
-        payload = self._window.push(room, size)
+        payload = self._window.push(offset, size)
         self._send(
             ParcelMessage(
                 session=self._session,
                 sequence=self._next_sequence(),
-                offset=room,
+                offset=offset,
                 parent=sequence_state.chain.parent_of(piece.start),
                 keys=keys,
                 checksums=checksums,

@@ -155,7 +155,7 @@ class Launcher:
         self._pools = persistent_memory.create(self._paths.pools, plan.persistent_memory_names)
         if plan.keeps_on_device:
             self._keeper = DescriptorKeeper(self._paths.kept_descriptors)
-            self._watch(self._keeper.fileno(), self._keeper.answer)
+            self._watch(self._keeper.fileno(), self._keeper.handle_request)
         self._notify_owner(status="prepared", run_dir=self._paths.run_dir, launch_id=self._run_dir.launch_id)
         self._progress.begin("starting the server's processes; each imports SGLang before it logs anything")
         for role in self._roles:

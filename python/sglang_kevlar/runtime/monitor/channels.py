@@ -20,7 +20,7 @@ from sglang_kevlar.runtime.monitor.loads import LoadFile
 #: how many messages a group may leave unread before it counts as unable to read
 SEND_HWM = 65_536
 #: how long a ready group has to connect; it retries every 10 ms
-CONNECT_TIMEOUT = 10.0
+CONNECT_TIMEOUT_S = 10.0
 CONNECT_POLL_INTERVAL_S = 0.002
 
 
@@ -78,7 +78,7 @@ class GroupChannel(Channel):
         return self._assigns_shadow
 
     async def connected(self) -> bool:
-        deadline = time.monotonic() + CONNECT_TIMEOUT
+        deadline = time.monotonic() + CONNECT_TIMEOUT_S
         while not self.closed and not self._requests.poll(0, zmq.POLLOUT):
             if time.monotonic() > deadline:
                 return False

@@ -43,7 +43,7 @@ class DescriptorKeeper:
 
     def __init__(self, path: str) -> None:
         """``path``: the socket at which `keep`, `find` and `drop` reach the keeper."""
-        self._kept: dict[str, tuple[int, int]] = {}
+        self._descriptors: dict[str, tuple[int, int]] = {}
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         self._socket.bind(path)
         os.chmod(path, 0o600)
@@ -53,7 +53,7 @@ class DescriptorKeeper:
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def answer(self) -> None:
+    def handle_request(self) -> None:
         """Handle one message. Call this when the socket is readable."""
         try:
             text, descriptors, _, sender = socket.recv_fds(self._socket, _MAX_MESSAGE_BYTES, 1)
@@ -62,15 +62,17 @@ class DescriptorKeeper:
         try:
             what, name, size = json.loads(text)
             if what == "find":
-                self._send(sender, *self._kept.get(name, (-1, 0)))
+                self._send(sender, *self._descriptors.get(name, (-1, 0)))
                 return
             if what == "keep" and not descriptors:
                 self._send(sender, -1, 0)  # the kernel could not pass another descriptor
                 return
-            for old in [kept for kept in self._kept if kept == name or (what == "drop" and kept.startswith(name))]:
-                os.close(self._kept.pop(old)[0])
+            for old in [
+                held for held in self._descriptors if held == name or (what == "drop" and held.startswith(name))
+            ]:
+                os.close(self._descriptors.pop(old)[0])
             if what == "keep":
-                self._kept[name] = descriptors.pop(), size
+                self._descriptors[name] = descriptors.pop(), size
             self._send(sender, -1, 1)
         except (ValueError, TypeError):
             pass  # a malformed message gets no reply

@@ -22,7 +22,7 @@ from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes.process import identify, kill_recorded, recorded
 
 #: longest path of a unix socket: sun_path of unix(7) without its last zero
-SOCKET_PATH_LIMIT = 107
+MAX_SOCKET_PATH_BYTES = 107
 #: how long to wait while the janitor of the previous launch still cleans a run directory
 _HANDOVER_TIMEOUT_S = 15.0
 _LAUNCH_ID = re.compile("[0-9a-f]{8}")
@@ -145,11 +145,11 @@ def _clean(path: str, launch_id: str) -> None:
 def _check_length(path: str, groups: int) -> None:
     # The longest file name is that of a socket in weights/rank/transfer.py.
     longest = Paths(path).channel(max(0, groups - 1), 9_999_999, "weights99.12345678").removeprefix("ipc://")
-    excess = len(os.fsencode(longest)) - SOCKET_PATH_LIMIT
+    excess = len(os.fsencode(longest)) - MAX_SOCKET_PATH_BYTES
     if excess > 0:
         raise RunDirError(
             f"run directory {path} is {excess} characters too long: unix sockets in it are limited to "
-            f"{SOCKET_PATH_LIMIT} characters; use --run-dir or TMPDIR to place it elsewhere"
+            f"{MAX_SOCKET_PATH_BYTES} characters; use --run-dir or TMPDIR to place it elsewhere"
         )
 
 

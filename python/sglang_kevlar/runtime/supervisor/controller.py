@@ -316,7 +316,7 @@ class EpochController(ABC, Generic[M]):
         self._report()
 
     def _start_new_processes(self, now: float) -> None:
-        self._standby.starts_anew()
+        self._standby.on_new_processes()
         self._epoch = self._begin_epoch()
         self._fork_server.begin()
         self._start_deadline = now + self._kevlar.start_timeout

@@ -33,7 +33,7 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 
 #: the size limit of a message in bytes, and how many file descriptors come with a request
-MESSAGE_LIMIT = 1 << 16
+MAX_MESSAGE_BYTES = 1 << 16
 DESCRIPTORS = 3
 #: The environment variable with the members' value of OMP_NUM_THREADS, or "" if they have none.
 OMP_ENV = "SGLANG_KEVLAR_OMP_NUM_THREADS"
@@ -85,7 +85,7 @@ def serve(channel: socket.socket) -> None:
     reason = why_not_forkable()
     channel.send(json.dumps({"unfit": reason} if reason else {"ready": True}).encode())
     while reason is None:
-        data, descriptors, _, _ = socket.recv_fds(channel, MESSAGE_LIMIT, DESCRIPTORS)
+        data, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, DESCRIPTORS)
         if not data:
             return
         try:

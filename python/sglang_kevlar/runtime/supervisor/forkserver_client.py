@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.runtime.processes.process import Child, adopted, spawn
-from sglang_kevlar.runtime.supervisor.forkserver import ARROW, MESSAGE_LIMIT, OMP_ENV, TORCH
+from sglang_kevlar.runtime.supervisor.forkserver import ARROW, MAX_MESSAGE_BYTES, OMP_ENV, TORCH
 
 #: how long the fork server has to reply. A fork takes a few milliseconds.
 _REPLY_TIMEOUT_S = 5.0
@@ -191,7 +191,7 @@ class ForkServerClient:
         """The fork server's next message. Empty if none came, or if it is malformed."""
         assert self._channel is not None
         try:
-            message = json.loads(self._channel.recv(MESSAGE_LIMIT) or b"{}")
+            message = json.loads(self._channel.recv(MAX_MESSAGE_BYTES) or b"{}")
         except (OSError, ValueError):
             return {}
         return message if isinstance(message, dict) else {}

@@ -10,11 +10,11 @@ from collections import deque
 
 #: The size of the pipe from a process. It is large, because a process blocks when its pipe is full, as when the
 #: supervisor is stopped for a while.
-_PIPE_SIZE = 1 << 20
+_PIPE_BYTES = 1 << 20
 #: how many bytes to buffer for a reader that is not keeping up
-_PENDING_LIMIT = 1 << 20
-_LINES = 40
-_LINE_LIMIT = 300
+_MAX_PENDING_BYTES = 1 << 20
+_MAX_LINES = 40
+_MAX_LINE_BYTES = 300
 _ERROR = re.compile(
     r"\b\w*(Error|Exception|Interrupt)\b|\berror:|^terminate called|^Fatal|out of memory", re.IGNORECASE
 )
@@ -27,10 +27,10 @@ class MemberStderr:
         self._reader, self.writer = os.pipe()
         os.set_blocking(self._reader, False)
         try:
-            fcntl.fcntl(self._reader, fcntl.F_SETPIPE_SZ, _PIPE_SIZE)
+            fcntl.fcntl(self._reader, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         except OSError:
             pass  # this user may not have such large pipes; the default of 64 KiB has to do
-        self._lines: deque[str] = deque(maxlen=_LINES)
+        self._lines: deque[str] = deque(maxlen=_MAX_LINES)
         self._partial = b""
 
     def fileno(self) -> int:
@@ -52,9 +52,9 @@ class MemberStderr:
         if not data:
             return None
         *lines, partial = (self._partial + data).split(b"\n")
-        self._partial = partial[-_LINE_LIMIT:]
+        self._partial = partial[-_MAX_LINE_BYTES:]
         for line in lines:
-            text = line[-_LINE_LIMIT:].decode(errors="replace").strip()
+            text = line[-_MAX_LINE_BYTES:].decode(errors="replace").strip()
             if text:
                 self._lines.append(text)
         return data
@@ -104,7 +104,7 @@ class PassThrough:
         return bool(self._pending)
 
     def write(self, data: bytes) -> None:
-        if len(self._pending) + len(data) > _PENDING_LIMIT:
+        if len(self._pending) + len(data) > _MAX_PENDING_BYTES:
             self._lost += data.count(b"\n")
         else:
             if self._lost:

@@ -121,7 +121,7 @@ class WarmStandby(Generic[M]):
         elif self.was_promoted and by_itself:
             self._breaker.failed(now)
 
-    def starts_anew(self) -> None:
+    def on_new_processes(self) -> None:
         """An epoch of new processes begins."""
         self.was_promoted = False
 

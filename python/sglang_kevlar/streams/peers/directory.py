@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from sglang_kevlar.streams.peers.protocol import CompleteMessage, Name, OpenedMessage, Record, name_of
-from sglang_kevlar.streams.peers.record_store import Source, StreamRecord, make_room, successor_of
+from sglang_kevlar.streams.peers.record_store import Source, StreamRecord, evict_to_limit, successor_of
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 #: (principal, key)
@@ -81,12 +81,13 @@ Where: TypeAlias = Local | Remote | Adopt | NotFound | Unknown | NotContinuable
 class Directory:
     """All resumable streams that this frontend knows: its own and those of its peers."""
 
-    def __init__(self, name: str, tag: str, expected: Iterable[str], now: float, patience: float) -> None:
+    def __init__(self, name: str, tag: str, expected: Iterable[str], now: float, peer_timeout_s: float) -> None:
         """``name``: this frontend's name. ``tag``: identifies this incarnation of the frontend in event ids.
-        ``expected``: the names of its peers. ``patience``: seconds after which a missing peer is no longer expected."""
+        ``expected``: the names of its peers. ``peer_timeout_s``: seconds after which a missing peer is no longer
+        expected."""
         self.name = name
         self.tag = tag
-        self._peer_timeout_s = patience
+        self._peer_timeout_s = peer_timeout_s
         #: Expected peers that are disconnected or have not sent all their records yet, and since when.
         self._missing = dict.fromkeys(expected, now)
         #: Peers that have sent all their records at least once since this frontend started.
@@ -269,9 +270,9 @@ class Directory:
             if source.lost_at <= until:
                 del self._lost[source.incarnation]
 
-    def make_room(self, limit: int) -> None:
+    def evict_to_limit(self, limit: int) -> None:
         """Keep the records of peers' streams within ``limit`` bytes."""
-        make_room((*self._peers.values(), *self._lost.values()), limit)
+        evict_to_limit((*self._peers.values(), *self._lost.values()), limit)
 
     @property
     def peers(self) -> list[str]:

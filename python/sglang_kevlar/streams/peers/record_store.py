@@ -130,7 +130,7 @@ def successor_of(lost: str, alive: Iterable[str]) -> str | None:
     return next((name for name in others if name > lost), others[0] if others else None)
 
 
-def make_room(sources: Iterable[Source], limit: int) -> None:
+def evict_to_limit(sources: Iterable[Source], limit: int) -> None:
     """Keep the records of all sources within ``limit`` bytes.
 
     The largest streams are evicted first, and can then no longer be resumed here.

@@ -209,7 +209,7 @@ class PeerRecords:
                 if name not in self._received:
                     return  # publishing the drop of the abandoned run ended the session
         if any(not isinstance(message, TakenMessage) for message in messages):
-            self.directory.make_room(self._memory)
+            self.directory.evict_to_limit(self._memory)
             self._enqueue(name, TakenMessage(count=self._received[name]))
         self._wake()
 

@@ -46,7 +46,7 @@ class PeersPlugin(ServerPlugin):
         return {} if self._peers is None else {"frontends": self._peers.records.status()}
 
     def relayed_responses(self) -> RelayedResponses | None:
-        return None if self._peers is None else self._peers.under_way
+        return None if self._peers is None else self._peers.relayed
 
     async def end_drain(self) -> None:
         await self.close()

@@ -61,7 +61,7 @@ class PeerTakeover:
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         #: Responses that are being relayed from peers to clients of this frontend.
-        self.under_way = RelayedResponses()
+        self.relayed = RelayedResponses()
 
     async def close(self) -> None:
         """Disconnect from the peers, which then adopt this frontend's streams. Idempotent."""
@@ -173,7 +173,7 @@ class PeerTakeover:
     async def _relay(
         self, response: ClientResponse, scope: Scope, receive: Receive, send: Send, gone: asyncio.Future[None]
     ) -> None:
-        await self.under_way.run(scope, receive, send, lambda client: relay(response, receive, client.send, gone))
+        await self.relayed.run(scope, receive, send, lambda client: relay(response, receive, client.send, gone))
 
     # -- requests of lost frontends
 

@@ -21,12 +21,12 @@ from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position
 def install(app: FastAPI, runs: ResumableStreams) -> None:
     async def state(request: Request, rid: str) -> Response:
         def describe(run: Run) -> Response:
-            expires, last = runs.expires_in(run), run.kept.log.last
+            expires, last = runs.expires_in(run), run.retained.log.last
             return JSONResponse(
                 {
                     "rid": rid,
-                    "state": "ended" if run.kept.ended else "running",
-                    "clients": run.kept.clients,
+                    "state": "ended" if run.retained.ended else "running",
+                    "clients": run.retained.clients,
                     "tokens": run.offset(),
                     "last_event": None if last is None or not run.numbered else run.id_of(last),
                     "expires_in_s": None if expires is None else round(expires, 1),
@@ -101,11 +101,11 @@ def _index(run: Run, request: Request) -> int:
         position = parse_position(start)
     except BadEventIdError as error:
         raise RefusedError(400, f"from: {error}") from None
-    last = run.kept.log.last
+    last = run.retained.log.last
     if position > (0, 0) and not (run.numbered or run.start is None):
         raise RefusedError(
-            400, f"the response of request {run.kept.rid} has no events: it can only be read from the start"
+            400, f"the response of request {run.retained.rid} has no events: it can only be read from the start"
         )
     if position > (0, 0) and (last is None or position > last):
-        raise RefusedError(409, f"from: request {run.kept.rid} has not reached {start}")
-    return run.kept.log.from_position(position)
+        raise RefusedError(409, f"from: request {run.retained.rid} has not reached {start}")
+    return run.retained.log.from_position(position)

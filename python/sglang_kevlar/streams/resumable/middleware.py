@@ -124,10 +124,10 @@ class ResumableStreamMiddleware:
             return Reader(run, 0)
         run = attachable(found)
         await run.wait_for_event(last_id)
-        if run.kept.digest != body.digest():
+        if run.retained.digest != body.digest():
             raise RefusedError(422, "this Idempotency-Key was used with another request: path, query or body differ")
-        if wanted is not None and wanted != run.kept.rid:
-            raise RefusedError(409, f"this Idempotency-Key belongs to request {run.kept.rid}, not {wanted[:128]}")
+        if wanted is not None and wanted != run.retained.rid:
+            raise RefusedError(409, f"this Idempotency-Key belongs to request {run.retained.rid}, not {wanted[:128]}")
         return response_from(run, 0 if last_id is None else index_after(run, last_id), headers)
 
     def _begin(self, principal: str, key: str, body: _Body) -> Run:
@@ -191,14 +191,14 @@ def attachable(found: Run | Gone) -> Run:
     """The run, if a client can still read it. Raises RefusedError if not."""
     if isinstance(found, Gone):
         raise RefusedError(410, f"request {found.rid} is no longer retained: {found.reason}")
-    if found.kept.closed is not None:
-        raise RefusedError(410, f"request {found.kept.rid} cannot be resumed: {found.kept.closed}")
+    if found.retained.closed is not None:
+        raise RefusedError(410, f"request {found.retained.rid} cannot be resumed: {found.retained.closed}")
     return found
 
 
 def index_after(run: Run, last_id: str) -> int:
     """The index of the first event after ``last_id``. Raises RefusedError."""
-    log, rid = run.kept.log, run.kept.rid
+    log, rid = run.retained.log, run.retained.rid
     if run.start is not None and not run.numbered:
         raise RefusedError(
             400, f"the response of request {rid} has no events with ids: it can only be read from the start"
@@ -222,9 +222,9 @@ def response_from(run: Run, index: int, headers: Headers) -> Response:
     stream until it gets a 204. Clients that name the request by its id, as `sglang_kevlar.client` does, get an empty
     stream instead: they expect the same kind of response as before.
     """
-    log, rid = run.kept.log, RID_HEADER.decode()
+    log, rid = run.retained.log, RID_HEADER.decode()
     if run.numbered and log.complete and index == log.end and rid not in headers:
-        return Response(status_code=204, headers={rid: run.kept.rid, "cache-control": "no-store"})
+        return Response(status_code=204, headers={rid: run.retained.rid, "cache-control": "no-store"})
     return Reader(run, index)
 
 

@@ -69,8 +69,8 @@ class ResumableStreams:
         ``body`` is the size of the request body in bytes. Raises NoCapacityError and RidTakenError.
         """
         now = asyncio.get_running_loop().time()
-        kept = self.requests.add(principal, key, rid, digest, body, now)
-        run = self._runs[kept] = Run(kept, self.requests, lineage)
+        retained = self.requests.add(principal, key, rid, digest, body, now)
+        run = self._runs[retained] = Run(retained, self.requests, lineage)
         if self._sweeper is None:
             self._sweep()
         return run
@@ -81,11 +81,11 @@ class ResumableStreams:
 
     def abandon(self, principal: str, rid: str, why: str) -> None:
         """End a run because a peer has the same request. Its clients are forwarded to that peer."""
-        kept = self.requests.find_rid(principal, rid)
-        if isinstance(kept, RetainedStream):
-            run = self._runs[kept]
+        retained = self.requests.find_rid(principal, rid)
+        if isinstance(retained, RetainedStream):
+            run = self._runs[retained]
             run.superseded = True
-            self.requests.forget(kept, why)
+            self.requests.forget(retained, why)
             self._end(run)
             self._drop_record(run, why)
 
@@ -104,7 +104,7 @@ class ResumableStreams:
         """The number of unfinished runs that a drain must wait for: those with a client, and those that cannot
         migrate."""
         running = [run for run in self._runs.values() if not run.endpoint_returned]
-        return sum(run.kept.clients > 0 or not run.is_migratable for run in running)
+        return sum(run.retained.clients > 0 or not run.is_migratable for run in running)
 
     def status(self) -> dict[str, Any]:
         requests = self.requests
@@ -112,17 +112,17 @@ class ResumableStreams:
 
     def expires_in(self, run: Run) -> float | None:
         """Seconds until the run expires if no client reconnects. None while a client reads it."""
-        due = self.requests.expires(run.kept)
+        due = self.requests.expires(run.retained)
         return None if due is None else max(0.0, due - asyncio.get_running_loop().time())
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
-        for kept in self.requests.expire(loop.time()):
-            self._end(self._runs[kept])
-        for run in [run for run in self._runs.values() if run.kept.gone is not None]:
-            self._drop_record(run, run.kept.gone or "")
+        for retained in self.requests.expire(loop.time()):
+            self._end(self._runs[retained])
+        for run in [run for run in self._runs.values() if run.retained.gone is not None]:
+            self._drop_record(run, run.retained.gone or "")
             if run.endpoint_returned:
-                del self._runs[run.kept]
+                del self._runs[run.retained]
         self._sweeper = loop.call_later(SWEEP_INTERVAL_S, self._sweep) if self._runs else None
 
     def _end(self, run: Run) -> None:

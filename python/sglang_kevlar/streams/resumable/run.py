@@ -55,8 +55,8 @@ class Run:
     response through a `Reader`.
     """
 
-    def __init__(self, kept: RetainedStream, requests: Retention, lineage: Lineage | None = None) -> None:
-        self.kept = kept
+    def __init__(self, retained: RetainedStream, requests: Retention, lineage: Lineage | None = None) -> None:
+        self.retained = retained
         #: The frontends that have owned this request, in order, or None without --peers. Event ids carry their tags.
         self.lineage = lineage
         self.record: RunRecord | None = None
@@ -98,10 +98,10 @@ class Run:
                 body=body,
                 root_path=scope.get("root_path", ""),
             )
-            identity = (self.kept.principal, self.kept.key)
-            self.record = recorder.begin(self.kept.rid, identity, self.lineage, request)
+            identity = (self.retained.principal, self.retained.key)
+            self.record = recorder.begin(self.retained.rid, identity, self.lineage, request)
             self.lineage = self.record.lineage
-        self._progress = Progress(self.kept.rid, self.record, recorded)
+        self._progress = Progress(self.retained.rid, self.record, recorded)
         self._has_random_ids = scope["path"].endswith(RESPONSES_PATH)
         if recorded is not None and self.lineage is not None and self.lineage.before:
             self._base = self.lineage.before[-1][1]
@@ -114,7 +114,7 @@ class Run:
             # through `receive`, as in ASGI 2.3.
             scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.3"}
             await app(scope, self._receive, self._send)
-            if not self.kept.ended:
+            if not self.retained.ended:
                 raise IncompleteResponseError("the endpoint did not complete its response")
         except Exception as error:
             self._failed(error)
@@ -140,7 +140,7 @@ class Run:
     @property
     def is_migratable(self) -> bool:
         """Whether a peer has everything needed to resume this run after this frontend shuts down."""
-        running = not (self.kept.ended or self._abandoned.is_set())
+        running = not (self.retained.ended or self._abandoned.is_set())
         repeatable = self.start is None or not self._has_random_ids
         return running and repeatable and self.record is not None and self.record.is_adoptable
 
@@ -151,9 +151,9 @@ class Run:
         self.abandon()
 
     def _failed(self, error: Exception) -> None:
-        if self.kept.ended:
+        if self.retained.ended:
             # The response is complete, so clients need not know of an error that came later.
-            logger.error("Resumable stream %s: the endpoint failed after responding", self.kept.rid, exc_info=error)
+            logger.error("Resumable stream %s: the endpoint failed after responding", self.retained.rid, exc_info=error)
             return
         if self._abandoned.is_set():
             return
@@ -161,13 +161,13 @@ class Run:
         if self.start is None:
             self._forget("its endpoint failed")
         else:
-            self._requests.drop(self.kept, f"its endpoint failed mid-response: {type(error).__name__}")
+            self._requests.drop(self.retained, f"its endpoint failed mid-response: {type(error).__name__}")
         self.wake()
 
     async def _receive(self) -> Message:
         if self._body is not None:
             body, self._body = self._body, None
-            self._requests.body_consumed(self.kept)
+            self._requests.body_consumed(self.retained)
             return {"type": "http.request", "body": body, "more_body": False}
         await self._abandoned.wait()
         return {"type": "http.disconnect"}
@@ -189,7 +189,9 @@ class Run:
 
     def id_of(self, position: Position) -> str:
         """The id of the event at this position."""
-        return event_id(self.kept.rid, position, None if self.lineage is None else self.lineage.tag_at(position.tokens))
+        return event_id(
+            self.retained.rid, position, None if self.lineage is None else self.lineage.tag_at(position.tokens)
+        )
 
     def offset(self) -> int:
         """The number of tokens that the endpoint has received."""
@@ -198,30 +200,30 @@ class Run:
     def _begin(self, message: Message) -> None:
         headers = [(name.lower(), value) for name, value in message.get("headers", ())]
         self.numbered = any(n == b"content-type" and v.startswith(b"text/event-stream") for n, v in headers)
-        self.start = {**message, "headers": [*headers, (RID_HEADER, self.kept.rid.encode())]}
+        self.start = {**message, "headers": [*headers, (RID_HEADER, self.retained.rid.encode())]}
 
     def _end(self) -> None:
-        self._requests.end(self.kept, asyncio.get_running_loop().time())
+        self._requests.end(self.retained, asyncio.get_running_loop().time())
         if self.start is not None and self.start["status"] >= 400:
             # An error response has no output to lose, and a retry with the same key should run the request again.
             self._forget("it was refused")
 
     def _forget(self, why: str) -> None:
-        self._requests.forget(self.kept, why)
+        self._requests.forget(self.retained, why)
         if self.record is not None:
             # Drop the record immediately, because a client may reuse the key now.
             self.record.drop(why)
 
     async def _append(self, events: list[bytes], tokens: int) -> None:
-        kept = self.kept
+        retained = self.retained
         for event in events:
-            if kept.closed is not None and not await self._caught_up():
+            if retained.closed is not None and not await self._caught_up():
                 return
             last = self._position
             self._position = position = Position(tokens, last.number + 1 if last.tokens == tokens else 0)
             if self.numbered:
                 event = with_id(event, self.id_of(position))
-            self._requests.append(kept, event, position)
+            self._requests.append(retained, event, position)
 
     async def _caught_up(self) -> bool:
         """Wait until all clients have read all events. Returns False if no client is left.
@@ -229,11 +231,11 @@ class Run:
         This is the backpressure for a closed run, which grew too large to retain: it buffers one event at a time, and
         no new client can attach.
         """
-        while any(reader.index < self.kept.log.end for reader in self._readers):
+        while any(reader.index < self.retained.log.end for reader in self._readers):
             self.wake()
             await self.changed()
         if not self._readers:
-            self._requests.drop(self.kept, self.kept.closed or "")
+            self._requests.drop(self.retained, self.retained.closed or "")
             self.abandon()
         return not self._abandoned.is_set()
 
@@ -242,14 +244,14 @@ class Run:
     async def wait_for_event(self, last_id: str | None) -> None:
         """Wait until the replay reaches the event ``last_id``, which the client received from another frontend."""
         with contextlib.suppress(BadEventIdError):
-            position = None if last_id is None else parse_id(last_id, self.kept.rid)
+            position = None if last_id is None else parse_id(last_id, self.retained.rid)
             while position is not None and position.tokens <= self._base and not self._has_reached(position):
                 await self.changed()
 
     def _has_reached(self, position: Position) -> bool:
-        log = self.kept.log
+        log = self.retained.log
         reached = log.last is not None and log.last >= position
-        return reached or log.complete or self.failure is not None or self.kept.gone is not None
+        return reached or log.complete or self.failure is not None or self.retained.gone is not None
 
     async def changed(self) -> None:
         """Wait for the next state change of the run (`wake`)."""
@@ -267,18 +269,18 @@ class Run:
 
     def attach(self, reader: Reader) -> None:
         self._readers.add(reader)
-        self._requests.attach(self.kept)
+        self._requests.attach(self.retained)
 
     def detach(self, reader: Reader) -> None:
         self._readers.discard(reader)
-        self._requests.detach(self.kept, asyncio.get_running_loop().time())
+        self._requests.detach(self.retained, asyncio.get_running_loop().time())
         self.on_reader_progress()
 
     def on_reader_progress(self) -> None:
         """Call when a client has read events or has detached."""
-        self.kept.touched = asyncio.get_running_loop().time()
-        if self.kept.closed is not None:
-            self._requests.discard(self.kept, min((reader.index for reader in self._readers), default=0))
+        self.retained.touched = asyncio.get_running_loop().time()
+        if self.retained.closed is not None:
+            self._requests.discard(self.retained, min((reader.index for reader in self._readers), default=0))
             self.wake()
 
 
@@ -302,7 +304,7 @@ class Reader(Response):
             run.detach(self)
 
     async def _copy(self, listener: asyncio.Task[None], response: StartedResponse) -> None:
-        run, log = self._run, self._run.kept.log
+        run, log = self._run, self._run.retained.log
         while not listener.done():
             if run.superseded and response.start is None:
                 raise SupersededError
@@ -321,7 +323,7 @@ class Reader(Response):
             try:
                 piece, next_index = log.read(self.index, MAX_CHUNK_BYTES)
             except DiscardedError:
-                raise IncompleteResponseError(f"request {run.kept.rid}: {run.kept.gone}") from None
+                raise IncompleteResponseError(f"request {run.retained.rid}: {run.retained.gone}") from None
             if piece:
                 await response.send({"type": "http.response.body", "body": piece, "more_body": True})
                 self.index = next_index
@@ -332,8 +334,8 @@ class Reader(Response):
             elif run.handover_failure is not None:
                 await response.fail(run.handover_failure, RECONNECT_LINE if run.numbered else b"")
                 return
-            elif run.kept.gone is not None:
-                raise IncompleteResponseError(f"request {run.kept.rid}: {run.kept.gone}")
+            elif run.retained.gone is not None:
+                raise IncompleteResponseError(f"request {run.retained.rid}: {run.retained.gone}")
             else:
                 await run.changed()
 

@@ -50,7 +50,7 @@ class Follower(RollingState):
         else:
             self.old, self._versions = progress.old, progress.versions
             begins_with, other = (progress.new, progress.old) if progress.switched else (progress.old, None)
-        self._progress, self.under_way = progress, progress is not None
+        self._progress, self.in_progress = progress, progress is not None
         journal = self._requests.journal
         if changed := (begins_with, other) != (journal.weights, journal.other_weights):
             self._begin_with(begins_with, other)

@@ -49,7 +49,7 @@ MIN_COPY_BYTES_PER_S = 100e6
 _REPLY_TIMEOUT_S, _RETRY_DELAY_S = 5.0, 0.5
 
 #: the origins of weights, besides another group
-FILES, KEPT, CACHE, SHARED = "files", "memory", "weight cache", "shared memory"
+FILES, MEMORY, CACHE, SHARED = "files", "memory", "weight cache", "shared memory"
 
 #: Given the cluster key, returns the endpoints at which ranks of any host offer this rank's shard, each with its group.
 FindOffers = Callable[[keys.ClusterKey | None], dict[str, int]]
@@ -93,26 +93,26 @@ class StartWeights:
             self._shared = PersistentGpuWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
         self._load = model_runner.load_model_with_memory_saver
         self._loaded: LoadedWeights | None = None
-        self._origin = KEPT
+        self._origin = MEMORY
         model_runner.load_model_with_memory_saver = self._take
 
     def begin(self, ahead: bool) -> None:
         """An epoch begins. ``ahead``: it is a warm standby, which maps the serving rank's weights."""
-        if ahead and self.kept is not None:
-            self.kept.borrow()
+        if ahead and self.gpu_weights is not None:
+            self.gpu_weights.borrow()
 
     def promote(self) -> None:
         """Promotion: take over the previous epoch's weights. Raises an exception if they have changed meanwhile."""
-        if self.kept is not None:
-            self.kept.promote()
+        if self.gpu_weights is not None:
+            self.gpu_weights.promote()
 
     def origin(self) -> str:
         """Where this epoch's weights came from. Call this once per epoch."""
-        origin, self._origin = self._origin, KEPT
+        origin, self._origin = self._origin, MEMORY
         return origin
 
     @property
-    def kept(self) -> PersistentGpuWeights | None:
+    def gpu_weights(self) -> PersistentGpuWeights | None:
         """The GPU memory in which the weights outlive this rank, if any."""
         return self._shared if isinstance(self._shared, PersistentGpuWeights) else None
 
@@ -120,7 +120,7 @@ class StartWeights:
         """Offer the weights to starting ranks. Call this when the rank has just joined an epoch."""
         plan, sources = self._plan, list[WeightSource]()
         self.endpoint = ""
-        if self._loaded is None or (self.kept is not None and self.kept.name not in (AT_START, CHANGING)):
+        if self._loaded is None or (self.gpu_weights is not None and self.gpu_weights.name not in (AT_START, CHANGING)):
             return []
         try:
             self._loaded.memory()

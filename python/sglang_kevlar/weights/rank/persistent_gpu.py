@@ -215,12 +215,12 @@ class PersistentGpuWeights:
     def _write(self, name: WeightsName) -> None:
         """Write the manifest. Raises ValueError if the weights are not where the next rank would find them."""
         assert self._model is not None
-        kept = {piece.address for piece in self._tensors.pieces}
+        persistent = {piece.address for piece in self._tensors.pieces}
         storages = self._model.memory.storages
-        small = [storage.nbytes() for storage in storages if storage.data_ptr() not in kept]
-        if len(small) + len(kept) > len(storages) or sum(small) > _MAX_SMALL_TOTAL_BYTES:
+        small = [storage.nbytes() for storage in storages if storage.data_ptr() not in persistent]
+        if len(small) + len(persistent) > len(storages) or sum(small) > _MAX_SMALL_TOTAL_BYTES:
             raise ValueError("loading has replaced some of the persistent tensors")
-        content = [_checksum(each) if each.data_ptr() in kept else _bytes(each) for each in storages]
+        content = [_checksum(each) if each.data_ptr() in persistent else _bytes(each) for each in storages]
         manifest = _Manifest(self._owner, name, self._model.memory.layout, content)
         gpu_manifest.write(self._path, name, msgspec.msgpack.encode(manifest))
         self.name = self._announced = name
@@ -275,6 +275,6 @@ def _checksum(storage: torch.UntypedStorage) -> int:
     words = flat[: len(flat) // 4 * 4].view(torch.int32)
     places = torch.arange(1, min(len(words), _CHECKSUM_CHUNK_WORDS) + 1, device=flat.device)
     total = flat[len(words) * 4 :].sum(dtype=torch.int64)
-    for part in words.split(_CHECKSUM_CHUNK_WORDS):
-        total = total * 31 + (part * places[: len(part)]).sum()
+    for chunk in words.split(_CHECKSUM_CHUNK_WORDS):
+        total = total * 31 + (chunk * places[: len(chunk)]).sum()
     return int(total)

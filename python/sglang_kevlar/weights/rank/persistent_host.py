@@ -42,10 +42,11 @@ class _Head(msgspec.Struct, frozen=True):
 class SharedWeights:
     """The shared weights at one path, which `runtime.processes.persistent_memory` has created."""
 
-    def __init__(self, path: str, patience: float) -> None:
-        """``patience``: seconds to wait for another rank that is loading the weights, before loading a private copy."""
+    def __init__(self, path: str, lock_timeout_s: float) -> None:
+        """``lock_timeout_s``: seconds to wait for another rank that is loading the weights, before loading a private
+        copy."""
         self._path = path
-        self._lock_timeout_s = patience
+        self._lock_timeout_s = lock_timeout_s
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         """Returns the loaded model, and whether its weights were mapped instead of loaded.

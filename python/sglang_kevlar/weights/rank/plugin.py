@@ -42,13 +42,13 @@ class WeightsPlugin(RankPlugin):
         place = (incarnation.group, incarnation.epoch)
         self._scheduler = scheduler
         self._transfers = RankWeights(
-            scheduler, incarnation.plan, incarnation.paths, *place, self._rank, loader.offer(*place), loader.kept
+            scheduler, incarnation.plan, incarnation.paths, *place, self._rank, loader.offer(*place), loader.gpu_weights
         )
         return True
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         loader = self._loader
-        name = "" if loader.kept is None else loader.kept.name
+        name = "" if loader.gpu_weights is None else loader.gpu_weights.name
         info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: name}
 
     def before_messages(self, messages: list[Any]) -> None:

@@ -47,15 +47,15 @@ class WeightTarget:
         endpoint: str,
         ticket: str,
         timeout: float,
-        answer_within: float = BEGIN_TIMEOUT_S,
+        begin_timeout_s: float = BEGIN_TIMEOUT_S,
     ) -> None:
-        """``timeout`` limits the whole transfer, and ``answer_within`` the wait for the first reply, in seconds."""
+        """``timeout`` limits the whole transfer, and ``begin_timeout_s`` the wait for the first reply, in seconds."""
         self._memory = memory
         self._network = network
         self._endpoint = endpoint
         self._ticket = ticket
         self._deadline = time.monotonic() + timeout
-        self._begin_timeout_s = answer_within
+        self._begin_timeout_s = begin_timeout_s
 
     def fetch(self) -> int:
         """Copy the weights. Returns how many bytes they have. Raises TransferError."""

@@ -64,10 +64,10 @@ class RankWeights:
         epoch: int,
         rank: int,
         offers: Sequence[WeightSource] = (),
-        kept: PersistentGpuWeights | None = None,
+        gpu_weights: PersistentGpuWeights | None = None,
     ) -> None:
-        """``offers`` send the weights to starting ranks, and are stopped when the weights change. ``kept``: the GPU
-        memory in which the weights outlive this rank, if any.
+        """``offers`` send the weights to starting ranks, and are stopped when the weights change. ``gpu_weights``: the
+        GPU memory in which the weights outlive this rank, if any.
         """
         self._updater = scheduler.weight_updater
         self._flush: Callable[[], bool] = scheduler.flush_cache
@@ -76,7 +76,7 @@ class RankWeights:
         self._network: Network | None = None
         self._source: WeightSource | None = None
         self._offers = offers
-        self._kept = kept
+        self._gpu_weights = gpu_weights
         self._fetching: _Fetch | None = None
         #: First rank only: the request to reply to once all ranks have reported, and the deadline for that.
         self._pending: tuple[ServeWeightsReq | FetchWeightsReq, float] | None = None
@@ -105,8 +105,8 @@ class RankWeights:
 
     def follow(self, content: str) -> None:
         """Set the name of the weights, as the frontend has sent it. The software version may follow after a space."""
-        if self._kept is not None:
-            self._kept.follow(WeightsName(content.partition(" ")[0]))
+        if self._gpu_weights is not None:
+            self._gpu_weights.follow(WeightsName(content.partition(" ")[0]))
 
     def failed(self) -> None:
         """An update has failed, so this rank's weights may no longer match any name."""
@@ -166,10 +166,10 @@ class RankWeights:
             if not statement.reason and not self._flush():
                 statement = RankStatement(statement.ticket, reason="it was still running requests", busy=True)
             self._report(statement)
-        if self._kept is not None and self._kept.are_due:
+        if self._gpu_weights is not None and self._gpu_weights.are_due:
             with suppress(TransferError):  # the weights are incomplete
                 self._check_servable()
-                self._kept.keep()
+                self._gpu_weights.keep()
         now = time.monotonic()
         if self._pending is None or now < self._next_poll:
             return None
@@ -222,14 +222,14 @@ class RankWeights:
     def _begin_change(self, named: bool) -> None:
         """``named``: the frontend will send the name of the new weights."""
         self._end_offers("they have changed since the start")
-        if self._kept is None:
+        if self._gpu_weights is None:
             return
         # Frontends of other hosts may each have their own name for the same weights.
         if named and self._plan.makes_next and self._plan.join is None:
-            self._kept.change()
+            self._gpu_weights.change()
         else:
-            self._kept.give_up("they have changed since the start")
-            self._kept = None
+            self._gpu_weights.give_up("they have changed since the start")
+            self._gpu_weights = None
 
     def _end_offers(self, reason: str) -> None:
         for offer in self._offers:
