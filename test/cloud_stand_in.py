@@ -7,10 +7,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Cloud:
-    """Answers the requests in ``items``, which have the needed header, and 404 to others."""
+    """Serves the requests in ``items`` if they have the required header, and responds with 404 to others."""
 
     def __init__(self) -> None:
-        #: by method and path: the header with its value, and the answer
+        #: by method and path: the header with its value, and the response
         self.items: dict[str, tuple[tuple[str, str], str]] = {}
         cloud = self
 

@@ -33,7 +33,7 @@ class ClusterStandIn:
         #: the queries of all requests
         self.asked: list[dict[str, str]] = []
         self._watches: list[web.Request] = []
-        #: whether it ends each watch as soon as it has told what it knows
+        #: whether each watch is closed as soon as the current state has been sent
         self.ends_watches = False
 
     async def start(self) -> ClusterStandIn:

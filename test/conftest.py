@@ -44,8 +44,8 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_finish() -> None:
-    """What the imports have left is for good. Looking through it takes the collector a third of a second and more, and
-    a test whose process stands still for so long sees leases and deadlines pass."""
+    """Freeze the objects of the imports. A garbage collection over them takes a third of a second or more, and a test
+    whose process stalls for that long sees leases and deadlines expire."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)

@@ -1,6 +1,6 @@
-"""Two processes with upstream's groups; one is killed while the other waits for it, which then meets a new one.
+"""Two processes with SGLang's groups; one is killed while the other waits for it, which then meets a new one.
 
-The same with gloo, as if that were on a device, and with NCCL: torch's group, upstream's PyNCCL, and that in a captured
+The same with gloo, as if that were on a device, and with NCCL: torch's group, SGLang's PyNCCL, and that in a captured
 graph.
 """
 
@@ -94,8 +94,8 @@ class Sums:
 
 
 class StandIn:
-    """For PyNCCL where there is no device: to give it up takes until its graphs are gone, and then until its peers give
-    it up, too. It holds the group of CPUs, as upstream's does."""
+    """Stands in for PyNCCL without a device. An abort blocks until its graphs are gone and its peers have aborted, too.
+    It holds the CPU group, as SGLang's does."""
 
     available, comm = True, 1
 
@@ -191,7 +191,8 @@ class Pair:
         self._members[rank] = self._start(rank)
 
     def leave(self) -> None:
-        """Nobody is dead, and both are asked to leave; one waits for the other, and hears nothing."""
+        """No rank has crashed, and both are asked to leave. One is blocked waiting for the other, and misses the
+        request."""
         pids = [process.pid for process, _ in self._members]
         for (_, pipe), way in zip(self._members, ("nothing", "request"), strict=True):
             pipe.send(way)

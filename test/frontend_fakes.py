@@ -127,7 +127,7 @@ class FakeGroups:
         self._ids = list(range(args.worker_groups))
         self.active = args.worker_groups - args.standby_groups
         self.kill, self.on_internal_error = kill, internal_error
-        #: groups that were told that they may end
+        #: groups that were allowed to exit
         self.gone: list[int] = []
         self.urgent_calls = 0
 

@@ -28,7 +28,7 @@ class Steps:
 
 
 def steps(function: Callable[[], Any]) -> int:
-    """How many lines ``function()`` runs. Each turn of a loop counts, also in a comprehension."""
+    """How many lines ``function()`` runs. Each loop iteration counts, also in a comprehension."""
     with Steps() as counted:
         function()
     return counted.count

@@ -8,7 +8,7 @@ from typing import Any
 
 
 def eventually(condition: Callable[[], Any], seconds: float = 30.0, said: Callable[[], Any] | None = None) -> Any:
-    """What it returns once that is true. ``said``: what a failure tells."""
+    """The condition's result, once that is true. ``said``: the message on failure."""
     deadline, pause = time.monotonic() + seconds, 0.002
     while not (value := condition()):
         assert time.monotonic() < deadline, "it did not happen" if said is None else said()

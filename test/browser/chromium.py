@@ -54,7 +54,7 @@ class Page:
         self._log = (self._directory / "chromedriver.log").open("wb")
         environment = {**os.environ, "HOME": str(self._directory), "TMPDIR": str(self._directory)}
         command = ["chromedriver", f"--port={self._port}"]
-        # A group of its own, so that a driver that died takes no browser with it that would live on.
+        # A separate process group, so that the browser can be killed even after its driver has crashed.
         self._driver = subprocess.Popen(
             command, stdout=self._log, stderr=subprocess.STDOUT, env=environment, start_new_session=True
         )

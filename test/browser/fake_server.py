@@ -149,15 +149,15 @@ class FakeServer:
 
 
 async def health_generate() -> None:
-    """Upstream's, which is replaced."""
+    """SGLang's route, which our own replaces."""
 
 
 async def ready() -> None:
-    """Upstream's, which is replaced."""
+    """SGLang's route, which our own replaces."""
 
 
 if __name__ == "__main__":
-    # To look at the page: `PYTHONPATH=python:test/browser python test/browser/fake_server.py`.
+    # To view the dashboard: `PYTHONPATH=python:test/browser python test/browser/fake_server.py`.
     groups = FakeGroups()
     with FakeServer(groups, 8080) as server, contextlib.suppress(KeyboardInterrupt):
         print(server.url + "/kevlar/", datetime.now(UTC))

@@ -1,4 +1,4 @@
-"""What is done with the anthropic package: each program returns all that its user can see of the answers."""
+"""Programs that use the anthropic package. Each returns all that its user can see of the responses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TOOL = {
 }
 
 
-@functools.cache  # to make one takes longer than a short answer
+@functools.cache  # creating a client takes longer than a short response
 def client(url: str) -> anthropic.Anthropic:
     return anthropic.Anthropic(base_url=url, api_key="none", max_retries=0, timeout=60)
 

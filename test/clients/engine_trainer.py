@@ -1,5 +1,5 @@
 """A trainer that holds an Engine, as verl does: it calls the tokenizer manager, aborts all samples for each update, and
-goes on with their tokens. Run by `test_trainers`, which judges the samples that this program prints."""
+continues them from their tokens. Run by `test_trainers`, which checks the samples that this program prints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs of clients, run undisturbed and again while a rank of the group that works for them is killed."""
+"""Runs client programs without a failure, and again while a rank of the group that serves them is killed."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class Kills(threading.Thread):
 
 
 def same_through_a_kill(watched: Watched, program: Callable[[], Any], seed: int) -> None:
-    """``program`` undisturbed and then through kills until one moved a request of it: one and the same outcome."""
+    """Run ``program`` without a failure, then with kills until a request has migrated. The outcomes must be equal."""
     chance = random.Random(seed)
     started = time.monotonic()
     expected = program()

@@ -1,4 +1,4 @@
-"""What is done with the openai package: each program returns all that its user can see of the answers."""
+"""Programs that use the openai package. Each returns all that its user can see of the responses."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ class Lookup(pydantic.BaseModel):
     limit: int = pydantic.Field(ge=0, le=99)
 
 
-#: tokens of each tiny model (tools/tiny_models/make_models.py), and what is one of them: the end of an answer, and of a
-#: call
+#: The vocabulary size of the tiny models (tools/tiny_models/make_models.py), and the tokens that end a response and a
+#: tool call.
 VOCABULARY, END, END_OF_CALL = 2048, "<|im_end|>", "</tool_call>"
 JSON_SCHEMA = {"type": "json_schema", "json_schema": {"name": "city", "schema": _SCHEMA, "strict": True}}
 
 
-@functools.cache  # to make one takes longer than a short answer
+@functools.cache  # creating a client takes longer than a short response
 def client(url: str) -> openai.OpenAI:
     # No retries: a request that is sent again would hide that it was lost.
     return openai.OpenAI(base_url=url + "/v1", api_key="none", max_retries=0, timeout=60)
@@ -135,7 +135,7 @@ def tools(url: str) -> Any:
 
 
 def tools_stream(url: str) -> Any:
-    """The streaming helper, which takes only strict tools, and refuses an answer that does not end by itself."""
+    """The streaming helper, which takes only strict tools, and refuses a response that does not end by itself."""
     said, done, ids = [], [], []
     with client(url).chat.completions.stream(
         model=MODEL,

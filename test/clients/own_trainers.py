@@ -91,7 +91,7 @@ class OwnSlime(Trainer):
                 self._note(payload["input_ids"], answer)
             return answer
 
-        async def get(asked: str) -> Any:  # the router's answer
+        async def get(asked: str) -> Any:  # the router's response
             return {"workers": [{"url": url}]} if asked.endswith("/workers") else await own_get(asked)
 
         self._rollout.post, self._rollout.get = post, get
@@ -174,7 +174,7 @@ class OwnMiles(OwnSlime):
 
 
 class OwnAreal(Trainer):
-    """Samples that an update interrupts go on with the new weights."""
+    """Samples that an update interrupts continue with the new weights."""
 
     def __init__(self, url: str, models: list[Path], folder: Path, first_version: int) -> None:
         super().__init__(url, models, folder, first_version)
@@ -245,7 +245,8 @@ class OwnAreal(Trainer):
 
 
 class OwnVerl(Trainer):
-    """Its launch starts a server by `KevlarReplica`. Samples that an update interrupts go on with the new weights."""
+    """Its launch starts a server with `KevlarReplica`. Samples that an update interrupts continue with the new
+    weights."""
 
     def __init__(self, url: str, models: list[Path], folder: Path, first_version: int) -> None:
         here = str(Path(__file__).parent)

@@ -68,7 +68,7 @@ def test_samples_survive_kills(kind: type[Trainer], models: Path, other_weights:
 
 @pytest.mark.slow
 def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weights: Path, tmp_path: Path) -> None:
-    """The trainer makes it once. Updates go on while a group is dead, and reach it when it is back."""
+    """The trainer creates the process group once. Updates continue while a group is down, and reach it afterwards."""
     checkpoints = [models / "llama-f32", other_weights]
     server = Server(checkpoints[0], tmp_path / "log", "--weight-version", "0", *FLAGS)
 
@@ -122,7 +122,7 @@ def test_a_trainer_that_never_connects_does_not_delay_shutdown(models: Path, tmp
             return httpx.post(f"{server.url}/init_weights_update_group", json=order, timeout=60)
 
         joining = [pool.submit(join, backend) for backend in ("gloo", "nccl")]
-        # The frontend looks whether somebody listens, before each of the two comes.
+        # The frontend probes the port before each of the two connections.
         connections = [silent.accept()[0] for _ in range(4)]
         assert server.stop() == 0, server.log_end()
         assert [answer.result().status_code for answer in joining] == [503, 503]

@@ -52,8 +52,8 @@ class Sample:
         return self.wanted - len(self.tokens)
 
     def add(self, answer: Answer, version: str | None = None) -> str:
-        """Append what the answer has, as frameworks do. ``version``: the trainer's own name of its weights. Returns why
-        the answer ended."""
+        """Append the response to the sample, as RL frameworks do, and return its finish reason. ``version``: the
+        trainer's own name of its weights."""
         meta = answer["meta_info"]
         pairs = meta.get("output_token_logprobs") or []
         tokens, logprobs = [each[1] for each in pairs], [each[0] for each in pairs]
@@ -171,7 +171,7 @@ class Slime(Trainer):
 
 
 class Miles(Trainer):
-    """`--rollout-external`, `disk-delta`: samples go on over an update. Each request names the version it needs."""
+    """`--rollout-external`, `disk-delta`: samples continue across an update. Each request names its version."""
 
     async def step(self) -> None:
         wish = {"min_version": self.version}
@@ -218,7 +218,7 @@ def buckets(model: Path) -> Iterator[list[tuple[str, Any]]]:
 
 
 class Areal(Trainer):
-    """`AREAL_LLM_SERVER_ADDRS`, weights over disk. It names versions itself, and goes on with what was aborted."""
+    """`AREAL_LLM_SERVER_ADDRS`, with weights on disk. It names versions itself, and continues aborted samples."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -388,7 +388,8 @@ class Publisher(Trainer):
 
 
 class Judge:
-    """Asks an undisturbed server for the probability of each token of the samples, with the weights of its version."""
+    """Asks a failure-free server for the probability of each sampled token, under the weights of that token's
+    version."""
 
     def __init__(self, url: str, models: list[Path]) -> None:
         self._client = httpx.Client(base_url=url, timeout=120)

@@ -24,7 +24,7 @@ from verl.plugin.platform.platform_cuda import PlatformCUDA  # noqa: E402
 # isort: split
 from verl.checkpoint_engine.base import CheckpointEngine, CheckpointEngineRegistry  # noqa: E402
 
-#: where the test says which folders have the weights of even and of odd versions
+#: the variable that names the folders with the weights of even and of odd versions
 MODELS = "KEVLAR_VERL_MODELS"
 
 

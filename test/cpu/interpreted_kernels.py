@@ -14,7 +14,7 @@ from sglang_cpu.speculation import slots, trees
 
 
 def drafted(topk: int, steps: int, n: int, requests: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """The list of parents and the selected drafts, as upstream's draft worker makes them of random scores."""
+    """The list of parents and the selected drafts, as SGLang's draft worker makes them of random scores."""
     torch.manual_seed(0)
     scores = torch.rand(requests, topk)
     every, parents = [scores.unsqueeze(1)], [torch.arange(-1, topk).expand(requests, -1)]

@@ -1,4 +1,4 @@
-"""The CPU platform plug-in: when it steps aside, what it answers, how threads are shared out."""
+"""The CPU platform plug-in: when it stays inactive, what it reports, and how it divides threads."""
 
 import importlib
 import json
@@ -71,7 +71,7 @@ def _arguments(**given):
 
 @pytest.fixture
 def upstream():
-    """SGLang, which is imported before our platform: it looks for that."""
+    """SGLang. It must be imported before our platform, which checks for that."""
     return importlib.import_module("sglang")
 
 

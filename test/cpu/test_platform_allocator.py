@@ -1,4 +1,4 @@
-"""The paged allocator in torch against a straightforward reference, upstream's own checks switched on."""
+"""The paged allocator in torch against a straightforward reference, SGLang's own checks switched on."""
 
 import random
 

@@ -64,7 +64,7 @@ def sampler(monkeypatch):
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
     module = importlib.import_module("sglang.srt.layers.sampler")
     monkeypatch.setattr(module, "murmur_hash32", batch_invariance.murmur_hash32)
-    # Compiled by upstream's decorator when another test imported it first.
+    # Compiled by SGLang's decorator when another test imported it first.
     with torch.compiler.set_stance("force_eager"):
         yield module
 

@@ -36,7 +36,7 @@ class Experts:
         self.chosen = StandardTopKOutput(weights, ids.to(torch.int32), None)
 
     def rank(self, monkeypatch: pytest.MonkeyPatch, rank: int, ranks: int) -> torch.Tensor:
-        """What one of ``ranks`` computes, with the numbers that upstream's dispatcher gives the experts there."""
+        """What one of ``ranks`` computes, with the numbers that SGLang's dispatcher gives the experts there."""
         monkeypatch.setattr(standard, "get_parallel", lambda: SimpleNamespace(moe_ep_size=ranks, moe_ep_rank=rank))
         monkeypatch.setattr(standard, "get_device", lambda: "cpu")
         share = EXPERTS // ranks
@@ -50,7 +50,7 @@ class Experts:
         return expert_parallel.make_forward(UPSTREAM)(layer, sent.hidden_states, sent.topk_output, config)
 
     def dense(self) -> torch.Tensor:
-        """All experts over all tokens, in float64, by nobody's code but this."""
+        """A reference that runs all experts over all tokens in float64, and shares no code with SGLang."""
         gate, up = torch.einsum("th,eoh->teo", self.x.double(), self.up.double()).chunk(2, dim=-1)
         every = torch.einsum("teo,eho->teh", torch.nn.functional.silu(gate) * up, self.down.double())
         weights = torch.zeros(len(self.x), EXPERTS, dtype=torch.float64)

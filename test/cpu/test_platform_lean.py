@@ -1,4 +1,4 @@
-"""Fewer calls of torch, the same bits as upstream's."""
+"""The lean functions make fewer torch calls than SGLang's, and give bitwise equal results."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class Layer:
         self.latent = random(2, CONTEXT, WIDTH) / 3
         slots = torch.randperm(SLOTS, generator=generator)
         self.req_to_token = slots[: 2 * CONTEXT].view(2, CONTEXT)
-        # What nobody wrote must not matter.
+        # Unwritten slots must not affect the result.
         self.pool = torch.full((SLOTS, 1, WIDTH), float("nan"), dtype=dtype)
         self.pool[self.req_to_token, 0] = self.latent
 

@@ -12,7 +12,7 @@ _TIED: Fields = {"tie_word_embeddings": True}
 _WINDOWS: Fields = {"sliding_window": WINDOW, "layer_types": ["sliding_attention", "full_attention"]}
 _EXPERTS: Fields = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
 _LOCAL_EXPERTS: Fields = {"num_local_experts": 4, "num_experts_per_tok": 2}
-#: of DeepSeek V3, and of those who took over its experts
+#: fields of DeepSeek V3, and of the models that adopted its experts
 _ROUTED_EXPERTS: Fields = {
     "n_routed_experts": 4,
     "n_shared_experts": 1,

@@ -32,7 +32,7 @@ def killed_by_token_777() -> None:
 
 
 def raises_for_token_778() -> None:
-    """A prompt that begins with this token has a fault that nobody knows of: computing its sixth token fails, or its
+    """A prompt that begins with this token triggers an unknown bug: computing its sixth token fails, or its
     embedding."""
     run_batch = KevlarScheduler.run_batch
 
@@ -58,7 +58,7 @@ def blank_shadow() -> None:
 
 
 def lively_dummies() -> None:
-    """Not broken: ``--load-format dummy`` gives weights with which answers depend on the whole context."""
+    """Not broken: ``--load-format dummy`` gives weights with which responses depend on the whole context."""
     import lively_weights
     from sglang.srt.model_loader import loader
 

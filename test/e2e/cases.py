@@ -1,6 +1,6 @@
-"""The catalogue of what a request can carry, as HTTP requests whose answers can be compared.
+"""The catalogue of request features, as HTTP requests whose responses can be compared.
 
-A case is run undisturbed and again while its group dies; `RequestResult.difference` says in which way the two differ.
+A case runs without a failure, and again while its group crashes; `Answer.difference` says how the two differ.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PROMPT = "def parse_arguments(self, argv, namespace=None):\n    for option in"
 LONG_PROMPT = " ".join(
     f"import module_{i % 97} as m{i % 13}; value_{i % 31} = m{i % 13}.call({i % 7})" for i in range(90)
 )
-#: of a server that answers all of the catalogue, some of it in parts or after a wait
+#: flags of a server that serves the whole catalogue, some of it in chunks or after queueing
 FLAGS = ("--enable-deterministic-inference", "--chunked-prefill-size", "256", "--max-running-requests", "16")
 FLAGS += ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
 #: most of its characters are several tokens
@@ -29,12 +29,12 @@ CHARACTERS = "你好🥹🥹🥹!今天👩‍🚀天气很好。" * 2
 
 @dataclass
 class Answer(wire.Answer):
-    """What a client got, with what our server says of it in the native API."""
+    """What a client received, with the failover metadata of the native API."""
 
     redirects: int = 0
-    #: why it is not exact, as far as it says so
+    #: why the response is approximate, if the server reports that
     approximate: str = ""
-    #: tokens that the last group computed again, and prompt tokens that it found in its cache
+    #: tokens that the last group recomputed, and prompt tokens that it found in its cache
     recomputed: int = 0
     cached: int = 0
 
@@ -60,7 +60,7 @@ class Answer(wire.Answer):
         self.cached = meta.get("cached_tokens", 0)
 
     def difference(self, other: Answer) -> str | None:
-        """None when ``other`` is the same answer, token for token; log-probs within float tolerance."""
+        """None when ``other`` is the same response, token for token; log-probs within float tolerance."""
         for name in ("status", "error", "done"):
             mine, theirs = getattr(self, name), getattr(other, name)
             if mine != theirs:
@@ -83,9 +83,9 @@ class Case:
     name: str
     path: str
     body: dict[str, Any]
-    #: answers of two undisturbed runs are equal
+    #: responses of two failure-free runs are equal
     exact: bool = True
-    #: the only right text of the answer, where the request says it
+    #: the only correct text of the response, if the request determines it
     text: str | None = None
 
     def run(
@@ -117,7 +117,7 @@ class Case:
 
 
 def answered(url: str, cases: Sequence[Case]) -> list[tuple[Case, Answer]]:
-    """Each with its answer, which is complete."""
+    """Each case with its complete response."""
     with ThreadPoolExecutor(8) as pool:
         answers = list(pool.map(lambda case: case.run(url), cases))
     for case, answer in zip(cases, answers, strict=True):
@@ -153,13 +153,13 @@ def native(name: str, stream: bool = True, prompt: str | list[str] = PROMPT, **f
 
 
 def spelled(name: str, stream: bool, text: str) -> Case:
-    """An answer of which every character is given."""
+    """A case in which every character of the response is prescribed."""
     case = native(name, stream, "Say: ", sampling={"regex": text, "max_new_tokens": 8 * len(text), "ignore_eos": False})
     return replace(case, text=text)
 
 
 def catalogue(url: str, seeded: bool, lora: str | None = None) -> list[Case]:
-    """Every feature of the continuity list. Stop strings and ids are taken from what the model really says."""
+    """Every feature of the continuity list. Stop strings and ids are taken from the model's real output."""
     facts = learn(url, hang=180.0, eos_id=2, lora=lora, tokens=64)
     listed = [one for one in features(facts) if one.exact and (seeded or "seeded" not in one.name)]
     cases = [Case(one.id, one.endpoint, one.body) for one in listed]

@@ -1,4 +1,4 @@
-"""Upstream's weight cache daemon where there is no GPU: its own code, with tensors in the host's shared memory in place
+"""SGLang's weight cache daemon where there is no GPU: its own code, with tensors in the host's shared memory in place
 of those that CUDA shares between processes.
 """
 
@@ -30,7 +30,7 @@ def _configure_models_as_ranks_do() -> None:
 def main(path: str, flags: list[str]) -> None:
     os.environ["SGLANG_WEIGHT_CACHE_SOCKET_TEMPLATE"] = path + "{device_uuid}"
     os.environ["SGLANG_WEIGHT_CACHE_READY_TEMPLATE"] = path + "{device_uuid}.ready"
-    # By name: whoever attaches is no child of this process.
+    # Shared by name, because the ranks that attach are not children of this process.
     torch.multiprocessing.set_sharing_strategy("file_system")
     load_plugins()
     from sglang.srt.server_args import prepare_server_args
@@ -39,7 +39,7 @@ def main(path: str, flags: list[str]) -> None:
     from sglang.srt.weight_cache import daemon
 
     class Platform:
-        """The CPU as upstream's daemon would have it."""
+        """The CPU platform, as SGLang's daemon needs it."""
 
         def __getattr__(self, name: str):  # type: ignore[no-untyped-def]
             return getattr(platform, name)

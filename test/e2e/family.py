@@ -1,4 +1,4 @@
-"""Each family of models has to answer as transformers does, and to go on exactly where another group stopped."""
+"""Each model family must generate what transformers does, and resume exactly where another group stopped."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def check_answers(engine: ResumeEngine, expected: dict[int, list[int]]) -> None:
 
 
 def check_goes_on(engine: ResumeEngine) -> None:
-    """Requests that were cut off anywhere get the rest of their answer, with an empty cache and with a full one."""
+    """Requests that were cut off anywhere get the rest of their response, with an empty cache and with a full one."""
     tested = [
         Case(f"prompt of {length}", greedy(prompt(length + 1, length), return_logprob=True)) for length in LENGTHS
     ]

@@ -1,4 +1,4 @@
-"""Requests with every field of every route at and past its bounds, made from what the server says of its own API."""
+"""Requests with every field of every route at and past its bounds, generated from the server's OpenAPI schema."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def values(vocabulary: int, context: int) -> list[Any]:
 
 
 def every_field(api: dict[str, Any], sampling: list[str], vocabulary: int, context: int) -> Iterator[FieldValue]:
-    """``api``: the server's openapi.json. ``sampling``: the fields of upstream's sampling parameters."""
+    """``api``: the server's openapi.json. ``sampling``: the fields of SGLang's sampling parameters."""
     for path, operations in api["paths"].items():
         if path in OPERATORS or "{" in path:
             continue

@@ -78,7 +78,7 @@ class Joined:
         )
 
     def group(self, server: Server) -> dict[str, Any]:
-        """What the server's status says of it; empty when it does not know it."""
+        """The group's entry in the server's status; empty if the server does not know the group."""
         return next((group for group in server.status()["groups"] if group["name"] == self.name), {})
 
     def wait_ready(self, server: Server) -> None:

@@ -25,18 +25,19 @@ MANY = ["--max-redirects", "50", "--poison-deaths", "5"]
 
 
 class World:
-    """A server whose groups lose ranks, and what it answered before."""
+    """A server whose groups lose ranks, and its baseline responses."""
 
     def __init__(self, server: Server) -> None:
         self.server = server
         self.expected = answered(server.url, CASES)
 
     def check(self, answers: list[Answer] | None = None) -> None:
-        """These answers, or those that come now, are the same."""
+        """The given responses, or else new ones, equal the baseline."""
         check(self.expected, answers or [answer for _, answer in answered(self.server.url, CASES)])
 
     def lose(self, group: int, ranks: list[int], after: float) -> None:
-        """Kill ranks of a group under load: the answers stay, and who lives keeps its process."""
+        """Kill ranks of a group under load. The responses are unchanged, and the surviving ranks keep their
+        processes."""
         before = self.server.group(group)
         with ThreadPoolExecutor(len(CASES)) as pool:
             running = [pool.submit(case.run, self.server.url) for case in CASES]
@@ -49,7 +50,7 @@ class World:
             assert (one != other) is (rank in ranks), f"rank {rank}: {one}, then {other}"
 
     def leave(self, group: int) -> None:
-        """Nobody dies but the detokenizer: all ranks leave the epoch, and are those of the next."""
+        """Only the detokenizer crashes: all ranks leave the epoch, and form the next one."""
         before = self.server.group(group)
         os.kill(before["pids"]["detokenizer"], signal.SIGKILL)
         assert self.wait_epoch(group, before["epoch"])["pids"]["ranks"] == before["pids"]["ranks"]
@@ -63,7 +64,7 @@ class World:
         return self.server.wait(there, f"group {group} behind epoch {behind}")["groups"][group]
 
     def spare_takes_over(self, group: int) -> None:
-        """The only rank of a group dies, and its spare is the next."""
+        """The only rank of a group crashes, and its spare replaces it."""
         spare = self.spare(group)
         self.lose(group, [0], 0.3)
         assert self.server.group(group)["pids"]["ranks"] == [spare]

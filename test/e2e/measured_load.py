@@ -1,4 +1,4 @@
-"""Streams without end from several clients: each answer is compared, and how long it stood still is noted."""
+"""Endless streams from several clients. Each response is compared, and its longest stall is recorded."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from streams import Repeated
 
 @dataclass
 class Phase:
-    """What the answers that ended in it had to suffer."""
+    """Measurements of the responses that finished during one phase."""
 
-    #: longest pause of each answer, from its request to its end; ms
+    #: longest pause of each response, from its request to its end; ms
     stalls: list[float] = field(default_factory=list)
     moved: int = 0
 
@@ -30,13 +30,13 @@ class Phase:
 
 
 class MeasuredLoad(Repeated):
-    """``expected``: cases with their possible answers, by weight version: token ids of each part (n > 1)."""
+    """``expected``: cases with their possible responses, by weight version: token ids of each part (n > 1)."""
 
     def __init__(self, server: Server, expected: list[tuple[Case, dict[str, list[list[int]]]]]) -> None:
         super().__init__(server.url, expected)
         self._lock = threading.Lock()
         self.phase = Phase()
-        #: of the answers, by weight version
+        #: of the responses, by weight version
         self.versions: dict[str, int] = {}
 
     def take(self) -> Phase:

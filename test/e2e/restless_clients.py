@@ -1,4 +1,4 @@
-"""Clients that ask without a pause while servers die, and compare what they get."""
+"""Clients that send requests back to back while servers crash, and compare the responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cases import Answer, Case
 
 
 class Events(list[Any]):
-    """The events of an answer, and the longest time without one."""
+    """The events of a response, and the longest gap between them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class RestlessClients:
     def __init__(
         self, url: str, exact: Sequence[Case], others: Sequence[Case] = (), count: int = 8, salted: bool = False
     ) -> None:
-        """``others``: only the length of their answers stays the same. ``salted``: no prompt is found in a cache."""
+        """``others``: only the length of their responses stays the same. ``salted``: no prompt is found in a cache."""
         self._url, self._salted = url, salted
         self._expected = [(case, case.run(url), case in exact) for case in (*exact, *others)]
         self.results: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""The requests that a resume must continue exactly, and the comparison of a continued answer with the whole one."""
+"""The requests that a resume must continue exactly, and the comparison of a resumed response with the baseline."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def cases(*, seeded: bool) -> list[Case]:
 
 
 def derived_cases(engine: ResumeEngine) -> list[Case]:
-    """Requests whose end is somewhere in what the model says: stop strings, stop ids, the end of reasoning."""
+    """Requests that end within the model's real output: at stop strings, stop ids, or the end of reasoning."""
     seeds = (101, 102, 103)
     base = [Request(prompt(seed), {"temperature": 0.0, "max_new_tokens": TOKENS}) for seed in seeds]
     tokenizer = engine.tokenizer_manager.tokenizer
@@ -107,7 +107,7 @@ def derived_cases(engine: ResumeEngine) -> list[Case]:
 
 
 def _reasoning_cases(engine: ResumeEngine) -> Iterator[Case]:
-    """The end of reasoning comes in mid-answer by a bias on it, found by trying."""
+    """A logit bias, found by trial, makes the reasoning end in the middle of the response."""
     for strength in range(2, 20):
         request = Request(
             prompt(7),
@@ -171,7 +171,7 @@ def every_cut(length: int) -> list[int]:
 
 
 def differences(whole: dict[str, Any], rest: dict[str, Any], cut: int) -> Iterator[str]:
-    """How ``rest``, continued behind ``cut`` tokens, is not the same answer as ``whole``."""
+    """How ``rest``, resumed after ``cut`` tokens, differs from the baseline ``whole``."""
     if "error" in rest:
         yield rest["error"]
         return

@@ -91,7 +91,7 @@ def _shared_memory(processes: list[psutil.Process]) -> list[Path]:
 
 @dataclass
 class Request:
-    """One request in upstream's terms; ``extra`` are further arguments of ``Engine.async_generate``."""
+    """One request in SGLang's terms; ``extra`` are further arguments of ``Engine.async_generate``."""
 
     prompt: list[int]
     params: dict[str, Any]
@@ -129,9 +129,9 @@ class ResumeEngine(Engine):
             self.recomputed.append(report.recomputed_tokens)
 
     def shutdown(self) -> None:
-        """Upstream's for these processes only, and the shared memory that they leave behind for that.
+        """Shut down only this engine's processes, and remove the shared memory that they leave behind.
 
-        Upstream would kill all below this one, such as the fork server.
+        SGLang's own shutdown would kill all descendants of this process, such as the fork server.
         """
         started = multiprocessing.active_children()
         left = _shared_memory([psutil.Process(process.pid) for process in started])
@@ -152,7 +152,7 @@ class ResumeEngine(Engine):
         """Last chunks of concurrent requests, each from the start or behind its ``resumes`` entry.
 
         Chunks are cumulative. That of a resumed request holds only its new ids and log-probs, but its whole text. An
-        answer that is an error is returned as ``{"error": message}``.
+        response that is an error is returned as ``{"error": message}``.
         """
         return self.loop.run_until_complete(self._run(requests, resumes or [None] * len(requests)))
 

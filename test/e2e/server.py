@@ -23,7 +23,7 @@ import warm
 from net.hosts import Host
 
 START_TIMEOUT = 300.0
-#: Tests kill far more often than the default, up to 30 s of wait after repeated deaths, is made for.
+#: Tests kill far more often than the default restart backoff, of up to 30 s, is meant for.
 RESTART = ("--restart-backoff-max", "0.5")
 
 
@@ -97,7 +97,7 @@ class Server:
         if not any(flag.startswith("--restart-backoff") for flag in flags):
             command += RESTART
         if groups != 1 and model is not None and "--next-epoch" not in flags:
-            # It would take a third of the machine from tests in which another group goes on with the requests.
+            # A warm standby would take a third of the machine from tests in which requests migrate to another group.
             command += ("--next-epoch", "off")
         self._output = log.open("wb")
         start = subprocess.Popen if cold else functools.partial(warm.popen, apart=apart)
@@ -182,8 +182,8 @@ class Server:
     def kill_all_at_once(self) -> None:
         """SIGKILL a rank of every group, with none of them running in between.
 
-        Stopped first: between two kills the survivor could begin a moved request, and its death would then rightly
-        be held against that request (the poison rule).
+        The ranks are stopped first. Otherwise the survivor could begin a migrated request between two kills, and its
+        crash would then rightly count against that request (the poison rule).
         """
         self._killed = {group["id"]: group["epoch"] for group in self.status()["groups"]}
         pids = [self.pid(group, "rank") for group in range(self.groups)]

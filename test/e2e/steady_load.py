@@ -1,4 +1,4 @@
-"""Load that goes on until it is told to end. Every token of it is compared with what an undisturbed run gave."""
+"""Load that runs until it is stopped. Every token is compared with a failure-free run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PATIENCE = 90.0
 
 @dataclass
 class Expected:
-    """What is asked, with its undisturbed answers."""
+    """The requests, with their baseline responses."""
 
     streams: list[tuple[Case, list[int]]]
     cases: list[tuple[Case, Answer]]
@@ -53,7 +53,7 @@ class SteadyLoad(Repeated):
         self._seed = seed
         #: by stream
         self._tokens = [0] * STREAMS
-        #: whole answers
+        #: complete responses
         self.answered = 0
 
     def __enter__(self) -> Self:

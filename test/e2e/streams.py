@@ -1,6 +1,6 @@
-"""Requests that run at once, and a kill when all of them are in the middle of their answers.
+"""Concurrent requests, and a kill when all of them are in the middle of their responses.
 
-By the tokens that have come, and not by the clock: how long an answer takes says more about the machine than about it.
+The kill is timed by received tokens, and not by the clock, because the duration of a response depends on the machine.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ class Repeated:
     """Clients that ask the same again and again, as long as the context lasts, and compare."""
 
     def __init__(self, url: str, expected: Iterable[tuple[Any, Any]]) -> None:
-        """``expected``: for each client a case and its answer."""
+        """``expected``: for each client a case and its response."""
         self.url = url
         self.ending = threading.Event()
-        #: how many answers there were, and what was wrong with some
+        #: the number of responses, and the problems found in them
         self.answers = 0
         self.wrong: list[str] = []
         self._threads = [threading.Thread(target=self._run, args=pair) for pair in expected]
@@ -58,7 +58,7 @@ class Repeated:
                 self.wrong.append(f"{getattr(case, 'name', case)}: {difference}")
 
     def ask(self, case: Any, expected: Any) -> str | None:
-        """Once. Returns what is wrong with the answer."""
+        """Send one request. Returns what is wrong with the response."""
         difference: str | None = expected.difference(case.run(self.url))
         return difference
 

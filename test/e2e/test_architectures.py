@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def check_goes_on(model: Path, *flags: str, recomputed: int = 1, env: dict[str, str] | None = None) -> list[Answer]:
-    """Returns the answers."""
+    """Returns the responses."""
     with Server(model, model.with_name("log"), "--max-total-tokens", "8000", *flags, env=env) as server:
         cases = [request(prompt(length, length), 80) for length in LENGTHS]
         expected = run_all(server, cases)

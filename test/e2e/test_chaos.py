@@ -52,7 +52,7 @@ def server(models: Path, tmp_path: Path) -> Iterator[Server]:
 
 
 def run_chaos(server: Server, scenario: str, out: Path, *arguments: str, timeout: float) -> dict[str, Any]:
-    """The verdict; fails, with what was said, when it is not that all held."""
+    """The verdict of a chaos run. Fails with the run's output unless all checks have passed."""
     command = [sys.executable, "-m", "sglang_kevlar.chaos", scenario, "--url", server.url, "--out", str(out)]
     ended = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=timeout)
     said = "\n".join([*ended.stdout.splitlines()[-60:], ended.stderr])
@@ -94,7 +94,7 @@ def test_every_fault_takes_effect_and_no_client_notices(server: Server, tmp_path
     assert verdict["groups_lost"] == 2 and verdict["faults_missed"] == 0
     assert verdict["moved"] > 0 and verdict["requests"]["complete"] > 10
     untold = verdict["failovers"]["redirected"] - verdict["redirects_marked"] - sum(redirects)
-    assert 0 <= untold <= verdict["requests"].get("left", 0)  # who left may not have learned of it
+    assert 0 <= untold <= verdict["requests"].get("left", 0)  # a client that left may have missed it
     events = [json.loads(line) for line in (tmp_path / "out" / "timeline.jsonl").read_text().splitlines()]
     assert sum(verdict["shadow"]["frames_harmed"].values()) > 0
     assert verdict["shadow"]["rejected_frames"] + verdict["shadow"]["resyncs"] > 0

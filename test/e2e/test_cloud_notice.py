@@ -21,7 +21,7 @@ HEADER = ("Metadata-Flavor", "Google")
 STREAMS = 50
 #: tokens of context of each stream, in the second test
 CONTEXT = int(os.environ.get("KEVLAR_CONTEXT", "8000"))
-#: MB/s that copies of KV may take of the line to the other group; 0: all
+#: bandwidth limit of KV replication to the other group, in MB/s; 0: no limit
 LINE = os.environ.get("KEVLAR_LINE", "0")
 
 

@@ -48,7 +48,7 @@ def calls(models: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
 
 
 class Streams(Repeated):
-    """While ``aborts`` is set, an answer may end early."""
+    """While ``aborts`` is set, a response may end early."""
 
     def __init__(self, server: Server, clients: int = 2) -> None:
         self._expected = STREAM.run(server.url)
@@ -66,7 +66,7 @@ class Streams(Repeated):
         return begins and all(finish["type"] == "abort" for finish in answer.finish)
 
     def again(self) -> str | None:
-        """Ask once more. Returns what is wrong with the answer."""
+        """Send one more request. Returns what is wrong with the response."""
         return self._expected.difference(STREAM.run(self.url, timeout=SERVES))
 
 
@@ -76,7 +76,7 @@ def put_in_order(server: Server, calls: list[Call]) -> None:
     server.wait(lambda s: (s["weights"] or {}).get("state") != "running", "end of the weight update", SERVES)
 
 
-#: Each of them ended a group, or kept the server from answering.
+#: Each of these sequences once crashed a group, or made the server unresponsive.
 HARMFUL: list[list[Call]] = [
     [Call("/pause_generation", {"mode": "in_place"}), Call("/pause_generation", {"mode": "abort"}, aborts=True)],
 ]

@@ -21,7 +21,8 @@ MOST = 2
 
 
 def check_drafts(server: Server) -> None:
-    """As many drafts are right after the death of the rank as before: the draft model has its KV, too."""
+    """As many draft tokens are accepted after the rank's crash as before, because the draft model's KV persists,
+    too."""
     body = {**request(tokens(700, 1), 250).body, "stream": False}
 
     def right() -> int:
@@ -54,7 +55,7 @@ def test_kv_is_reused_after_a_crash_with_speculative_decoding(
         log = tmp_path / f"log{groups}"
         with Server(models / ALGORITHMS[algorithm].target, log, *flags, groups=groups, env=CHECKS) as server:
             check(server, MOST * page, 1)
-            if groups == 1 and algorithm != "NGRAM":  # which has no KV, and learns from each answer
+            if groups == 1 and algorithm != "NGRAM":  # which has no KV, and learns from each response
                 check_drafts(server)
 
 

@@ -47,7 +47,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, leftovers: Le
 
 @pytest.fixture(scope="module")
 def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
-    """The catalogue with its answers."""
+    """The catalogue with its responses."""
     return answered(server.url, catalogue(server.url, seeded=True, lora="adapter"))
 
 
@@ -84,7 +84,7 @@ def test_every_feature_survives_the_loss_of_its_group(server, undisturbed, round
         fault_thread.join()
     check(expected, answers)
     records = server.wait(lambda s: len(s["failovers"]) > failovers, "failover record", 30)["failovers"][failovers:]
-    # Near the end of a round the few that are moved may be of endpoints that do not say so.
+    # Near the end of a round, the few migrated requests may all use endpoints that do not report migration.
     assert sum(record["redirected"] for record in records) > 0, records
 
 
@@ -98,7 +98,7 @@ def with_suppress_kill(pid: int, sig: int) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("fraction", [0.02, 0.3, 0.95])
 def test_failover_is_exact_in_every_phase_of_a_request(server: Server, fraction: float) -> None:
-    """Queued, in chunked prefill, before the first token, in decode, at the last token: the same answer."""
+    """Queued, in chunked prefill, before the first token, in decode, at the last token: the same response."""
     case = native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 48})
     server.wait_ready()
     started = time.monotonic()
@@ -173,7 +173,7 @@ def test_abort_and_disconnect_during_a_failover_leak_nothing(server: Server) -> 
 
 @pytest.mark.timeout(600)
 def test_requests_wait_and_resume_when_both_groups_crash(server: Server) -> None:
-    """With no group left requests wait, and go on when one is back."""
+    """With no group left requests are held, and resume when a group is back."""
     case = native("both", sampling={"max_new_tokens": 80})
     server.wait_ready()
     expected = case.run(server.url)
@@ -190,7 +190,7 @@ def test_requests_wait_and_resume_when_both_groups_crash(server: Server) -> None
 
 @pytest.mark.timeout(600)
 def test_requests_survive_cascading_crashes_and_a_crash_during_startup(server: Server) -> None:
-    """The second group dies while it runs the first one's requests, and the first again while it starts."""
+    """The second group crashes while it runs the first one's requests, and the first again while it starts."""
     server.wait_ready()
     case = native("moved twice", sampling={"max_new_tokens": 600})
     expected = case.run(server.url)
@@ -201,7 +201,7 @@ def test_requests_survive_cascading_crashes_and_a_crash_during_startup(server: S
         server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on both groups", 30)
         failovers = len(server.status()["failovers"])
         server.kill(first)
-        # The record of a failover is complete once all its requests have gone on.
+        # The record of a failover is complete once all its requests have resumed.
         server.wait(lambda s: len(s["failovers"]) > failovers and s["groups"][second]["running"] == 4, "move", 30)
         starting = server.wait(lambda s: s["groups"][first]["pids"]["ranks"], "first group starting", 60)
         server.kill(second)

@@ -29,7 +29,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 VOCABULARY, CONTEXT = 2048, 32768
 #: The share of some 17,000 requests that the default tier sends.
 SHARE = 0.015
-#: seconds after which the client leaves: many values ask for a very long answer
+#: seconds after which the client leaves: many values ask for a very long response
 PATIENCE = 1.0
 
 

@@ -120,7 +120,7 @@ def test_a_session_ends_with_its_group(server: Server, streaming: bool) -> None:
 
     first = turn("The first turn", None).json()["meta_info"]
     second = turn(" and the second", first["id"]).json()["meta_info"]
-    assert second["prompt_tokens"] > first["prompt_tokens"] + 8  # with the first turn and its answer
+    assert second["prompt_tokens"] > first["prompt_tokens"] + 8  # with the first turn and its response
 
     error = lose_the_groups_under(server, session_params={"id": session, "rid": None if streaming else second["id"]})
     lost = re.search(r"worker group (\d) was lost, and with it the request's session", error)

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(reason := unavailable(wi
 
 NAMES, WORKER, CLIENTS = ("a", "b"), "w", "clients"
 LEASE = 1.5
-#: seconds of silence after which a client turns to the other frontend
+#: seconds of silence after which a client switches to the other frontend
 SILENCE = 2.5
 #: seconds for what has to happen at some time
 PATIENCE = 60.0
@@ -168,7 +168,8 @@ def test_clients_of_an_isolated_frontend_resume_on_the_other(world: World, runni
 
 @pytest.mark.timeout(400)
 def test_streams_stay_consistent_through_repeated_partitions(world: World, running: Running) -> None:
-    """Each goes on with what the other one has, again and again; the clients get what their own frontend makes."""
+    """Each frontend repeatedly takes over the other's streams. A client gets the output of the frontend that it
+    uses."""
     running.wait_tokens()
     for _ in range(3):  # the streams may end before the last
         part(world.hosts)

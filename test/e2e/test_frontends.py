@@ -148,7 +148,7 @@ def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any 
 
 
 def test_a_stream_resumes_on_the_other_frontend(whole: Cluster) -> None:
-    """Sampled without a seed: whoever made a token anew would make another."""
+    """Sampled without a seed, so a token that was generated twice would differ."""
     body = greedy(0, 200)
     body["sampling_params"]["temperature"] = 1.0
     urls = [whole.frontends[name].url for name in NAMES]
@@ -186,7 +186,8 @@ def test_every_feature_survives_a_frontend_crash(whole: Cluster, balancer: Balan
 
 
 def continued(case: Case) -> bool:
-    """Of a batch, or several choices, another frontend has no part; and nothing that is not generated is kept."""
+    """Batches and several choices are not replicated to another frontend, and only generation requests are
+    resumable."""
     several = case.body.get("n", 1) > 1 or isinstance(case.body.get("text", case.body.get("prompt")), list)
     several |= case.body.get("sampling_params", {}).get("n", 1) > 1
     return case.path in ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages") and not several
@@ -246,7 +247,7 @@ def test_updates_that_would_reach_only_one_frontend_are_refused(whole: Cluster) 
     assert response.status_code == 400 and "--peers" in response.text
 
 
-#: long answers by each route that streams, with where an error event has its message
+#: long responses by each route that streams, with where an error event has its message
 _LONG = {"stream": True, "ignore_eos": True, "max_tokens": 2000, "model": "m"}
 _CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
 ROUTES: dict[str, dict[str, Any]] = {
@@ -261,7 +262,7 @@ ROUTES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.timeout(300)
 def test_frontend_shutdown_ends_streams_without_cutting_connections(whole: Cluster) -> None:
-    """What takes longer than --drain-timeout ends with an error, and goes on at the other one if it is kept."""
+    """A stream that outlasts --drain-timeout ends with an error. If resumable, it resumes on the other frontend."""
     ending, other = (whole.frontends[name] for name in NAMES)
     ROUTES["/v1/responses"]["model"] = ending.get("/v1/models").json()["data"][0]["id"]
     #: the requests of which something has come

@@ -83,14 +83,15 @@ def test_streams_of_both_frontends_resume_when_a_group_crashes(server: TwoFronte
 
 
 def change_group_by_group(server: TwoFrontends, client: httpx.Client, model: Path) -> list[list[int]]:
-    """The answers that both frontends were giving to the first case meanwhile."""
+    """Returns the responses that both frontends gave to the first case meanwhile."""
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(run_at_both, server)
         server.wait(lambda status: all(group["running"] > 1 for group in status["groups"]), "load", 60)
         client.post("/kevlar/weights", json={"model_path": str(model), "weight_version": "three"}).raise_for_status()
         answers = running.result()
     server.wait(lambda status: status["weights"]["state"] == "done", "the weights in both groups", 60)
-    # The other frontend uses a group a moment later than the one that has changed it, and may answer here.
+    # The other frontend uses a group slightly later than the frontend that updated it, and may be the one that
+    # responds.
     server.wait(lambda status: [g["weight_version"] for g in status["groups"]] == ["three"] * 2, "the new version", 60)
     return [answer.token_ids for answer in answers[:2]]
 
@@ -119,7 +120,7 @@ def run_resuming(server: TwoFrontends, case: Case) -> Answer:
 
 @pytest.mark.timeout(600)
 def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontends) -> None:
-    """Kept requests of both go on, the port answers, and the frontend comes back."""
+    """Resumable streams of both frontends continue, the port stays open, and the frontend is restarted."""
     server.wait_whole()
     expected = [case.run(server.url) for case in CASES]
 
@@ -136,7 +137,7 @@ def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontend
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends, models: Path) -> None:
-    """It is replaced. Its kept requests go on in the other one, and new weights wait for its end."""
+    """Its resumable streams resume on the other frontend, and a weight update waits until it has exited."""
     server.wait_whole()
     expected = [case.run(server.url) for case in CASES]
 

@@ -87,7 +87,7 @@ class World:
 
     def rank_works(self, name: str) -> bool:
         """As its host sees it, joined or not: whether a rank of this group has had anything to do for half a second."""
-        # One more waits in the phase of its start, as the next epoch.
+        # The warm standby has a heartbeat too, which stays in the starting phase.
         readers = [HeartbeatReader(str(page)) for page in Path(self._run_dir(name)).glob("g0e*.rank0.hb")]
         try:
             for _ in range(5):
@@ -182,7 +182,7 @@ def cut_off_and_take_back(world: World, expected: Expected, cut: Cut) -> None:
         [record] = world.wait_given_up({victim}, before)
         assert record["redirected"] > 0
         load.goes_on()
-        # Its requests are aborted on its own host, which nobody can tell it to.
+        # Its own host aborts its requests, because no frontend can reach it.
         world.wait_nothing_runs(victim)
         load.goes_on()
     assert world.failovers() == before + 1
@@ -286,7 +286,7 @@ def test_a_stalled_gateway_rejoins_without_stale_state(world: World, expected: E
         try:
             world.wait_given_up({known["name"]}, before)
             load.goes_on()
-            # Its ranks know nothing of it, and have answers for the session that is over.
+            # Its ranks are unaware of the fault, and have outputs for the session that has ended.
             assert world.rank_works(known["name"])
         finally:
             os.kill(gateway, signal.SIGCONT)
@@ -312,7 +312,7 @@ def test_a_partition_between_groups_interrupts_only_kv_replication(world: World,
         world.server.wait(lambda s: not any(linked(s)), "loss of the shadow links", PATIENCE)
         load.goes_on()
         assert world.failovers() == before
-        # Without a shadow: all of the context is computed again.
+        # Without a shadow, the whole context is recomputed.
         known = world.busiest()
         world.hosts[known["name"]].down()
         world.wait_given_up({known["name"]}, before)

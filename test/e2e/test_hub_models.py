@@ -20,7 +20,7 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoModelForSequenceCl
 
 pytestmark = pytest.mark.slow
 
-#: Each begins as the one before, so a server that kept KV of encoders would use it.
+#: Each sentence extends the one before, so a server that cached an encoder's KV would reuse it.
 SENTENCES = ["The ship left the harbour.", "The ship left the harbour at night.", "The ship left", "Soup is ready."]
 
 

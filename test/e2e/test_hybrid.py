@@ -20,7 +20,7 @@ PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"
 OTHERS = ("qwen3.5", "falcon-h1", "nemotron-h", "granite-hybrid")
-#: A moved request computes so many tokens again, and one more. Outputs of the last passes may not have been sent.
+#: A migrated request recomputes so many tokens, and one more. Outputs of the last passes may not have been sent.
 MOST = SNAPSHOT_INTERVAL_TOKENS + 2
 
 CONFIGURATIONS: list[Any] = [

@@ -73,7 +73,7 @@ def wait_for_nothing_kept(server: Server) -> None:
 
 def flush(server: Server) -> None:
     deadline = time.monotonic() + 20
-    # A group that has just answered may not be idle yet.
+    # A group that has just responded may not be idle yet.
     while (answer := httpx.post(server.url + "/flush_cache", timeout=30)).status_code != 200:
         assert time.monotonic() < deadline, answer.text
         time.sleep(0.2)
@@ -141,7 +141,7 @@ def test_image_memory_limit_is_enforced(server: Server) -> None:
             assert "--media-memory" in refused.text or "features" in refused.text
         assert native("text").run(server.url).status == 200
         assert running.result().status == 200
-    # The first request of this batch has begun when the second one finds no room, and would find none the next time.
+    # The batch's first request has begun when the second finds no free memory, and a retry would find none either.
     one = about(png(*LARGE, 5), tokens=2000, stream=False).body
     batch = {**one, "text": [one["text"]] * 2, "image_data": [one["image_data"], [url_of(png(*LARGE, 6))]]}
     assert httpx.post(server.url + "/generate", json=batch, timeout=60).status_code == 400
@@ -226,7 +226,7 @@ def openai_part(url: str) -> dict[str, Any]:
 
 
 def ask(server: Server, api: str, url: str) -> str:
-    """What the model says of an image. The template makes the same prompt in all of these."""
+    """The model's response about an image. The template renders the same prompt for all of these."""
     question = {"type": "text", "text": "What is it?"}
     body: dict[str, Any] = {"model": server.get("/v1/models").json()["data"][0]["id"], "temperature": 0}
     if api == "/v1/chat/completions":

@@ -57,7 +57,7 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 @pytest.fixture(scope="module")
 def undisturbed(world: World) -> list[tuple[Case, Answer]]:
-    """The catalogue with its answers, which are the same wherever they were made."""
+    """The catalogue with its baseline responses, which are the same on every group."""
     return answered(world.server.url, catalogue(world.server.url, seeded=True))
 
 
@@ -86,7 +86,7 @@ def run_all(
     check(expected, answers)
     status = world.server.wait(lambda s: len(s["failovers"]) > before, "failover record", 30)
     records = status["failovers"][before:]
-    # Only the native API's answers say so themselves.
+    # Only responses of the native API report their migration.
     assert sum(record["redirected"] for record in records) > 0, f"no request was moved: {records}"
     return records
 
@@ -100,7 +100,7 @@ def run_all(
         pytest.param("supervisor", signal.SIGKILL, "exit", marks=pytest.mark.slow),
         ("gateway", signal.SIGKILL, "network"),
         pytest.param("gateway", signal.SIGSTOP, "network", marks=pytest.mark.slow),
-        # As the gateway's death to the frontend; that it joins again is in the next one, too.
+        # To the frontend this equals a crash of the gateway. The next case covers rejoining, too.
         pytest.param("launcher", signal.SIGKILL, "network", marks=pytest.mark.slow),
         ("launcher", signal.SIGTERM, "left"),
     ],
@@ -132,7 +132,7 @@ def test_requests_of_a_local_group_resume_exactly_on_the_remote_group(world, und
 
 @pytest.mark.timeout(300)
 def test_local_and_remote_groups_replicate_kv_to_each_other(world) -> None:
-    """Over TCP, with the cluster's key: a request that is moved computes little again."""
+    """Over TCP, with the cluster key: a migrated request recomputes few tokens."""
     other = world.up()
 
     def linked(status: dict[str, Any]) -> bool:
@@ -153,7 +153,7 @@ def test_local_and_remote_groups_replicate_kv_to_each_other(world) -> None:
         found: dict[str, Any] = other.group(world.server)["shadow"]
         return found
 
-    # What the prompts have in common travels once. Behind it come the answers.
+    # The prompts' common prefix is sent once, followed by the KV of the outputs.
     enough = shadow()["sent_tokens"] + expected[0][1].choices[0].usage[0] + 100
     with ThreadPoolExecutor(len(cases)) as pool:
         running = [pool.submit(case.run, world.server.url) for case in cases]
@@ -184,7 +184,7 @@ def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, undistur
     assert back["pids"]["gateway"] == known["pids"]["gateway"] and back["pids"]["ranks"] != known["pids"]["ranks"]
 
 
-@pytest.mark.slow  # what is refused, and how it is said, is in test/unit/cluster/test_fingerprint.py
+@pytest.mark.slow  # the refusals and their texts are tested in test/unit/cluster/test_fingerprint.py
 @pytest.mark.timeout(300)
 def test_an_incompatible_group_is_refused_with_the_mismatch_named(world, models, tmp_path) -> None:
     world.up()

@@ -103,7 +103,7 @@ def test_only_the_first_server_may_update_the_group(world) -> None:
     assert refused.status_code == 400 and "only from the first frontend" in refused.text
     path = {"model_path": str(Path(first.process.args[4])), "weight_version": "two"}
     assert httpx.post(f"{first.url}/update_weights_from_disk", json=path, timeout=60).json()["success"]
-    # The second one cannot know what it would be answered with.
+    # The second frontend cannot know which weights the group would use for its requests.
     down = second.wait(lambda s: s["groups"][0]["state"] == "down", "that it is down for the second", 30)
     assert "changed at run time" in down["groups"][0]["cause"]
     # Also when it comes back: the first one has its change replayed before it serves.

@@ -112,7 +112,7 @@ def test_a_rolling_update_survives_a_group_crash_at_any_stage(
             load.more(len(cases))
     assert load.versions.keys() == {"one", "two"}
 
-    # A frontend that dies in the middle, too: the next one gives all groups the same.
+    # Also if the frontend crashes during the update: its successor gives all groups the same weights.
     for round, version in enumerate(["two", "one"] * 2):
         roll(server, where[version], version)
         time.sleep([0.0, 0.03, 0.08, 0.2][round])

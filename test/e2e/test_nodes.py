@@ -74,7 +74,7 @@ class World:
         return [(answer.token_ids, answer.texts, answer.finish) for answer in answers]
 
     def answers_while(self, hit: Callable[[], None], cases: list[Case] = CASES) -> list[Any]:
-        """With all of the requests under way when ``hit`` is called."""
+        """All requests are in flight when ``hit`` is called."""
 
         def later() -> None:
             self.server.wait(lambda s: any(g["running"] == len(cases) for g in s["groups"]), "running requests", 30)
@@ -151,7 +151,7 @@ def test_requests_resume_when_a_rank_on_the_second_host_is_stopped(world: World,
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, undisturbed: list[Any], rank: int) -> None:
-    """Its requests wait, because no other group serves. Nobody ends it, and nobody who waits for it."""
+    """Requests wait, because no other group serves. Neither the stopped rank nor a rank that waits for it is killed."""
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
 
     def debug() -> None:
@@ -171,7 +171,7 @@ def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, u
     def cut() -> None:
         world.hosts[NODES[1]].down()
         world.server.wait(lambda s: len(s["failovers"]) > count, "loss of the group", PATIENCE)
-        # Nothing of it goes on for nobody, on either host.
+        # No orphaned process of the group is left on either host.
         gone(lambda: [pid for pid in ranks if Path(f"/proc/{pid}").exists()], PATIENCE)
         world.server.wait(
             lambda s: any("node 1: " in g["cause"] for g in s["groups"]), "who is waited for, in the status", PATIENCE
@@ -232,7 +232,7 @@ def test_pipeline_parallelism_works_across_two_hosts(models: Path, tmp_path_fact
 def test_kv_is_replicated_between_single_node_and_multi_node_groups(
     models: Path, tmp_path_factory: pytest.TempPathFactory, lost: str
 ) -> None:
-    """A request of either goes on where the KV of all its ranks is; the other one stands by."""
+    """A request of either group resumes where the KV of all its ranks is. The other group is a standby."""
     directory = tmp_path_factory.mktemp("shadows")
     with Hosts(FRONT, *NODES, "n2") as hosts:
         world = World(hosts, models, directory, standby=lost == "one")

@@ -57,7 +57,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, leftovers: Le
 
 
 CASE = native("steady", sampling={"max_new_tokens": 80})
-#: ends long after it is to be moved
+#: finishes long after it is to migrate
 LONG = native("long", sampling={"max_new_tokens": 200})
 
 
@@ -110,7 +110,8 @@ def test_planned_restart_migrates_live_requests(server: Server, undisturbed: Ans
 
 
 def ctl(server: Server, *words: str) -> subprocess.CompletedProcess[str]:
-    """In this process, because a new one takes longer than most answers. As a command: test/unit/tools/test_ctl.py."""
+    """Runs in this process, because starting one takes longer than most responses. test/unit/tools/test_ctl.py runs it
+    as a command."""
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
         status = run_ctl([words[0], "--url", server.url, *words[1:]])
     return subprocess.CompletedProcess(words, status, output.getvalue(), errors.getvalue())
@@ -118,7 +119,7 @@ def ctl(server: Server, *words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.timeout(600)
 def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undisturbed: Answer) -> None:
-    """By the command line, which waits until the group is empty: what it ran goes on exactly in the other."""
+    """The command waits until the group is empty. The group's requests resume exactly on the other group."""
     server.wait_ready()
     epochs = [group["epoch"] for group in server.status()["groups"]]
     streams = Streams(server, [LONG] * 6)
@@ -166,7 +167,8 @@ def test_a_flushed_group_copies_no_kv_from_a_busy_group(server: Server) -> None:
 
 @pytest.mark.timeout(600)
 def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, models: Path, other_weights: Path) -> None:
-    """Weights from disk and an adapter are loaded into all groups, and again into one that died."""
+    """Weights from disk and an adapter are loaded into all groups, and again into a group that restarts after a
+    crash."""
     server.wait_ready()
     before = CASE.run(server.url)
     assert post(server, "/flush_cache?timeout=30").status_code == 200
@@ -203,7 +205,7 @@ def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, model
 def test_rolling_update_gives_each_response_one_weight_version(
     server: Server, models: Path, other_weights: Path
 ) -> None:
-    """Under load: each answer is of one version, whole, and says which; also one that is made in several parts."""
+    """Under load, each response is complete, uses one version, and reports it. That includes multi-part responses."""
     server.wait_ready()
     cases = [
         *(native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 100}) for i in range(3)),
@@ -261,7 +263,7 @@ def test_without_a_group_requests_wait_and_then_fail_with_a_clear_error(server: 
 
 @pytest.mark.timeout(600)
 def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Server) -> None:
-    """A client's mistake is the client's, whatever else is going on; nothing accepted is lost by it."""
+    """An invalid request fails alone, also during a failover. No accepted request is lost."""
     server.wait_ready()
     failovers = len(server.status()["failovers"])
     expected = CASE.run(server.url)
@@ -317,7 +319,7 @@ def test_slowness_and_short_stops_cause_no_false_alarm(server: Server) -> None:
 
 
 def test_a_large_batch_is_returned_in_order(server: Server) -> None:
-    """`server.large_batches` prepares more than 128 answers in portions."""
+    """`server.large_batches` prepares more than 128 responses in portions."""
     server.wait_ready()
     prompts = [[100 + number, 200, 300] for number in range(150)]
     greedy = {"temperature": 0, "max_new_tokens": 2}
@@ -376,7 +378,7 @@ def test_nothing_leaks_after_ctrl_c(server: Server, leftovers: Leftovers) -> Non
 
 
 def launch(log: Path, *flags: str) -> tuple[int, str]:
-    """The exit status of a server that is to end by itself, and what it said."""
+    """The exit status and the output of a server that is expected to exit by itself."""
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--port", str(free_port()), *flags]
     with log.open("wb") as output:
         process = warm.popen(command, stdout=output, stderr=subprocess.STDOUT, env=os.environ, start_new_session=True)
@@ -400,7 +402,7 @@ AT_ONCE = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.1")
 
 @pytest.mark.timeout(600)
 def test_a_model_that_fails_to_load_aborts_startup(models: Path, tmp_path: Path) -> None:
-    """Weights cut short: the launcher says which group failed and why, and ends."""
+    """With truncated weights, the launcher reports which group failed and why, and exits."""
     broken = tmp_path / "broken"
     broken.mkdir()
     for file in (models / "llama-f32").iterdir():

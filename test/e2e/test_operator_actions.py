@@ -166,7 +166,8 @@ def test_a_second_server_on_the_same_port_does_not_disturb_the_first(
 
 @pytest.mark.timeout(600)
 def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
-    """systemd deletes what a user who logs out has in shared memory. Then there is no room there, nor for metrics."""
+    """At logout, systemd deletes the user's files in shared memory. Then shared memory and the metrics' disk are
+    full."""
 
     def resize(size: object) -> None:
         enter = ["nsenter", f"--target={server.process.pid}", "--mount"]

@@ -20,7 +20,7 @@ from test_shadow import request, tokens
 from sglang_kevlar.kv import transport
 from tiers import short_and_soak
 
-#: seconds in which an answer has to go on, or to end, when a server has died
+#: seconds within which a response must resume or end after a server has crashed
 PATIENCE = 10.0
 FLAGS = ("--host", "127.0.0.1", "--disaggregation-transfer-backend", "mooncake_tcp", "--max-total-tokens", "50000")
 #: These defaults need CUDA.

@@ -16,7 +16,7 @@ from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens, up
 from test_single_group_recovery import HOST_TIER
 
 PROMPT = 600
-SEEDS = itertools.count(1000)  # one for each prompt that nobody has run yet
+SEEDS = itertools.count(1000)  # one for each prompt that has never run
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,7 @@ def run_in(server: Server, group: int, case: Case) -> Answer:
 
 
 def kept_in_one(server: Server, **fields: Any) -> Case:
-    """A request that group 0 has run, and nobody else."""
+    """A request that only group 0 has run."""
     server.wait_ready()
     case = request(tokens(PROMPT, next(SEEDS)), 20, **fields)
     assert run_in(server, 0, case).cached == 0
@@ -85,7 +85,7 @@ def kept_in_one(server: Server, **fields: Any) -> Case:
 
 
 def copied_by_the_other(server: Server) -> tuple[Case, Answer]:
-    """Group 1 answers a prompt that only group 0 has, and copies its KV."""
+    """Group 1 serves a prompt that only group 0 has cached, and copies its KV."""
     case = kept_in_one(server)
     first = run_in(server, 0, case)
     before = server.group(1)["kv"]["copied_tokens"]

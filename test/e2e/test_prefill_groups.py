@@ -23,12 +23,12 @@ EAGLE = (
     "--speculative-num-draft-tokens", "4", "--speculative-draft-model-path",
 )  # fmt: skip
 FLAGS = ("--prefill-groups", "1", "--enable-metrics")
-#: they go on for long enough to be handed over on any machine
+#: they run long enough to be handed off on any machine
 LONG = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
 
 
 def undisturbed(server: Server, cases: list[Case]) -> list[Answer]:
-    """The first group goes on with the answers, too, while there is no other one."""
+    """The first group also decodes, as long as there is no other group."""
     server.wait_ready()
     assert httpx.post(f"{server.url}/kevlar/groups/{DECODE}/drain").status_code == 202
     answers = run_all(server, cases)
@@ -43,7 +43,7 @@ def check_handed_over(server: Server, cases: list[Case], expected: list[Answer],
     answers = run_all(server, cases)
     assert_same(expected, answers)
     status = server.status()
-    # A short answer may end before its KV is copied.
+    # A short response may end before its KV is copied.
     assert len(LONG) <= status["hand_overs"]["done"] <= len(cases)
     assert not any(answer.redirects for answer in answers)
     assert status["hand_overs"]["recomputed_tokens"] <= recomputed * status["hand_overs"]["done"]

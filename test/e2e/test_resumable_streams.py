@@ -26,7 +26,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 class Cutting(httpx.BaseTransport):
-    """A network that fails: before a request arrives, after it did, or in the middle of the answer."""
+    """A network that fails: before a request arrives, after it did, or in the middle of the response."""
 
     def __init__(self, seed: int) -> None:
         self._chance = random.Random(seed)
@@ -120,7 +120,7 @@ def streamed(server: Server, key: str, tokens: int) -> Any:
 
 
 def counted(server: Server, name: str) -> float:
-    """One of upstream's counters, over all its labels."""
+    """One of SGLang's counters, over all its labels."""
     metrics = httpx.get(f"{server.url}/metrics", timeout=30).text
     lines = [line for line in metrics.splitlines() if line.startswith(f"sglang:{name}{{")]
     return sum(float(line.rsplit(" ", 1)[1]) for line in lines)

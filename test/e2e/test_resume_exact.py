@@ -106,7 +106,7 @@ def test_resumes_exactly_after_every_token(engine: ResumeEngine, tested: list[Ca
 
 
 def test_penalties_do_not_depend_on_the_batch(engine: ResumeEngine) -> None:
-    """Upstream's do under the overlap schedule: of 24 mixed requests, some differ between undisturbed runs."""
+    """SGLang's do under the overlap schedule: of 24 mixed requests, some differ between failure-free runs."""
     kinds: list[dict[str, Any]] = [
         {},
         {"frequency_penalty": 0.7},

@@ -27,7 +27,7 @@ from sglang_kevlar.kv import transport
 RECOMPUTED = 32
 #: or groups of one launch would read each other's pools, and need no shadow
 COPIES = ("--keep-kv", "off")
-#: upstream's own checks: of memory while busy, of what ranks must agree on
+#: SGLang's own checks: for memory leaks while busy, and for consensus among ranks
 CHECKS = {"SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY": "1", "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1"}
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
 #: KV of other tenants and weights is found in none of three ways: as a shadow, by the next rank
@@ -76,7 +76,7 @@ def run_all(server: Server, cases: list[Case]) -> list[Answer]:
         return list(pool.map(run, cases))
 
 
-#: tokens of an answer that is to be cut. The counters by which its progress is seen are written twice a second.
+#: Tokens of a response that is to be interrupted. The counters that show its progress are written twice a second.
 ANSWER = 400
 
 
@@ -100,7 +100,7 @@ def assert_same(expected: list[Answer], answers: list[Answer]) -> None:
 
 
 def check_little_is_recomputed(server: Server, cases: list[Case], rounds: int, generated: int, moved: int) -> None:
-    """Through a kill in each round, when requests have ``generated`` tokens; ``moved`` of them at least, in all."""
+    """Each round kills a group when requests have ``generated`` tokens. At least ``moved`` requests migrate in all."""
     expected = run_all(server, cases)
     found: list[Answer] = []
     for _ in range(rounds):
@@ -350,7 +350,7 @@ def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, na
 )
 @pytest.mark.timeout(900)
 def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_path: Path, model: str) -> None:
-    """In bf16 a moved request decodes what it lacks, with penalties, grammars, log-probs and all."""
+    """In bf16 a migrated request decodes the tokens whose KV is missing, with penalties, grammars and log-probs."""
     server = Server(models / model, tmp_path / "log", *COPIES, "--dtype", "bfloat16", env=CHECKS)
     fields: list[dict[str, Any]] = [
         {"sampling": {"frequency_penalty": 0.4, "presence_penalty": 0.2}},
@@ -366,8 +366,8 @@ def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_pa
         answers = run_through_a_kill(server, cases, generated=60)
         moved = [answer for answer in answers if answer.redirects]
         assert moved and max(answer.recomputed for answer in moved) <= RECOMPUTED
-        # `run` has checked that nothing that was delivered was changed. Whether a near-tie went the other way is for
-        # benchmark/extra/shadow_rounding.py to say: in bf16 that depends on who else is in the batch.
+        # `run` has checked that no delivered token changed. benchmark/extra/shadow_rounding.py measures how often a
+        # near-tie flips: in bf16 that depends on the rest of the batch.
         for case, answer in zip(cases, answers, strict=True):
             assert answer.done and not answer.error
             count = len(answer.token_ids[0])
@@ -408,7 +408,7 @@ def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisone
     # The ranks send it themselves then, so that it can be poisoned.
     with Server(models / "llama-f32", tmp_path / "log", "--shadow-audit", "1", *COPIES, env=env) as server:
         wait_linked(server)
-        # Long enough to be running still when the counters have told of their progress.
+        # Long enough to be still running when the counters show their progress.
         cases = [request(tokens(512, seed), 4 * ANSWER) for seed in range(2)]
         expected = run_all(server, cases)
         # One after the other: one request is audited at a time.
@@ -452,7 +452,7 @@ def test_one_standby_for_two_groups_has_their_kv_in_its_pool_before_both_are_los
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_path: Path) -> None:
-    """Serving does not notice that nobody takes the shadow; when somebody does again, it is made complete."""
+    """Serving is unaffected while the target accepts no KV. When the target recovers, its shadow is completed."""
     flags = ("--standby-groups", "1", "--stop-grace", "600", "--hang-timeout", "600", "--page-size", "16")
     with Server(models / "llama-f32", tmp_path / "log", *COPIES, *flags, env=CHECKS) as server:
         wait_linked(server)
@@ -463,7 +463,7 @@ def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_pa
         stopped = server.kill(1, "rank", signal.SIGSTOP)
         try:
             assert_same(expected, run_all(server, cases))
-            # Longer than the sender waits for an answer before it begins a new session.
+            # Longer than the sender waits for a reply before it begins a new session.
             assert_same(expected, run_all(server, cases))
         finally:
             os.kill(stopped, signal.SIGCONT)

@@ -79,7 +79,7 @@ def test_the_warm_standby_shares_the_weights(server: Server) -> None:
     command = supervisor.cmdline()
     page = Paths(command[command.index("--run-dir") + 1]).heartbeat(0, server.group(0)["epoch"] + 1, "rank0")
     beat = HeartbeatReader(page).read()
-    assert beat is not None and beat.phase is Phase.STARTING  # or it would be taken for one that hangs when it goes on
+    assert beat is not None and beat.phase is Phase.STARTING  # or it would count as hung after its promotion
     answers = run_through_a_kill(server, cases)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(cases)
     assert set(server.group(0)["pids"]["ranks"]) <= waiting

@@ -30,7 +30,7 @@ def test_no_resource_grows_or_leaks(models: Path, tmp_path: Path, minutes: float
         length = ("--minutes", str(minutes), "--seed", "1")
         verdict = run_chaos(server, "mixed", tmp_path / "out", *length, timeout=minutes * 60 + 700)
         assert verdict["requests"]["complete"] > 10 * verdict["kills"]
-        # Idle now: upstream's own check of pool, tree and locks runs then, and ends the rank that fails it.
+        # The ranks are idle now, so SGLang checks pool, tree and locks, and crashes a rank that fails the check.
         wait_linked(server)
         epochs = [group["epoch"] for group in server.status()["groups"]]
         flush(server)

@@ -61,7 +61,7 @@ def command_line(models: Path, name: str) -> list[str]:
 
 
 def start(models: Path, target: str, overlap: bool = False, **flags: Any) -> ResumeEngine:
-    """``overlap``: with the overlap schedule, as on a GPU. Upstream turns it off on a CPU."""
+    """``overlap``: with the overlap schedule, as on a GPU. SGLang turns it off on a CPU."""
     hook = "sglang.srt.arg_groups.speculative_hook._disable_overlap_schedule_for_cpu"
     with mock.patch(hook, lambda _: None) if overlap else contextlib.nullcontext():
         engine = _engine(models, target, **flags)
@@ -99,7 +99,7 @@ Answers = dict[str, dict[str, Any]]
 
 @pytest.fixture(scope="module")
 def reference(models: Path) -> Callable[[str], Answers]:
-    """The answers of a model without speculation."""
+    """The responses of a model without speculation."""
 
     @functools.cache
     def answers(target: str) -> Answers:
@@ -160,7 +160,7 @@ def test_streams_resume_when_a_rank_crashes(models: Path, tmp_path: Path, algori
     flags = (*command_line(models, algorithm), "--enable-deterministic-inference")
 
     def metadata() -> dict[str, Any]:
-        """Of an answer that comes whole."""
+        """The metadata of a non-streamed response."""
         body = {"text": "import os", "sampling_params": {"temperature": 0, "max_new_tokens": 250, "ignore_eos": True}}
         answer = httpx.post(f"{server.url}/generate", json=body, timeout=120).json()
         assert len(answer["output_ids"]) == 250

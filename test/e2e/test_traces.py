@@ -141,7 +141,7 @@ def test_a_redirect_is_a_span_of_the_requests_own_trace(server: Server, collecto
     for name in ("recomputed_tokens", "restored_tokens"):
         assert sum(span.attributes[f"kevlar.{name}"] for span in spans) == failover[name]
 
-    # Under the request's own root, beside what upstream says of it, in the group that goes on with it too.
+    # Under the request's root span, beside SGLang's own spans, including those of the group that resumed the request.
     trace = marked[0]
     redirect = next(span for span in spans if span.trace == trace)
 

@@ -15,7 +15,7 @@ from joined import Joined, cluster_key
 from server import Server, free_port
 from streams import Repeated
 
-#: answers do not depend on it, and nobody knows that
+#: a flag that does not affect responses, which the server cannot know
 CHANGED = ("--schedule-policy", "lpm")
 CASES = [
     native(f"stream {number}", prompt=f"class Node{number}:", sampling={"max_new_tokens": 300}) for number in range(4)
@@ -111,7 +111,7 @@ def test_a_rolling_flag_change_loses_no_response(world: World) -> None:
         world.group("g1").wait_ready(b)
         b.wait_ready(1)
         assert knows(a, "g0") and not knows(a, "g1") and not knows(b, "g0")
-        # The last old group is told to end while the old frontend has requests: it waits for them.
+        # The last old group gets SIGTERM while the old frontend has requests, and waits for them.
         before = load.answers
         a.process.send_signal(signal.SIGTERM)
         world.groups["g0"].process.send_signal(signal.SIGTERM)

@@ -495,7 +495,7 @@ def _take_own_shared_memory() -> None:
 
 def _look_like(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Adopt this environment, and show it and the command in /proc."""
-    os.environ.clear()  # until now the C library may look at it where it is overwritten
+    os.environ.clear()  # until now the C library may read the memory that is overwritten below
     os.environ.update(environment)
     with open("/proc/self/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()

@@ -18,7 +18,7 @@ MAPPED, FROM_DISK = "Mapped the weights from the weight cache daemon", "falling 
 
 
 class Daemon:
-    """Upstream's, which can be ended and started again."""
+    """SGLang's weight cache daemon, which can be stopped and restarted."""
 
     def __init__(self, run: Callable[[int], Any], directory: Path) -> None:
         """``run`` starts it, with its output into that descriptor. ``directory``: of its log, and of its files in a
@@ -66,7 +66,7 @@ def attach(world: World, daemon: Daemon, spares: int = 0) -> None:
 
 
 def check_who_maps(world: World, spares: int = 0) -> None:
-    """Groups answer as they did with weights from disk; a spare has mapped them beside the rank that serves."""
+    """Groups respond as they did with weights from disk. A spare has mapped the weights beside the serving rank."""
     server = world.server
     world.check()
     mapped = _said(server, MAPPED)
@@ -96,7 +96,7 @@ def check_changes(world: World) -> None:
 
 
 def check_death_of_the_daemon(world: World, daemon: Daemon) -> None:
-    """All ranks end with it at once, and what they ran goes on when it is there again, however long that takes."""
+    """All ranks exit with the daemon at once. Their requests resume when it is back, however long that takes."""
     server = world.server
     from_disk = _said(server, FROM_DISK)
     before = [group["pids"]["ranks"] for group in server.status()["groups"]]
@@ -122,5 +122,5 @@ def _said(server: Server, words: str) -> int:
 
 
 def _wait_said(server: Server, words: str, times: int) -> None:
-    """By whatever process of the server: a spare says nothing that its status shows."""
+    """Wait for a log line of any process of the server, because the status does not show what a spare does."""
     server.wait(lambda _: _said(server, words) >= times, f"{times} times {words!r}", 120)

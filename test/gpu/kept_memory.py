@@ -57,7 +57,7 @@ def read(keeper: str, pipe: int) -> None:
 
 
 def process(role: Callable[[str, int], None], keeper: str) -> tuple[int, Any]:
-    """Its status, and what it says."""
+    """Its exit status and its output."""
     reads, writes = os.pipe()
     pid = os.fork()
     if not pid:

@@ -51,7 +51,7 @@ def test_responses_survive_a_kill(models: Path, tmp_path: Path, request: pytest.
     model, flags = served(kind, models, two_ranks)
     cases = [*TEXTS, *IMAGES] if kind == "images" else TEXTS
     with Server(model, tmp_path / "log", *FLAGS, *flags, env=ENVIRONMENT) as server:
-        run_all(server, cases)  # what is compiled at its first use would count as time that answers take
+        run_all(server, cases)  # warm-up: JIT compilation would count as latency
         flush(server)
         expected = run_all(server, cases)
         flush(server)

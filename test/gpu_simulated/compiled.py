@@ -25,7 +25,7 @@ def why_not() -> str | None:
 
 
 def library() -> Path:
-    """Where the device is. The same files are compiled once for this environment, whoever asks for them."""
+    """The directory of the simulated device. It is compiled once for each environment, and shared by all callers."""
     sources = [Path(__file__), *sorted(_SOURCES.iterdir())]
     digest = hashlib.sha256(b"".join([torch.__version__.encode(), *(source.read_bytes() for source in sources)]))
     folder = Path(sys.prefix, "simulated-gpu")

@@ -37,7 +37,7 @@ from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 #: names the weights
 CONTENT = "weights"
-#: The pool has room for some of the requests only, so slots are soon used again.
+#: The pool holds only some of the requests, so slots are soon reused.
 POOL = 300
 #: steps between two requests
 APART = 3
@@ -151,7 +151,7 @@ class ReadRows(PoolRows):
 
 
 class Shadow:
-    """In place of `RankShadow`: copies KV, and is told nothing by other groups."""
+    """Stands in for `RankShadow`: exports KV, and receives none from other groups."""
 
     awaited = ()
     endpoint = ""

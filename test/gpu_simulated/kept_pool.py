@@ -28,8 +28,8 @@ from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
 from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed
 
-#: A rank is killed after so many steps. It has served by then, or the next one would not trust the KV. Half of these
-#: follow the step in which a prompt has arrived, whose pages nobody has given names then.
+#: A rank is killed after so many steps. It has served by then, or the next rank would not trust the KV. Half of these
+#: follow the step in which a prompt has arrived, when its pages are not hashed yet.
 STEPS = 4, 5, 7, 9, 10, 12, 13, 14
 #: more than a rank needs for all requests
 ALL = 1000
@@ -101,7 +101,7 @@ class Rank(DrivenScheduler):
             self.before(step)
             if step == self.steps:
                 if self.steps % 2:
-                    torch.cuda.synchronize()  # all is written whose results nobody has seen
+                    torch.cuda.synchronize()  # complete the passes whose results were not processed
                 self.answers.say("unordered", simulated_gpu.unordered())
                 self.at_last()
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -118,7 +118,7 @@ class Rank(DrivenScheduler):
 
 
 def serve(model: str, run_dir: str, tokens: int, given: Tokens, ends_after: int, to: int) -> None:
-    """Serve in this process. ``tokens``: so many have room in the pool."""
+    """Serve in this process. ``tokens``: the capacity of the pool."""
     args = server_args(model, max_total_tokens=tokens)
 
     class ThisRank(Rank):
@@ -130,7 +130,7 @@ def serve(model: str, run_dir: str, tokens: int, given: Tokens, ends_after: int,
 
 
 def child(serve: Callable[..., None], *arguments: Any) -> list[list[Any]]:
-    """What another process says until it ends."""
+    """The output of another process, until it exits."""
     reads, writes = os.pipe()
     pid = os.fork()
     if not pid:
@@ -161,7 +161,7 @@ class Answered:
         return self._draw.choice(STEPS) if self._whole else ALL
 
     def hear(self, lines: list[list[Any]]) -> None:
-        """All that a rank has said. It has ended."""
+        """Process the whole output of a rank that has exited."""
         moved = {rid for rid, before in self.delivered.items() if before}
         for what, *rest in lines:
             if what == "started" and rest[0] in moved:

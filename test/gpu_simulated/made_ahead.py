@@ -54,14 +54,14 @@ class Child:
         self._said = open(reads)  # noqa: SIM115
 
     def hear(self) -> None:
-        """It waits for what it is told next. Raises EOFError if it has ended."""
+        """Read until the rank waits for its next order. Raises EOFError if it has exited."""
         self._line.recv()
 
     def tell(self, *what: Any) -> None:
         self._line.send(what)
 
     def wait(self) -> None:
-        """Until it says something, or has ended."""
+        """Wait until the rank writes output, or has exited."""
         self._line.poll(None)
 
     def kill(self) -> None:
@@ -69,7 +69,7 @@ class Child:
         self.end()
 
     def end(self) -> list[list[Any]]:
-        """All that it has said, when nothing is left of it."""
+        """The rank's whole output, once all its processes have exited."""
         with self._said:
             lines = [json.loads(line) for line in self._said]
         os.waitpid(self._pid, 0)
@@ -122,7 +122,7 @@ def the_pool_is_mapped_at_once() -> None:
 
 
 def weights_change_at_last() -> None:
-    """Nobody has told the next rank."""
+    """The next rank has not been notified."""
 
     def change(rank: Rank) -> None:
         largest = max(rank.tp_worker.model_runner.model.parameters(), key=torch.numel).data

@@ -44,7 +44,7 @@ class Turn:
 
 
 class Meeting(Rank):
-    """Waits for the other group, and lets it go on."""
+    """Waits for the other group, and lets it continue."""
 
     line: Any
     paths: Paths
@@ -72,7 +72,7 @@ class Source(Meeting):
         self.wait()
         for step, arrived in enumerate(self.serve([[request] for request in others()])):
             if step == self.steps:
-                torch.cuda.synchronize()  # all is written whose results nobody has seen
+                torch.cuda.synchronize()  # complete the passes whose results were not processed
                 self.answers.say("unordered", simulated_gpu.unordered())
                 self.go_on()
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -98,7 +98,7 @@ class Reader(Meeting):
         self.go_on()
 
     def meet_when_it_copies(self) -> None:
-        """It knows the names, and reads the KV when the other group has gone on."""
+        """The reader has found the page hashes, and reads the KV after the other group has continued."""
         copy = DeviceReader._copy_pages
 
         def after_meeting(*arguments: Any) -> Any:

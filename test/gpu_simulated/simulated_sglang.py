@@ -42,7 +42,7 @@ class _Simulated(TorchCpuPlatform):
 
 def prepare() -> None:
     simulated_gpu.install()
-    # Upstream's modules have this object by name.
+    # SGLang's modules have imported this object by name.
     current_platform.__class__ = _Simulated
     # What the CPU platform has in its place does nothing.
     del torch.Tensor.pin_memory

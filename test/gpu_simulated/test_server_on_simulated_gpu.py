@@ -26,7 +26,7 @@ FLAGS += ["--dtype", "bfloat16", "--disable-cuda-graph", "--max-total-tokens", "
 
 
 def waiting(server: Server) -> set[int]:
-    """The processes of the next epoch, once it can take over."""
+    """The processes of the warm standby, once it is ready."""
     server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 120)
     pids = server.group(0)["pids"]
     return {child.pid for child in psutil.Process(pids["supervisor"]).children()} - set(pids["ranks"])
@@ -50,7 +50,7 @@ def differences(expected: list[Answer], answers: list[Answer]) -> list[str | Non
 
 
 def run_with_new_weights(server: Server, cases: list[Case], updates: int) -> list[Answer]:
-    """The answers, and the next epoch can go on with these weights."""
+    """The responses, once the warm standby can adopt these weights."""
     answers = run_all(server, cases)
     found = "Persisted the updated weights"
     server.wait(lambda _: server.log.read_text().count(found) == updates, "the changed weights", 30)
@@ -90,7 +90,7 @@ def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
         cases = [request(tokens(length, length), 100) for length in (40, 300)]
         ahead = waiting(server)
 
-        # Nobody else has these weights.
+        # These weights exist only in the rank's memory.
         begin_update(server)
         post(server, "/end_weight_update")
         expected = run_with_new_weights(server, cases, updates=1)
@@ -124,7 +124,7 @@ def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
 
 @pytest.mark.timeout(600)
 def test_a_rank_outlives_its_epoch(models: Path, tmp_path: Path) -> None:
-    """With ``--reform on``. The group has one rank, so it is the detokenizer that dies."""
+    """With ``--reform on``. The group has one rank, so it is the detokenizer that crashes."""
     pytest.importorskip("cuda.bindings")
     if reason := compiled.why_not():
         pytest.skip(reason)

@@ -43,7 +43,7 @@ def test_requests_resume_exactly_from_kv_replicated_between_passes(models: Path)
 
 def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "--disable-overlap-schedule")
-    # Upstream's first list of free slots is of another stream, which nobody uses then.
+    # SGLang's first list of free slots belongs to another stream, which is idle by then.
     assert "sglang_kevlar/kv/replication" not in result["unordered"]
     assert result["as in the pool"] == result["copies"] > 5
     assert result["exact"] == result["moved"] == 5

@@ -98,7 +98,7 @@ class Container:
         buildah("rm", self.name)
 
     def end(self) -> None:
-        """End all of it. Not by SIGKILL alone: who puts shared memory in order, which is this host's, would die too."""
+        """Stop the container. SIGKILL alone would also kill the process that cleans up this host's shared memory."""
         for sig, spared, patience in (
             (signal.SIGTERM, (), 20),
             (signal.SIGKILL, (b"launcher.janitor", b"resource_tracker"), 15),

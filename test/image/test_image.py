@@ -73,7 +73,7 @@ class Served:
 
 @pytest.fixture(scope="module")
 def readable(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The models, readable by whoever the server runs as: files of weights are made for their owner only."""
+    """The models, readable by the server's user. Weight files are created readable by their owner only."""
     directory = tmp_path_factory.mktemp("models")
     shutil.copytree(models / "llama-f32", directory / "llama-f32")
     for path in directory.rglob("*"):
@@ -165,7 +165,7 @@ def test_the_image_has_the_expected_contents(plain: Container) -> None:
 
 
 def test_the_build_fails_on_an_incompatible_sglang(plain: Container) -> None:
-    """The step that makes images, once more, over a file of upstream's that is not what its patch was made for."""
+    """Run the image's build step again, over an SGLang file that differs from the one that its patch was made for."""
     files = subprocess.check_output(
         ["buildah", "mount", plain.name], text=True, env=image_container.ENVIRONMENT
     ).strip()

@@ -1,5 +1,5 @@
-"""``python echo.py``: says a port. TCP bytes that come there are sent back. Numbers in UDP datagrams are kept, until a
-datagram ``report`` asks which have come, in their order."""
+"""``python echo.py``: prints a port, and echoes TCP bytes that arrive there. Numbers in UDP datagrams are recorded,
+until a datagram ``report`` asks for them, in the order of their arrival."""
 
 from __future__ import annotations
 

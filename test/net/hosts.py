@@ -43,7 +43,7 @@ _CLONE_NEWNET = 0x40000000
 _NAME = re.compile(r"kv-(\d+)-(\d+)-\d+-\w+")
 _SWITCH = "switch"
 _serial = itertools.count()
-#: seconds for a command, an answer of the wire, the death of what was killed
+#: seconds to wait for a command, a reply of the wire, or the exit of a killed process
 _PATIENCE = 20.0
 
 
@@ -99,7 +99,7 @@ def _inside(namespaces: Sequence[str]) -> list[int]:
 
 
 def _remove(namespaces: Sequence[str]) -> None:
-    """Kill what runs in them, then remove them. What somebody else removes meanwhile is no matter."""
+    """Kill the processes in the namespaces, then remove them. Another process may remove them concurrently."""
     deadline = time.monotonic() + _PATIENCE
     while (pids := _inside(namespaces)) and time.monotonic() < deadline:
         for pid in pids:

@@ -80,7 +80,7 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-# This thread waits for nothing else. A handler would run only when the loop of the server turns, every half second.
+# This thread only waits for the signal. A handler would run only in the server loop's next iteration, every 0.5 s.
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
 server = ThreadingHTTPServer((ADDRESS, int(PORT)), Handler)
 threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 class Faults:
     """Of one direction between two hosts. Times are seconds."""
 
-    #: nothing arrives, and nobody is told
+    #: all frames are dropped silently
     blocked: bool = False
     #: share of the frames that are lost, 0 to 1
     drop: float = 0.0

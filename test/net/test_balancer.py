@@ -73,7 +73,7 @@ def servers() -> Iterator[Servers]:
 
 
 def who(balancer: Balancer, requests: int = 6) -> set[str]:
-    """Which servers answer, each request on a connection of its own."""
+    """Which servers respond, with a new connection for each request."""
     answers = [httpx.get(balancer.url, timeout=20) for _ in range(requests)]
     assert {answer.status_code for answer in answers} == {200}
     return {answer.text for answer in answers}
@@ -111,7 +111,7 @@ def test_a_stream_is_unbuffered_and_is_not_retried_when_its_server_crashes(serve
         with httpx.stream("POST", f"{balancer.url}/stream", content=b"go", timeout=20) as stream:
             lines = stream.iter_lines()
             name = next(lines).split()[0]
-            # The server makes the next line only when this is asked for: nobody in between waits for more.
+            # The server writes the next line only on this signal, which shows that no proxy buffers the stream.
             servers.processes[name].send_signal(signal.SIGUSR1)
             assert next(lines) == f"{name} 1"
             servers.kill(name)

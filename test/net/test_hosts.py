@@ -61,7 +61,7 @@ def exchange(connection: socket.socket, data: bytes = b"ping") -> None:
 
 
 def silent(connection: socket.socket, seconds: float = 0.15) -> bool:
-    """Whether nothing comes back: neither an answer nor an end."""
+    """Whether nothing comes back: neither data nor the end of the connection."""
     before = connection.gettimeout()
     connection.settimeout(seconds)
     try:
@@ -146,7 +146,7 @@ def test_a_process_exit_is_seen_at_once_unless_the_link_is_down(pair: Hosts) -> 
         pair["a"].down()
         kill(pair.children[1])
         assert silent(unseen)
-        # The kernel of a still says it, once it can.
+        # The kernel of host a still reports it, once the link is up.
         pair["a"].up()
         assert ended(unseen)
 
@@ -167,7 +167,7 @@ def test_one_way_partition(wired: Hosts) -> None:
         with pytest.raises(TimeoutError):
             udp.recv(100)
     wired.heal()
-    # They came, though nobody answered.
+    # They arrived, although no reply got through.
     assert arrived(wired["b"], sink, 0) == list(range(10))
 
 

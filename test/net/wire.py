@@ -25,7 +25,7 @@ _CLONE_NEWNET = 0x40000000
 _TUNSETIFF, _TUNSETCARRIER = 0x400454CA, 0x400454E2
 _IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000
 _PREFIX = b"\x02\0\0\0\0"
-#: frames of one device before the others have a turn
+#: frames read from one device before the next device is served
 _TURN = 64
 _FRAME = 65_536
 

@@ -103,12 +103,12 @@ def test_each_node_runs_a_group_that_restarts_and_exits_with_its_actor(cluster: 
         assert len({flag(child, "--host-label") for child in both.values()}) == 2
         assert all(flag(c, "--join") == "front:31000" and "--standby" in c["flags"] for c in both.values())
 
-        # The group dies.
+        # The group crashes.
         killed = both["ray-0"]["pid"]
         os.kill(killed, signal.SIGKILL)
         again = children.wait(lambda alive: len(alive) == 2 and alive["ray-0"]["pid"] != killed, "group started again")
 
-        # Its actor dies: the group leaves, and another actor starts one.
+        # Its actor crashes: the group leaves, and another actor starts a new one.
         orphan = again["ray-1"]["pid"]
         os.kill(int(Path(f"/proc/{orphan}/stat").read_text().rpartition(")")[2].split()[1]), signal.SIGKILL)
         last = children.wait(lambda alive: len(alive) == 2 and alive["ray-1"]["pid"] != orphan, "group of a new actor")

@@ -19,7 +19,7 @@ ARGS = KevlarArgs(
     hang_timeout=2.0, hang_per_ktoken=1.0, control_timeout=1.0,
 )  # fmt: skip
 STEPS = 4000
-#: most seconds that a process takes until it has its scheduler, and until it serves when it goes on
+#: maximum seconds that a process takes to build its scheduler, and to serve after its promotion
 MAKES, GOES_ON = 3.0, 0.1
 #: within which a group serves again after a loss when another epoch waits, and when none does
 SOON, LATER = 0.5, 60.0
@@ -154,9 +154,9 @@ class World(GroupWorld):
 
     def __init__(self, faults: Faults, group_class: type[Group] = Group) -> None:
         self.on_device = bool(faults.seed % 2)
-        #: whether an epoch that was made ahead can serve. That may change.
+        #: whether a promoted warm standby can serve. That may change.
         self.takeovers_work = faults.random.random() < 0.8
-        #: whether the next epoch can go on with what this one leaves
+        #: whether the warm standby can adopt what this epoch leaves
         self.something_is_left = True
         self.takeovers = 0
         #: processes that an operator wants to be rid of
@@ -209,7 +209,7 @@ class World(GroupWorld):
     def check(self) -> None:
         course = self.course
         if self.overdue.asked and self.now - course._standby.failed_at < QUIT_WITHIN:
-            # One of the next epoch may have sent SIGQUIT when it failed. So nobody need believe the member.
+            # A process of the warm standby may have sent SIGQUIT when it failed. So the member's signal may be ignored.
             self.overdue.asked = self.overdue.asked[0], float("inf")
         super().check()
         writers = {process.told for process in self.processes if process.writes}
@@ -225,7 +225,7 @@ class World(GroupWorld):
         return well and super().calm() and self.course._standby.is_complete
 
     def quiet(self) -> None:
-        """Nothing fails any more: the group serves, and has its next epoch, however often that had failed."""
+        """With no more faults, the group serves and has a warm standby, however often the standby had failed."""
         self.faults.over = self.takeovers_work = self.something_is_left = True
         for _ in range(2):
             self.now += 86400.0

@@ -36,7 +36,7 @@ class _Turns:
         self._mine, self._theirs = threading.Semaphore(0), threading.Semaphore(0)
 
     def other(self) -> None:
-        """Of the first thread: let the second one run until it gives the turn back."""
+        """Called by the first thread: let the second thread run until it yields."""
         self._theirs.release()
         self._mine.acquire()
 

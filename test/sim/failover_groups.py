@@ -35,7 +35,7 @@ MAKER = 1 << 12
 
 
 def oracle(rid: str, k: int) -> int:
-    """Token ``k`` of the answer to ``rid``."""
+    """Token ``k`` of the response to ``rid``."""
     return zlib.crc32(f"{rid}/{k}".encode()) % BASE
 
 
@@ -61,7 +61,7 @@ class Client:
     aborted: bool = False
     #: it and the rest of its batch
     call: Call | None = None
-    #: updates of the weights that stopped for nobody, when it began
+    #: the number of rolling weight updates when it began
     updates: int = 0
     weights: set[int] = field(default_factory=set)
     answer_text: str = field(init=False)

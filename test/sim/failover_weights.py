@@ -32,7 +32,7 @@ class Rolled:
 
 @dataclass(frozen=True)
 class Update:
-    """What `RollingUpdater` needs of upstream's message."""
+    """What `RollingUpdater` needs of SGLang's message."""
 
     model_path: str
     weight_version: str

@@ -57,12 +57,12 @@ from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 STEPS = 500
 #: virtual seconds in which everything has to end once nothing fails any more
 QUIET = 60.0
-#: virtual seconds within which a request moves while a group serves and all answer
+#: virtual seconds within which a request migrates while a group serves and all groups respond
 PATIENCE = 5.0
 
 
 def held_of(hold: HoldQueue, moved: bool) -> dict[str, Held]:
-    """The requests that wait: those that were moved, or the new ones."""
+    """The held requests: the migrating ones, or the new ones."""
     everybody = (held for queue in hold._queues.values() for held in queue.values())
     return {held.rid: held for held in everybody if held.place[0] != moved}
 
@@ -76,7 +76,7 @@ class CheckedEvents(FailoverEvents):
         requests = actor.dispatcher
         moved = held_of(requests.hold, moved=True)
         alike = [held for held in moved if held != rid and self.weights(held) == self.weights(rid)]
-        # A suspect has to wait for its trial, and holds nobody up.
+        # A suspect has to wait for its trial, and delays no other request.
         waiting = [held for held in alike if self.sim.served(held) and held not in requests.trials]
         assert not waiting, f"new request {rid} goes before redirected {waiting}"
         super().dispatched(rid)
@@ -122,13 +122,13 @@ class Sim(ResponseSink):
         #: those that a group gets that starts now
         self.weights = self.newest = 0
         self.control = SimWeights(self)
-        #: updates of the weights that stopped for nobody
+        #: the number of rolling weight updates
         self.updates = 0
-        #: since when no group has been slow to answer, and no clock jumped
+        #: since when no group has been slow to respond, and no clock has jumped
         self.well_since = self.served_since = self.loop.now
         #: a suspect was held, or ran alone
         self.tried_at = 0.0
-        #: when last nobody was on the way from the hold queue to a group
+        #: the last time that no request was between the hold queue and a group
         self.given_out = self.loop.now
         self.count = 0
         self.trace: list[str] = []
@@ -341,7 +341,7 @@ class Sim(ResponseSink):
             self.control.start(self.random.choice([0.5, 5.0, 50.0]))
         if strike("clock jumps", 0.01):
             self.loop.now += self.random.choice([0.5, 3.0, 100.0])
-            self.well_since = self.tried_at = self.loop.now  # the actor has not looked since
+            self.well_since = self.tried_at = self.loop.now  # the actor has not polled since
         if self.open and strike("abort", 0.03):
             self.abort(self.random.choice(list(self.open.values())))
         if strike("abort of all", 0.002):
@@ -397,7 +397,7 @@ class Sim(ResponseSink):
         if self.faults.event("batch", 0.03):
             self.batches.append((RequestOutcome(), Call(), 3))
         for outcome, call, left in [self.batches.pop(0) for _ in self.batches]:
-            # As upstream: not all at once. It does not go on after an error.
+            # As in SGLang: not all at once, and no more after an error.
             if outcome.failure is None and self.faults.chance(0.5):
                 left -= 1
                 self.submit(outcome=outcome, call=call)
@@ -472,7 +472,7 @@ class Sim(ResponseSink):
             assert self.given_out > now - 1, "some were given out, and then no more"
         if len(actor.dispatcher.trials) or actor.dispatcher.trials.alone(now):
             self.tried_at = now
-        # After a death some wait for their trial. The actor looks for the end of its time four times a second.
+        # After a crash some requests wait for their trial. The actor checks the trial's deadline four times a second.
         if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
             waiting = [rid for rid in moved if self.served(rid)]
             assert not waiting, f"redirected {waiting} wait while a group serves"
@@ -487,7 +487,7 @@ class Sim(ResponseSink):
         assert len(actor._tasks) <= 20 * len(self.groups), "tasks pile up"
         assert actor._inbox.qsize() <= 100, "events pile up"
         if self.control.rolling is not None:
-            # Some may wait for a group with the old weights; `quiet` sees to it that nobody does for ever.
+            # Some may wait for a group with the old weights; `quiet` checks that none waits for ever.
             self.served_since = now
         elif actor.groups.router.groups:
             since = max(self.well_since, self.served_since)

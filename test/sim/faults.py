@@ -96,7 +96,7 @@ class Faults:
 
 @contextmanager
 def known(world: Any) -> Iterator[None]:
-    """An error says in which seed and step it was, and has the world in its ``world``."""
+    """An error names its seed and step, and has the world in its ``world`` attribute."""
     try:
         yield
     except BaseException as error:

@@ -37,10 +37,10 @@ CLIENTS = 6
 LEASE = 12
 #: steps for which a frontend that was there is expected to come back
 PATIENCE = 120
-#: what a frontend answers to another one if a third one, which is away, may have the request
+#: a frontend's reply to another one if a third frontend, which is unreachable, may have the request
 UNSURE = "unsure"
 REQUEST = HttpRequest(method="POST", path="/generate", query=b"", headers=[], body=b"{}")
-#: steps between two looks at all records: what is wrong with them stays wrong until they are dropped
+#: steps between two checks of all records: a wrong record stays wrong until it is dropped
 LOOK = 10
 
 
@@ -213,7 +213,7 @@ class SimFrontend:
                 self.make(run, [random.randrange(256) for _ in range(random.randint(1, 3))])
 
     def has_of(self, client: SimClient) -> bool:
-        """Whether it could go on with a client's request: what the world knows, not what it knows itself."""
+        """Whether the frontend could resume a client's request, by the world's knowledge rather than its own."""
         run = next((run for run in self.runs.values() if run.identity == client.identity), None)
         if run is not None:
             return run.tokens[: len(client.tokens)] == client.tokens
@@ -284,7 +284,7 @@ class World:
     def __init__(self, seed: int, only: frozenset[str] | None = None, variant: type[SimFrontend] = SimFrontend) -> None:
         self.faults = Faults(seed, only)
         self.size = 2 + seed % 2
-        #: half of the runs know only kills, each while all others have everything: then nobody may be refused
+        #: half of the runs have only kills, each while all peers have all records; then no client may be refused
         self.gentle = seed % 4 < 2
         self.variant = variant
         self.trace: list[str] = []
@@ -368,8 +368,8 @@ class World:
                 for other in self.frontends.values()
                 if each is not other
             )
-            # A client that came back before it had anything may have begun its request at two frontends. The one that
-            # is left does not go on with the other's answer.
+            # A client that reconnected before its first token may have begun its request at two frontends. The
+            # surviving frontend does not resume the other's response.
             mine = frontend.directory._by_identity.keys()
             whole = whole and all(mine.isdisjoint(other.directory._by_identity) for other in others)
             if (whole or not self.gentle) and self.faults.strike("kill", 0.01):

@@ -19,11 +19,11 @@ from sglang_kevlar.core.group_messages import REPORT_INTERVAL, KillGroupMessage
 SEATS = ("rank0", "rank1", "detokenizer")
 #: why the frontend ends an epoch
 FENCE, RESTART = "the frontend gave it up", "restart"
-#: seconds that the template needs for its imports after it has died
+#: seconds that the fork server needs for its imports after a crash
 IMPORTS = 3.0
 #: seconds until an epoch has to end since a member of it asked for that
 QUIT_WITHIN = 2.0
-#: seconds of looks until somebody is found who is stopped in a start, and who does not serve in an epoch that does
+#: seconds of polling to detect a member that is stopped during startup, and one that does not serve in a ready epoch
 STOPPED_WITHIN, FOUND_WITHIN = 1.5, 7.0
 
 
@@ -36,16 +36,16 @@ class GroupProcess:
         self.state, self.left = state, world.faults.random.uniform(0.1, longest)
         self.is_rank = name.startswith("rank")
         self.halted = self.hung = False
-        #: whether a peer has died under it, so that it can only leave or end
+        #: whether a peer has crashed, so that this process can only leave or exit
         self.alone = False
         #: a fault has struck it: nothing is expected of it any more
         self.struck = False
         self.work = Work(self)
-        #: when it died and if by itself, seconds until a frontend sees that, and when its supervisor does
+        #: when it crashed and whether by itself, seconds until a frontend sees that, and when its supervisor does
         self.died_at = self.shows_after = self.seen_at = 0.0
         self.by_itself = False
         self.outbox: deque[dict[str, Any]] = deque()
-        #: its epoch, as it knows and as it was told
+        #: the epoch that it is in, and the epoch that it was ordered to join
         self.epoch = self.told = 0
         self.ready = False
 
@@ -176,14 +176,14 @@ class Supervisor:
 
 
 class OverdueEnds:
-    """Notices an epoch that goes on although it had to end."""
+    """Detects an epoch that continues although it had to end."""
 
     def __init__(self, start_timeout: float, step: float) -> None:
         self._start_timeout, self._step = start_timeout, step
         self._begun = (0, 0.0)
         #: the epoch of which a member has asked for the end, and until when it has to come
         self.asked: tuple[int, float] | None = None
-        #: looks at which somebody was stopped in a start, by pid, and at which somebody did not serve
+        #: polls at which a member was stopped during startup, by pid, and at which a member did not serve
         self._stopped: dict[int, int] = {}
         self._broken = 0
 
@@ -203,7 +203,7 @@ class OverdueEnds:
         self._stopped = {pid: self._stopped.get(pid, 0) + 1 for pid in stopped}
         longest = max(self._stopped.values(), default=0) * self._step
         assert longest <= STOPPED_WITHIN, "stopped in a start, and not found"
-        # While a debugger or a CPU limiter holds somebody up, the others may wait for it.
+        # While a debugger or a CPU limiter holds a member up, the others may wait for it.
         held_up = any(member.work.held_up for member in members)
         broken = phase == "ready" and not held_up and any(m.state != "serving" or m.hung or m.halted for m in members)
         self._broken = self._broken + 1 if broken else 0
@@ -224,7 +224,7 @@ class GroupWorld:
     def __init__(self, faults: Faults, group_class: type[Any]) -> None:
         self.faults = faults
         self.now = 1000.0
-        #: seconds for which all stood still
+        #: seconds for which all processes were paused
         self.paused = 0.0
         self.jumped_at = 0.0
         self.processes: list[Any] = []
@@ -255,7 +255,7 @@ class GroupWorld:
         if self.faults.strike("template dies", 0.001):
             self.course.warm.left = IMPORTS
         for process in list(self.processes):
-            # Who is paused is paused with us.
+            # A paused process is paused together with the supervisor.
             process.live(min(passed, self.step_length))
             if process.alive:
                 self.harm(process)
@@ -316,7 +316,7 @@ class GroupWorld:
         )
 
     def calm(self) -> bool:
-        """Nothing is under way in a group that serves."""
+        """Whether the group serves, and no transition is in progress."""
         waits = self.course._pending_failures or self.overdue.asked
         return self.serves() and not waits and not any(member.outbox for member in self.course._members.values())
 

@@ -43,7 +43,8 @@ def kv(namespace: bytes, tokens: tuple[int, ...]) -> int:
 
 
 class Memory:
-    """Of one rank. `kill_after` so many moments it dies, with some words of its last write missing."""
+    """The memory of one rank. The rank crashes after `kill_after` moments, with some words of its last write
+    missing."""
 
     def __init__(self) -> None:
         self.words = np.zeros(_MEMORY // 8, np.uint64)
@@ -205,7 +206,8 @@ class Rank:
     # -- slots
 
     def _extend(self, sequence: Sequence) -> tuple[int, int] | None:
-        """Slots for all tokens without one: the positions, or None if there is no room or nothing to compute."""
+        """Allocate slots for all tokens without one. Returns their positions; None if the pool is full or none is
+        needed."""
         if not sequence.slots:
             while (n := len(sequence.slots) + self._page) < len(sequence.tokens):
                 page = self._cached.get((sequence.namespace, sequence.tokens[:n]))
@@ -277,7 +279,8 @@ class PoolWorld:
         self.kept = 0
 
     def epoch(self) -> None:
-        """Successors look what is there. Then both do the same until each dies at a moment of its own."""
+        """The successors restore what is there. Then both ranks run in lockstep, until each crashes at its own
+        moment."""
         seed, moments = self.chance.random(), self.chance.randrange(1, self.chance.choice([30, 200]))
         behind = self.chance.choice([1, 2, 3])
         tables = self._open()
@@ -324,7 +327,8 @@ class _Asked(Exception):
 
 
 def agree(tables: list[PageHashTable]) -> None:
-    """`PageHashTable.agree` of all ranks, which write when all is said. Threads would take longer than to ask anew."""
+    """`PageHashTable.agree` on all ranks, which write after the last collective. Repeating it is faster than
+    threads."""
     answers: list[np.ndarray] = []
 
     def least(known: Iterator[np.ndarray], said: list[np.ndarray], mine: np.ndarray) -> np.ndarray:

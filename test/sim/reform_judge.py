@@ -16,7 +16,7 @@ _STRIKES = 2
 _HEALTHY = 5.0
 #: seconds for which what failed is set aside: at first, and at most
 _REST, LONGEST_REST = 300.0, 86400.0
-#: looks within which the supervisor ends an epoch that a rank has left by itself
+#: polls within which the supervisor ends an epoch that a rank has left by itself
 _LEFT_LOOKS = 40
 #: so many requests to leave may be lost before a rank need not have left
 _UNHEARD = 5
@@ -25,7 +25,7 @@ _UNHEARD = 5
 class Judge:
     def __init__(self, least_backoff: float) -> None:
         self._least_backoff = least_backoff
-        #: who must not be of any epoch any more
+        #: the processes that must not join any epoch again
         self._barred: set[int] = set()
         self._begin_after = 0.0
         self._reformed = False
@@ -82,7 +82,7 @@ class Judge:
         self._on_trial = False
 
     def _judge_end(self, by_itself: bool, now: float) -> None:
-        """What it says about re-forms and loads."""
+        """Check what the supervisor reports about re-forms and loads."""
         if self._reformed and self._ready_at is not None and now - self._ready_at >= _HEALTHY:
             self.returns += self.failed_reforms >= _STRIKES
             self.failed_reforms = 0
@@ -117,7 +117,8 @@ class Judge:
         elif how == "fence":
             self._barred |= {member.pid for member in members if member.halted}
         elif how == "failed" and all(member.alive for member in members):
-            # Another loop may fail at the same moment. The supervisor cannot know of that before it has heard of it.
+            # Another loop may fail at the same moment. The supervisor cannot know that before it has received the
+            # message.
             heard = [member for member in members if member.state == "waiting" and not member.outbox]
             self._barred |= {member.pid for member in heard if member.broke}
 

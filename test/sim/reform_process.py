@@ -29,7 +29,7 @@ class Process(GroupProcess):
         self.order: int | None = None
         self.asked = False
         self.error = ""
-        #: its loop failed for a reason of its own; and requests to leave that it did not hear
+        #: whether its loop failed for its own reason; and the requests to leave that it has missed
         self.broke = False
         self.unheard = 0
         # what the supervisor has in hand
@@ -40,7 +40,7 @@ class Process(GroupProcess):
         return self.state in ("binding", "serving", "leaving")
 
     def waits(self) -> bool:
-        """Whether a peer's loop does not turn any more, or the peer is dead. The loops of all ranks turn together."""
+        """Whether a peer's loop has stalled, or the peer has crashed. The loops of all ranks run in lockstep."""
         return self.alone or (
             self.is_rank
             and any(
@@ -55,7 +55,7 @@ class Process(GroupProcess):
         super().kill()
 
     def ask_to_leave(self) -> None:
-        # A signal; one that comes when nobody listens for it is lost.
+        # A signal, which is lost if no handler is installed.
         if self.state == "serving" and not self.asked:
             self.asked = not self.world.faults.strike("request not heard", 0.1)
             self.unheard += not self.asked
@@ -100,7 +100,7 @@ class Process(GroupProcess):
 
     def on_binding(self) -> None:
         if self.alone:
-            # Upstream's error, or a collective that waits for ever.
+            # SGLang's error, or a collective that waits for ever.
             if self.world.faults.random.random() < 0.5:
                 self.fail("its peer is gone")
             else:

@@ -21,7 +21,7 @@ ARGS = KevlarArgs(
     stop_grace=0.25, hang_timeout=2.0, hang_per_ktoken=1.0, control_timeout=1.0,
 )  # fmt: skip
 STEPS = 2500
-#: seconds after which the frontend gives an epoch up in which somebody hangs or is stopped
+#: seconds after which the frontend gives up an epoch in which a member hangs or is stopped
 FOUND_WITHIN = 3.5
 #: within which a group serves when nothing fails any more: what hangs in an epoch that serves or starts is found, what
 #: does not leave is killed, the back-off is over, and an epoch of new processes begins, or the third, where weights
@@ -29,7 +29,7 @@ FOUND_WITHIN = 3.5
 READY_WITHIN = (
     FOUND_WITHIN + ARGS.start_timeout + 3 * (LEAVE_TIMEOUT_S + ARGS.restart_backoff_max + LOADS + BINDS + 1.0)
 )
-#: in which a group that serves has its spares, one of which may just have died
+#: seconds within which a serving group has its spares, one of which may just have crashed
 HAS_SPARES_WITHIN = 2 * (LOADS + 1.0) + 6.0
 
 
@@ -114,7 +114,7 @@ class World(GroupWorld):
         self.expected &= kept
 
     def on_end(self, served: bool, planned: bool, well: set[int]) -> None:
-        """Who was asked to leave, or has left, is expected in the next epoch; so are those who are ``well``."""
+        """Ranks that have left or were asked to are expected in the next epoch, and so are those that are ``well``."""
         course = self.course
         self.expected = {p.pid for p in course._all() if p.leaving} | {p.pid for p in course._left.values()}
         assert (served and not planned) or not self.expected, "ranks are used again that must not be"
@@ -159,7 +159,7 @@ class World(GroupWorld):
         return 0.0003 + 0.001 * self.resting()
 
     def resting(self) -> bool:
-        """Something is set aside, which an operator may know, and have mended what failed."""
+        """A circuit breaker is open. An operator may know that, and may have fixed the cause."""
         return self.judge.reforms_rest(self.now) or self.now < self.judge.loads_in_place_until
 
     def check(self) -> None:
@@ -173,7 +173,7 @@ class World(GroupWorld):
         self.judge.look(course._members.values(), course._phase)
 
     def quiet(self) -> None:
-        """Nothing fails any more: the group serves in time, and ends when it is told to."""
+        """With no more faults, the group serves in time, and exits on request."""
         self.faults.over = True
         for _ in range(int(3.0 / self.step_length)):
             self.step()  # what has been asked for takes its course: SIGQUIT has a grace

@@ -29,8 +29,8 @@ def simulate_from_run_seed(simulate: Callable[[int], Any], seeds: int) -> None:
 def find_out(
     simulate: Callable[[int], Any], match: str, first: int = 0, often: Mapping[str, float] | None = None
 ) -> None:
-    """Fails unless a seed finds out what is broken, with an error like ``match``. Seed ``first`` did so soon when the
-    test was written; the others are for when the code has moved on. ``often``: factors for kinds of faults."""
+    """Fail unless some seed detects the planted bug, with an error like ``match``. Seed ``first`` did when the test was
+    written; the other seeds are tried if the code has changed since. ``often``: factors for kinds of faults."""
     with patch.dict(OFTEN, often or {}):
         for seed in (first, *range(SEARCHED)):
             try:

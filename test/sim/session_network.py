@@ -68,7 +68,7 @@ class Connection:
         self._left = False
         #: what happened to it: a cause for silence, for a wrong number, an end of it, of its session at either end
         self.hindered = self.harmed = self.closed = self.ended = False
-        #: nothing passes any more, and nobody is told
+        #: all messages are dropped silently
         self.gone = False
 
     def news(self, now: float) -> bool:
@@ -103,7 +103,7 @@ class Connection:
         self.down.send(None, now + 1.0)
 
     def die_up(self, now: float) -> None:
-        """The group's process dies: its host's system closes for it, unless the host dies as well."""
+        """The group's process crashes. Its kernel closes the connection, unless the host fails as well."""
         self.hindered = True
         if self.up.faults.strike("host dies", 0.3):
             self.gone = True
@@ -178,7 +178,7 @@ class Network:
             if connection.closed or connection.gone:
                 continue
             if faults.strike("connection dropped", 0.002):
-                # Each end is told when it is told.
+                # Each end learns of it at its own time.
                 connection.closed = True
                 connection.up.send(None, now)
                 connection.down.send(None, now)

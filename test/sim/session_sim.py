@@ -61,7 +61,7 @@ class Account:
         #: what this end sent, with the epoch it was for, and how far the other end is with it
         self.sent: list[tuple[bytes, int]] = []
         self.taken = 0
-        #: seconds in which this end ran: since it last heard anything, and since the other end lives no more
+        #: seconds that this end has run since it last received a message, and since the other end crashed
         self.silent = self.alone = 0.0
 
 
@@ -220,7 +220,7 @@ class SessionWorld:
         connection = account.connection
         assert event.since <= self.now
         if event.kind == "silent":
-            # The first look after a pause may count for a little more than we do here.
+            # The first poll after a pause may count slightly more time than this account does.
             assert account.silent > LEASE - 8 * TICK_INTERVAL_S, (
                 f"silent for {account.silent:.2f} s of watched time only"
             )
@@ -238,7 +238,7 @@ class SessionWorld:
     # -- what happens
 
     def change(self, gateway: Gateway) -> None:
-        """The group's next state: it dies, or is ready again under the next epoch."""
+        """The group's next state: it crashes, or is ready again in its next epoch."""
         before = gateway.state
         if before.phase == "ready":
             gateway.state = GroupState(epoch=before.epoch, phase="down", cause="sim")
@@ -375,7 +375,7 @@ class SessionWorld:
             for account in process.accounts.values():
                 if not account.live:
                     continue
-                # As much as one look may count.
+                # The most that one poll may count.
                 account.silent += min(passed, 0.1)
                 account.alone = 0.0 if self.is_held_there(process, account.session) else account.alone + TICK_INTERVAL_S
                 assert account.alone < LEARN, f"{process.name} does not learn of the end of {account.session}"

@@ -196,9 +196,8 @@ def over_tcp(place: str) -> str:
 
 
 class Windows:
-    """A transport whose ends are different memory, as with Mooncake: writes fail, are lost or damaged, come late, or
-    are somebody else's.
-    """
+    """A transport whose ends are different memory, as with Mooncake. Writes may fail, be lost, be damaged, arrive late,
+    or come from another host."""
 
     name = "shm"
     authentic = False

@@ -88,7 +88,7 @@ class Node:
 
 
 class Tree:
-    """The radix tree, in blocks. Like upstream's it knows tokens and tenants, and nothing of weights."""
+    """The radix tree, in blocks. Like SGLang's it knows tokens and tenants, and nothing of weights."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
@@ -141,7 +141,7 @@ class Tree:
             leaf.parent.children -= 1
         self._pool.free += leaf.slots
 
-    # -- upstream's calls, as far as the shadow uses them
+    # -- SGLang's calls, as far as the shadow uses them
 
     def match_full_device_prefix(self, key: Any) -> tuple[int, list[Node], None]:
         found = self.match(key.token_ids, (key.extra_key, key.cache_salt))

@@ -30,7 +30,7 @@ _DECODE = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
 
 @dataclass(eq=False)
 class Request:
-    """What the exporter sees of upstream's Req, and what it runs on."""
+    """What the exporter sees of SGLang's Req, and what it runs on."""
 
     rid: str
     origin_input_ids: array[int]
@@ -51,7 +51,7 @@ class Request:
     skip_radix_cache_insert: bool = False
     session: None = None
     sampling_params: Any = field(default_factory=lambda: SimpleNamespace(custom_params=None))
-    #: KV of each token as it must be, and the slots it is in; all its own, unlike upstream's
+    #: the expected KV of each token, and its slots; unlike in SGLang, no slot is shared
     truth: list[bytes] = field(default_factory=list)
     slots: list[int] = field(default_factory=list)
     #: its KV is of two weight versions

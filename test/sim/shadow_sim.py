@@ -37,7 +37,7 @@ GROUPS = 3
 STEPS = 300
 #: virtual seconds after which a shadow is whole once nothing fails: a silent session, and a pause for a refused one
 QUIET = 3 * (sender.ACK_TIMEOUT_S + sender.RECONNECT_DELAY_S)
-#: steps between two looks at all that is stored
+#: steps between two checks of all stored KV
 LOOK = 8
 
 
@@ -59,8 +59,8 @@ class ShadowWorld:
         self.windows = Windows(self.network)
         #: groups on another host than the rest
         self.far: set[int] = self.faults.random.choice([set(), {2}, {0, 2}])
-        # In blocks: from a store that loses something all the time to one with room for everything. One that keeps the
-        # shadows of two groups has room for a request of each, or it would never be whole.
+        # In blocks: from a store that evicts all the time to one that holds everything. A store with the shadows of two
+        # groups holds a request of each, or it would never be complete.
         self.capacity = self.faults.random.choice([24, 40] if self.far else [6, 16, 40])
         memory = self.capacity * LAYOUT.block_bytes / 2**30
         self.plan = plan(
@@ -151,7 +151,7 @@ class ShadowWorld:
                 self.submit(self.ranks[preferred_group], req.tokens, req.origin, req.max_new - len(req.output_ids))
 
     def tell(self) -> None:
-        """Who shadows to whom, as the frontend says it."""
+        """Send each group its replication target, as the frontend does."""
         weights = "" if self.updating else str(self.weights)
         channels: Any = [
             SimpleNamespace(
@@ -284,7 +284,7 @@ class ShadowWorld:
                     assert self.truth.get(key) == data, f"group {rank.group} holds other KV than that of the tokens"
 
     def quiet(self) -> None:
-        """Nothing fails any more: shadows become whole, and nobody believes what is not so."""
+        """With no more faults, shadows become complete, and every sender's view of its target is correct."""
         self.faults.over = True
         self.network.cut.clear()
         self.draining.clear()
@@ -308,7 +308,7 @@ class ShadowWorld:
             assert self.clock.now < end, f"the shadow does not become whole: {why}"
 
     def fresh(self, rank: SimRank) -> Request:
-        """A request that goes on running, as one that began when nothing failed any more."""
+        """A request that keeps running, like one that began after the last fault."""
         length = LONGEST if self.capacity >= ROWS * LONGEST // BLOCK else BLOCK
         tokens = array("q", [100 + rank.group] * length)
         rank.inbox.append(tokenized(f"quiet{rank.group}", tokens, 10**6))

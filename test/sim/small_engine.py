@@ -20,7 +20,7 @@ TOKEN, RESTART = 0.01, 0.5
 
 
 class SmallEngine(GroupSource):
-    """Groups that answer with ``answer(prompt, position)``, one token after the other."""
+    """Groups that generate ``answer(prompt, position)``, one token at a time."""
 
     def __init__(self, count: int, on_event: Callable[[Event], None], answer: Callable[[Any, int], int]) -> None:
         super().__init__(GroupTable(ARGS), on_event)
@@ -68,7 +68,7 @@ class SmallChannel(QueuedChannel):
 
     async def _run(self, message: TokenizedGenerateReqInput) -> None:
         resume = getattr(message, "resume", None)
-        # A request that goes on elsewhere gets its text again from its start.
+        # A migrated request gets its text again from the start.
         text = "" if resume is None else "".join(f"{token} " for token in resume.output_ids)
         for position in range(0 if resume is None else len(resume.output_ids), message.sampling_params.max_new_tokens):
             await asyncio.sleep(TOKEN)

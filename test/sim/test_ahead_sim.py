@@ -53,7 +53,7 @@ def test_shutdown_completes_at_any_moment():
 
 
 def test_a_killed_process_that_does_not_end_is_named():
-    """It waits in the kernel. Until it is gone, the next epoch must not go on."""
+    """The process is blocked in the kernel. Until it is gone, the warm standby must not be promoted."""
     world = World(Faults(2, only=frozenset()))
     world.run_until_complete()
     course, killed = world.course, world.course._members["rank0"]

@@ -116,7 +116,7 @@ def test_bytes_of_another_parcel_that_nobody_compares_are_noticed(monkeypatch):
 
 
 def test_a_broken_connection_that_nobody_is_told_of_is_noticed(monkeypatch):
-    """Frames go on under another name, and their sender believes them to be taken."""
+    """Frames continue under another identity, and their sender assumes that they were accepted."""
     real = ShadowServer._in_session
 
     def in_session(self: ShadowServer, peer: Any, message: Any, *along: Any) -> None:

@@ -18,9 +18,9 @@ from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership, Gro
 if TYPE_CHECKING:
     from group_world import GroupProcess, GroupWorld
 
-#: seconds between a death and the moment when the frontend sees it
+#: seconds between a crash and the moment when the frontend sees it
 DEATH_SEEN_WITHIN = 0.2
-#: looks for which a process is held up: as by someone who looks at its stack, and for longer than a phase may last
+#: polls for which a process is held up: as by a stack dump, and for longer than a phase may last
 HELD_UP_LOOKS = (2, 100, 400)
 
 
@@ -29,9 +29,9 @@ class Work:
 
     def __init__(self, process: GroupProcess) -> None:
         self._process, self._faults = process, process.world.faults
-        #: looks for which a debugger keeps it stopped, or a CPU limiter stops and continues it between any two looks
+        #: polls for which a debugger keeps it stopped, or a CPU limiter stops and continues it between any two polls
         self.traced_for = self.limited_for = 0
-        #: how often it has run, and looks since it was stopped
+        #: how often it has run, and polls since it was stopped
         self.runs = self.stopped_looks = 0
         self.cpu = self._left = 0.0
         self._starved = False
@@ -78,7 +78,7 @@ class Frontend:
     def __init__(self, world: GroupWorld, args: KevlarArgs) -> None:
         self._world, self._faults = world, world.faults
         self.membership = GroupMembership(args)
-        #: looks for which a process must be seen stopped before the grace can be over, however long our own pauses
+        #: polls for which a process must be seen stopped before the grace period can end, however long our own pauses
         self._least_stop = int(args.stop_grace / MAX_TICK) + 2
         self._reports: deque[tuple[GroupReportMessage, dict[str, GroupProcess]]] = deque()
         #: the processes of the last report
@@ -111,7 +111,7 @@ class Frontend:
             if not process.alive and self._world.now >= process.died_at + process.shows_after:
                 del self._watched[name]
                 self._act(self.membership.on_process_exit(0, lifecycle.epoch, name, self._world.now))
-        # As the monitor does, it looks less often while nothing seems wrong.
+        # Like the monitor, it polls less often while nothing seems wrong.
         if lifecycle.is_ready and (lifecycle.suspicions or self._faults.step % 2):
             seen = self._observation()
             self._act(self.membership.on_observation(0, lifecycle.epoch, seen, self._world.now))

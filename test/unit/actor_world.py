@@ -42,7 +42,7 @@ class World(ResponseSink):
     def __init__(self, loop: VirtualLoop, args: KevlarArgs) -> None:
         self.loop = loop
         self.killed: list[tuple[int, int, str]] = []
-        #: groups, with their epochs, that failed a request which another group answered
+        #: groups, with their epochs, that failed a request which another group then served
         self.errors: list[tuple[int, int]] = []
         active = args.worker_groups - args.standby_groups
         self.known = [KnownGroup(i, "active" if i < active else "standby", args) for i in range(args.worker_groups)]
@@ -179,7 +179,7 @@ class World(ResponseSink):
 
 
 def play(script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs = ARGS) -> None:
-    """Runs ``script(world)`` beside the actor; ends with what holds when nothing is going on."""
+    """Run ``script(world)`` beside the actor, then check the invariants of the idle state."""
     loop = VirtualLoop()
 
     async def main() -> None:

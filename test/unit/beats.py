@@ -1,4 +1,4 @@
-"""A rank's heartbeat that remembers what it was told."""
+"""A fake of a rank's heartbeat, which records its calls."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A server for `sglang_kevlar.chaos` to be tried on: its own answers, statuses and processes, and harm on demand.
+"""A fake server to test `sglang_kevlar.chaos` on, with its own responses, statuses and processes, and faults on demand.
 
-Its processes only sleep; they are killed for real, and come again as those of a worker group would.
+Its processes only sleep. They are really killed, and are restarted as those of a worker group would be.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.process import identify, record
 
 _SLEEP = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
-#: Seconds until a group that lost a process is ready again. At least one status says before that it is not.
+#: Seconds until a group that lost a process is ready again. At least one status shows it as not ready before.
 RESTART = 0.05
 MEMBERS = ("supervisor", "rank0", "detokenizer")
 
@@ -49,13 +49,13 @@ class FakeServer:
             server_args_file="",
         )
         Path(self.paths.plan).write_bytes(msgspec.json.encode(plan))
-        #: what is wrong with the answers from now on; "" for nothing
+        #: what is wrong with the responses from now on; "" for nothing
         self.harm = ""
         #: tokens between which the reference has a tie, by position
         self.tie_at: int | None = None
         #: seconds between two tokens
         self.pace = 0.002
-        #: seconds for an answer with log-probabilities, as `chaos` asks for before the faults
+        #: seconds for a response with log-probabilities, which `chaos` requests before the faults
         self.thinking = 0.0
         self.moved = 0
         self._epochs = [1, 1]

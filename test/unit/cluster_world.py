@@ -37,7 +37,7 @@ def made_key() -> keys.ClusterKey:
 
 
 class Heard:
-    """What an end says of its sessions."""
+    """Records the session events of one end."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -79,7 +79,7 @@ def dialling(
 
 
 def turn(*ends: Listener | Dialler, until: Callable[[], object], seconds: float = PATIENCE) -> None:
-    """Let the ends work by turns, without an event loop."""
+    """Step the ends alternately, without an event loop."""
     end = time.monotonic() + seconds
     while not until():
         assert time.monotonic() < end, "it did not happen"

@@ -1,7 +1,7 @@
-"""An answer on its way from its tokens to its client's text, without an engine.
+"""The path of a response from its tokens to its client's text, without an engine.
 
-The tokens are given. Upstream's own code looks for stops, decides what a group sends when, and turns it into text; the
-frontend's part, also when the answer moves to another group, is ours.
+The tokens are given. SGLang's own code detects stops, decides what a group sends when, and detokenizes. Our code does
+the frontend's work, also when the request migrates to another group.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def metaspace(decoder: Any) -> PreTrainedTokenizerFast:
     made = PreTrainedTokenizerFast(
         tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", clean_up_tokenization_spaces=False
     )
-    made.additional_stop_token_ids = None  # as upstream's get_tokenizer does
+    made.additional_stop_token_ids = None  # as SGLang's get_tokenizer does
     return made
 
 
@@ -89,7 +89,7 @@ class Answering:
         self, detokenizer: DetokenizerManager, prompt: Sequence[int], sampling: dict[str, Any], interval: int | None,
         delivered: Sequence[int] = (),
     ) -> None:  # fmt: skip
-        """``interval`` None: upstream sends the answer as a whole."""
+        """``interval`` None: SGLang sends the response as a whole."""
         params = SamplingParams(max_new_tokens=1 << 20, stream_interval=interval, **sampling)
         params.normalize(detokenizer.tokenizer)
         self._detokenizer = detokenizer
@@ -131,7 +131,7 @@ def _accumulator() -> _GenerationStreamAccumulator:
 
 
 def stock(tokenizer: Any, prompt: Sequence[int], answer: Sequence[int], **sampling: Any) -> str:
-    """What upstream gives for an answer that it sends as a whole."""
+    """What SGLang gives for a response that it sends as a whole."""
     group = Answering(detokenizer(DetokenizerManager, tokenizer), prompt, sampling, interval=None)
     for i, token in enumerate(answer):
         sent = group.say(token, i == len(answer) - 1)
@@ -144,7 +144,7 @@ def client_text(
     kind: type[DetokenizerManager], tokenizer: Any, prompt: Sequence[int], answer: Sequence[int], interval: int,
     moves: Sequence[int] = (), one_by_one: bool = False, **sampling: Any,
 ) -> str:  # fmt: skip
-    """The text that a client has in the end. Before each token whose number is in ``moves`` its group dies."""
+    """The client's final text. The group crashes before each token whose number is in ``moves``."""
     journal = Journal(KevlarArgs(worker_groups=2), "i")
     entry = journal.open("a", len(prompt), 1 << 20)
     request = SglangRequest(entry, tokenized("a", list(prompt)), None, interval)

@@ -21,7 +21,7 @@ LEASE = 3.0
 
 
 class Handler:
-    """In place of `PeerRecords`: notes what it hears."""
+    """Stands in for `PeerRecords`, and records what it receives."""
 
     def __init__(self) -> None:
         self.peers: dict[str, Identity] = {}

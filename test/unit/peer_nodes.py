@@ -1,4 +1,4 @@
-"""Frontends with HTTP servers of their own, whose endpoint says what it is told to."""
+"""Frontends with their own HTTP servers, whose endpoint generates the words that the test prescribes."""
 
 from __future__ import annotations
 

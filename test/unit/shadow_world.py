@@ -145,7 +145,7 @@ class Source:
         return self
 
     def offer(self, keys: list[bytes], request: bytes | None = None) -> bool:
-        """Send what is missing of ``keys``, as far as there is room. True when nothing was missing."""
+        """Send the missing blocks of ``keys``, as far as the window has space. Returns True if none was missing."""
         started = time.thread_time()
         link = self.sender.link
         if link is None:
@@ -166,13 +166,13 @@ class Source:
         return first == len(keys)
 
     def end(self, request: bytes) -> None:
-        """Also of one that the target was told nothing of."""
+        """End a request, even one that the target does not know."""
         if (link := self.sender.link) is not None:
             link.running.add(request)
             self.sender.ended(request)
 
     def send(self, keys: list[bytes], request: bytes | None = None, seconds: float = 5.0) -> Source:
-        """Until all of it is there, as the target says."""
+        """Send until the target has acknowledged all blocks."""
         eventually(lambda: self.offer(keys, request) and self.sender.waiting_tokens == 0, seconds)
         return self
 
@@ -227,7 +227,7 @@ class Store:
 
 
 class Peer:
-    """Somebody who speaks the protocol by hand."""
+    """A peer whose protocol messages the test writes by hand."""
 
     def __init__(
         self,

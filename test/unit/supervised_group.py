@@ -1,6 +1,6 @@
-"""A group supervisor with light members, which run what a test says; cold, or forked from a fake fork server.
+"""A group supervisor with light members that the test scripts. They start cold, or are forked by a fake fork server.
 
-The supervisor itself is forked of a process that has its imports.
+The supervisor itself is forked from a process that has done its imports.
 """
 
 from __future__ import annotations

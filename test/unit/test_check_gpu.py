@@ -19,7 +19,7 @@ from waiting import eventually
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "scripts" / "check_gpu"
 VERSIONS = json.dumps({"Python": "3.12.3", "SGLang": "0.5.23"})
-#: Prints the versions, or what pytest would have said of the part.
+#: Prints the versions, or the output that pytest would have printed for the part.
 TESTS = f"""#!/bin/bash
 if [ "$1" = -c ]; then echo '{VERSIONS}'; exit; fi
 echo "$*" >> "$ASKED"

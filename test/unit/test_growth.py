@@ -1,7 +1,7 @@
-"""What the frontend does for one message does not grow with the requests that run, and little with the groups.
+"""The frontend's work for one message does not grow with the running requests, and grows little with the groups.
 
-`benchmark/extra/growth.py` measures the same in seconds. The work for sessions, cache salts, kept requests and shadow
-partners is looked at beside their other tests.
+`benchmark/extra/growth.py` measures the same in seconds. The work for sessions, cache salts, resumable streams and
+shadow partners is checked beside their other tests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ROOM = 1 << 30
 
 
 def costs_of(requests: int, groups: int = 2) -> dict[str, int]:
-    """Lines that run for one token, one new request, one abort and one look at the clock, beside so many requests."""
+    """Lines that run for one token, one new request, one abort and one timer check, beside so many requests."""
     costs: dict[str, int] = {}
 
     async def script(world: World) -> None:
@@ -110,7 +110,8 @@ def test_a_message_beside_suspects_does_not_look_at_all_streams_for_each() -> No
 
 
 def test_a_message_beside_held_requests_does_not_look_at_all_of_them() -> None:
-    """While weights go from group to group, each set of them has too few groups, and thousands may wait for room."""
+    """During a rolling update each weight version has too few groups, and thousands of requests may wait for
+    capacity."""
 
     def message(held: int) -> int:
         costs = []

@@ -55,7 +55,7 @@ def test_panels_do_not_overlap() -> None:
 
 
 def test_what_is_not_exposed_is_found() -> None:
-    """The check itself: with a metric or a label less, it says so."""
+    """Tests the check itself: it reports a missing metric or label."""
     lines = []
     for _, expression in monitoring.expressions():
         for metric, labels in monitoring.used(expression):

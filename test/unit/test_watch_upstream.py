@@ -52,7 +52,7 @@ def run(script: str, *arguments: str, index: Path) -> subprocess.CompletedProces
 
 
 def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
-    make_wheel(tmp_path, "0.5.1", [])  # older than what we support: not looked at
+    make_wheel(tmp_path, "0.5.1", [])  # older than what we support, so ignored
     checked = make_wheel(tmp_path, "91.0", sources)
     reports = tmp_path / "reports"
     done = run("watch_upstream.py", "--base", BASE, "--reports", str(reports), index=tmp_path)

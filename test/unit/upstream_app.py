@@ -1,4 +1,4 @@
-"""Upstream's own HTTP app and endpoint code, with a stub in place of the tokenizer manager."""
+"""SGLang's own HTTP app and endpoint code, with a stub in place of the tokenizer manager."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class StubManager:
 
     def __init__(self) -> None:
         self.fail_after: int | None = None
-        #: how the request fails: as the manager records it, or by an error that nobody expects
+        #: how the request fails: as the manager records it, or with an unexpected exception
         self.failure: Failure | Exception = FAILURE
         #: requests that were begun
         self.started = 0

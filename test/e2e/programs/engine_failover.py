@@ -23,7 +23,7 @@ if __name__ == "__main__":
 
         def kill():
             while True:
-                # A request in the middle of its answer, so that its group's death moves it however slow the machine is.
+                # Wait until a request is mid-response, so that the crash migrates it however slow the machine is.
                 for request in list(manager.failover.dispatcher.in_flight.values()):
                     attempt = request.entry.attempt
                     if attempt is not None and 10 <= len(request.entry.delivered) < 150:

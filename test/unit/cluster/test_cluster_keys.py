@@ -1,4 +1,4 @@
-"""Who has the cluster's key gets in, and nobody else."""
+"""Only holders of the cluster key can connect."""
 
 from __future__ import annotations
 

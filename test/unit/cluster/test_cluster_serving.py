@@ -16,7 +16,7 @@ from sglang_kevlar.cluster.serving import API_KEY
 
 
 class Frontend:
-    """Answers every request with ``answer``, if it has the key."""
+    """Responds to every request that has the key with ``answer``."""
 
     def __init__(self, answer: bytes) -> None:
         self.key: str | None = None

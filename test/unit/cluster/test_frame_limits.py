@@ -35,7 +35,7 @@ def network(key: keys.ClusterKey | None) -> Iterator[shadow_sockets.Network]:
 
 
 def check(receiver: zmq.Socket[bytes], sender: zmq.Socket[bytes], limit: int) -> None:
-    """Of a source and a store: the first frame says what the second one is."""
+    """Between a source and a store, the first frame describes the second."""
     try:
         for size in (limit - 32, limit):
             sender.send_multipart([b"parcel", bytes(size)])

@@ -101,7 +101,7 @@ def test_a_node_that_stops_on_purpose_is_told_to_end_its_ranks_when_that_is_know
 
 
 def test_no_second_order_before_the_first_is_answered() -> None:
-    """Else it would not be known of which order the node's next epoch is."""
+    """Otherwise the node's next epoch could not be matched to its order."""
     nodes = joined(h1=state(0, "down"))
     nodes.begin(MEETING)
     assert nodes.end("rank0 exited") == []
@@ -223,7 +223,7 @@ class World:
     def check(self) -> None:
         if self.meeting is not None and self.head.ready:
             for node in self.nodes.values():
-                # It may have died since, and not be heard yet; it has not started another one.
+                # It may have crashed since, without a report yet; it has not started another epoch.
                 assert node.meeting == self.meeting
 
     def settle(self) -> None:

@@ -1,4 +1,4 @@
-"""Frontends and the gateway of one group over loopback, with a group that does what the test says."""
+"""Frontends and the gateway of one group over loopback, with a group that the test scripts."""
 
 from __future__ import annotations
 
@@ -337,7 +337,7 @@ def test_orders_of_a_frontend_reach_the_group(play) -> None:
     async def script(w: World) -> None:
         w.second.sessions.kill(0, w.second.channel.epoch, "an operator", planned=True)
         await w.until(lambda: bool(w.group.killed), "killed")
-        # Asked for again while the group still says that it is ready: a kill may get lost.
+        # The kill is repeated while the group still reports that it is ready, because a kill may get lost.
         assert set(w.group.killed) == {(1, "an operator", True)}
         assert [event.kind for event in w.second.of(GroupLost)] == ["operator"] and w.second.of(KillGroupMessage)
         assert not w.first.of(GroupLost), "for the others it is lost when it is"
@@ -371,7 +371,7 @@ def test_a_malformed_payload_ends_the_session_and_the_gateway_reconnects(play) -
         w.first.sessions.listener.requests(session, 1, b"garbage")
         await w.until(lambda: bool(w.first.of(GroupLost)), "over")
         await w.until(lambda: len(w.first.of(GroupReady)) == 2, "joined again")
-        # The frontend knows first; what the group sends before it has heard of it goes nowhere.
+        # The frontend knows first; what the group sends before it knows is dropped.
         await w.until(lambda: w.shared._diallers[0].end.phase == "joined", "it knows")
         w.shared._diallers[0].outputs(1, b"garbage")
         await w.until(lambda: len(w.first.of(GroupLost)) == 2, "over")

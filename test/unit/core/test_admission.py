@@ -1,4 +1,4 @@
-"""Who waits, for how long, and in which order."""
+"""Which requests are held, for how long, and in which order."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_only_the_head_of_each_queue_key_is_examined():
         (True, False, 3, True),  # while many are given out
         (True, True, 0, False),
         (False, True, 0, True),
-        (True, True, 1, True),  # nobody goes before those who wait
+        (True, True, 1, True),  # no request overtakes the held ones
     ],
 )
 def test_a_new_request_waits_behind_others_and_after_a_loss_of_capacity(room, degraded, waiting, waits):

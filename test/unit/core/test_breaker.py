@@ -54,7 +54,7 @@ def test_breaker_opens_after_consecutive_failures_for_a_bounded_time(
 
 @given(st.lists(st.floats(0.0, 3600.0), min_size=1, max_size=200))
 def test_permanent_failure_is_retried_once_per_longest_interval(pauses: list[float]) -> None:
-    """Whenever something dies: it is tried, or not."""
+    """At each crash, the method is either tried or skipped."""
     breaker = CircuitBreaker(2, FIRST, LONGEST)
     now, tries = 0.0, 0
     for pause in pauses * 5:

@@ -1,4 +1,4 @@
-"""A group that is drained: what it runs is moved when its time is over, once, and nothing of it is lost or doubled."""
+"""A draining group's requests migrate once, at the drain deadline, and no token is lost or repeated."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_non_resumable_request_stays_while_the_others_migrate() -> None:
         world.actor.route()
         assert await world.actor.drainer.migrate_away(group) == 1 and _on(world, "fixed", group)
         assert all(world.attempt(rid).group != group for rid in ("a", "b", "c"))
-        # It no longer drains: nothing is taken away, and nobody has to look again.
+        # The group no longer drains: no request migrates, and no further poll is needed.
         world.drain()
         assert await world.actor.drainer.migrate_away(1 - group) == 0
         assert all(_on(world, rid, 1 - group) for rid in ("a", "b", "c"))
@@ -104,10 +104,10 @@ def test_requests_leave_a_group_that_a_debugger_holds_up_and_it_serves_again_whe
         await world.ready(1)
         await asyncio.sleep(RETRY)
         assert _on(world, "a", 1) and _on(world, "fixed", 0)
-        await world.output(0, (world.wire("fixed"), [6], "y", None))  # it is slow, and goes on
+        await world.output(0, (world.wire("fixed"), [6], "y", None))  # it is slow, but progresses
         await asyncio.sleep(ARGS.hang_timeout - 2 * RETRY)
         assert world.text["fixed"] == "xy" and not world.refusals()
-        await asyncio.sleep(4 * RETRY)  # it has stood still for as long as a group that hangs may
+        await asyncio.sleep(4 * RETRY)  # it has stalled for as long as a hung group may
         assert world.refusals() == {"fixed": "not_continuable"}
         assert not world.killed and set(world.actor.groups.router.groups) == {1}
         world.trust(0)

@@ -250,7 +250,7 @@ def test_requests_of_a_group_that_is_checked_again_move_when_it_is_lost():
 
 
 def test_frontend_survives_running_out_of_file_descriptors_for_a_channel(monkeypatch: pytest.MonkeyPatch):
-    """Each client takes a descriptor. A group that comes back then must not cost them their answers."""
+    """Each client takes a descriptor. A group that restarts at that time must not fail their requests."""
 
     def full(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -296,7 +296,7 @@ def test_a_suspect_gets_nothing_while_another_serves():
         assert w.requests(0) == [] and len(w.requests(1)) == 2
         w.suspect(1)
         await asyncio.sleep(0.01)
-        assert set(w.actor.groups.router.groups) == {0, 1}  # nobody else is left
+        assert set(w.actor.groups.router.groups) == {0, 1}  # no other group is left
         assert w.actor.groups.router.groups[1].requests == 2
         w.trust(0)
         await asyncio.sleep(0.01)
@@ -456,11 +456,11 @@ def test_a_mismatch_ends_the_request_by_name_and_on_the_group():
 
 
 def test_migrated_request_goes_to_the_group_that_has_its_shadow() -> None:
-    """Also when something was routed anew between the loss and its turn."""
+    """Also if another request was routed between the loss and this request's migration."""
 
     async def script(world: World) -> None:
         await world.ready(0, 1, 2)
-        world.submit("b", prompt=50)  # makes group 0 the busiest, so that its heir is not the least loaded
+        world.submit("b", prompt=50)  # makes group 0 the busiest, so its shadow's holder is not the least loaded
         for rid in ("c", "d", "e", "f"):
             world.submit(rid, prompt=3)
         lost = world.attempt("b").group

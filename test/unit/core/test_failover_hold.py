@@ -1,4 +1,4 @@
-"""The actor: who waits, who is let in, who is aborted."""
+"""The actor: which requests are held, admitted and aborted."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_held_request_ends_after_its_time(noise):
         outcome = RequestOutcome()
         w.submit(outcome=outcome)
         for _ in range(100):
-            if noise:  # events come faster than the actor looks at the time
+            if noise:  # events arrive faster than the actor checks the time
                 w.actor.on_event(GroupTrusted(1, 7))
             await asyncio.sleep(0.11)
         assert w.refusals() == {"a": "no_group"}
@@ -71,7 +71,7 @@ def test_after_a_crash_new_requests_wait_for_capacity_behind_migrated_ones():
         w.submit("a", prompt=30, max_new_tokens=10)
         w.submit("b", prompt=30, max_new_tokens=10)  # degraded: one of two groups
         assert w.requests(0) == [w.wire("a")] and "b" in w.actor.dispatcher.hold
-        w.submit("small", prompt=1, max_new_tokens=1)  # there is room, but b waits
+        w.submit("small", prompt=1, max_new_tokens=1)  # there is capacity, but b is held
         assert "small" in w.actor.dispatcher.hold
         await w.output(0, (w.wire("a"), [1], "x", LENGTH))
         assert [rid.split("~")[0] for rid in w.requests(0)] == ["a", "b", "small"]
@@ -199,7 +199,7 @@ def test_abort_all_reaches_groups_that_serve_and_the_hold_queue():
         assert "b" in w.actor.dispatcher.hold
         w.actor.on_event(GroupReady(begin(w.known[1], 1), {}))
         await asyncio.sleep(0.05)
-        w.actor.groups.channels[1].full = True  # nobody has connected yet: nothing can be sent
+        w.actor.groups.channels[1].full = True  # not connected yet: nothing can be sent
         w.actor.abort(AbortReq(abort_all=True))
         w.actor.groups.channels[1].full = False
         await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""The actor: many requests of a lost group are moved in several goes, and others are served in between."""
+"""The actor: many requests of a lost group migrate in several portions, and other requests are served in between."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _request(rid: str, prompt: int, **fields: Any) -> tuple[Any, None]:
 
 
 async def begun(w: World) -> None:
-    """Group 0 is lost, and the first of its requests have been moved."""
+    """Group 0 is lost, and the first of its requests have migrated."""
     w.lose(0)
     while not moved(w):
         await asyncio.sleep(0)
@@ -107,7 +107,7 @@ def test_group_may_crash_between_portions_of_a_migration():
         await w.ready(0, epoch=2, capacity=1_000_000)
         assert moved(w) == RIDS and {w.attempt(rid).group for rid in RIDS} == {0}
         assert all(w.actor.journal.get(rid).redirects == (2 if rid in first else 1) for rid in RIDS)
-        # Those that had not been moved yet are no later than before.
+        # The requests that had not migrated yet keep their place in the order.
         assert [rid.split("~")[0] for rid in w.requests(0)][: MANY - len(first)] == RIDS[len(first) :]
 
     play(script, ARGS)
@@ -154,7 +154,7 @@ def test_each_loop_iteration_handles_a_bounded_number_of_messages():
         while handled < end:
             await asyncio.sleep(0)
             turns, before, handled = turns + 1, handled, sum(channel.received for channel in channels)
-            assert handled - before <= 2 * MESSAGES_PER_ITERATION  # some were let in one turn earlier
+            assert handled - before <= 2 * MESSAGES_PER_ITERATION  # some were admitted one iteration earlier
         assert turns < 100
 
     play(script, KevlarArgs(worker_groups=50))

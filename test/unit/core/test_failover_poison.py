@@ -1,4 +1,5 @@
-"""A request that ends every group it is sent to, before one begins to run it, and requests that only look like it."""
+"""A poison request that crashes every group before the group begins to run it, and innocent requests that resemble
+it."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from sglang_kevlar.worker.messages import StartedReqOutput
 
 
 async def lose_again(w: World, after: float, kind: Any = "exit") -> None:
-    """Whichever group has the request dies ``after`` seconds; it comes back as its next epoch."""
+    """The group that has the request crashes ``after`` seconds, and restarts in its next epoch."""
     attempt = w.attempt()
     await asyncio.sleep(after)
     w.lose(attempt.group, attempt.epoch, kind)
@@ -26,7 +27,7 @@ def test_poison_request_is_refused_after_three_crashes():
         for _ in range(2):
             await lose_again(w, after=0.1)
             assert not w.aborted
-        # Between its second death and now it was sent to the group that lived.
+        # Since its second crash, the request was sent to the surviving group.
         await asyncio.sleep(0)
         attempt = w.attempt()
         w.lose(attempt.group, attempt.epoch)

@@ -1,4 +1,4 @@
-"""The frontend says which streams stood still although no group died."""
+"""The frontend reports streams that stalled although no group crashed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What comes all at once passes a `PerTickLimiter` over several turns of the event loop."""
+"""A burst passes a `PerTickLimiter` over several iterations of the event loop."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class Watcher:
         return events
 
     def watch(self, seconds: float, report_too: bool = True, **kwargs) -> GroupLost | None:
-        """Look every OBSERVE_INTERVAL for this long, or until the group is lost."""
+        """Poll every OBSERVE_INTERVAL for this long, or until the group is lost."""
         for _ in range(round(seconds / OBSERVE_INTERVAL)):
             if report_too:
                 self.membership.on_report(report(1, "ready"), self.now)
@@ -250,7 +250,7 @@ def test_a_look_at_the_stack_of_a_process_changes_nothing():
 
 @pytest.mark.parametrize("seen_running", [0, 2])
 def test_a_process_that_is_stopped_again_and_again_is_slow_and_not_dead(seen_running):
-    """A CPU limiter stops and continues it many times a second, so most looks or all of them find it stopped."""
+    """A CPU limiter stops and continues it many times a second, so most polls or all of them find it stopped."""
     watcher = Watcher(ready())
     for turn in range(1000):
         stops = {"stopped": ["rank0"], "runs": {"rank0": turn}}
@@ -259,7 +259,7 @@ def test_a_process_that_is_stopped_again_and_again_is_slow_and_not_dead(seen_run
     assert watcher.membership.groups[0].lifecycle.held_up
     assert [e.held_up for e in watcher.events if isinstance(e, GroupSuspect)][-1]
     event = watcher.watch(1.0, stopped=["rank0"], runs={"rank0": 1000})
-    assert event is not None and event.kind == "stopped"  # the limiter died, and left it stopped
+    assert event is not None and event.kind == "stopped"  # the limiter crashed, and left it stopped
 
 
 def test_stopped_supervisor_is_only_suspect():
@@ -446,7 +446,7 @@ def test_our_own_pause_is_no_evidence(pause):
 
 
 def test_slow_frontend_still_detects():
-    """Every look a second late: stops and hangs are found, after as many looks as a fast loop's would need."""
+    """Every poll is a second late. Stops and hangs are detected after as many polls as a fast loop would need."""
     watcher = Watcher(ready())
     looks = 0
     while watcher.membership.groups[0].lifecycle.is_ready:

@@ -1,4 +1,4 @@
-"""After NaN logits a request is retried without cached KV, and the retry decides who is to blame."""
+"""After NaN logits a request is retried without cached KV, and the retry's outcome shows the cause."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group that ends of a request says which one it was. That one is refused, and nobody else has to do with it."""
+"""A group that crashes on a request names it. That request is refused, and no other request becomes a suspect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sglang_kevlar.worker.messages import StartedReqOutput
 
 
 async def end_of(w: World, rid: str) -> None:
-    """The group of ``rid`` ends, and says that this was the cause."""
+    """The group of ``rid`` crashes, and names this request as the cause."""
     attempt = w.attempt(rid)
     channel: Any = w.actor.groups.channels[attempt.group]
     for request in w.actor.dispatcher.in_flight.values():

@@ -16,14 +16,14 @@ INTERNAL = {"type": "abort", "status_code": 500, "message": "Grammar accept_toke
 
 
 async def fail(world: World, rid: str, tokens: list[int] | None = None) -> int:
-    """The group of this request answers it with an internal error. Returns the group."""
+    """The group of this request fails it with an internal error. Returns the group."""
     group = world.attempt(rid).group
     await world.output(group, (world.wire(rid), tokens or [], "?" * len(tokens or []), INTERNAL))
     return group
 
 
 def reasons(world: World) -> list[Any]:
-    """Why requests ended, as their clients were told."""
+    """The finish reasons that clients received."""
     rows = [row for batch in world.batches for row in zip(batch.rids, batch.finished_reasons, strict=True)]
     return [reason for rid, reason in rows if reason is not None and rid != SKIPPED_RID]
 

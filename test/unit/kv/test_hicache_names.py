@@ -49,7 +49,7 @@ def file(tmp_path, monkeypatch) -> HiCacheFile:
 
 
 class Rank(KevlarScheduler):
-    """Upstream's part is played by the test: an update sets the weights, and flushes if it is to."""
+    """The test plays SGLang's role: an update sets the weights, and flushes if requested."""
 
     def __init__(self, weights: float, backend: Any = None) -> None:
         self.model = torch.nn.Linear(4, 4)

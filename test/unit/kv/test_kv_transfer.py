@@ -101,7 +101,7 @@ class World:
     def __init__(self, have: int = 0) -> None:
         self.tree, self.allocator = Tree(have), Allocator()
         self.passes_ended, self.acknowledged = True, False
-        #: what the slowest other rank says about each transfer
+        #: the status that the slowest other rank reports for each transfer
         self.others = 10**9
         self.failures: list[str] = []
         self.manager = SimpleNamespace(
@@ -150,7 +150,7 @@ class Comes(World):
 
 @pytest.mark.parametrize(("have", "eagle"), [(0, False), (12, False), (12, True)])
 def test_what_has_come_is_in_the_tree(have: int, eagle: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With EAGLE a token more says what KV is, and there is as much of it."""
+    """With EAGLE the key has one more token, and the amount of KV is the same."""
     monkeypatch.setattr(Tree, "tree_core", SimpleNamespace(is_eagle=eagle), raising=False)
     world = Comes(have)
     assert len(world.group._transfers[0].key.token_ids) == 40 + eagle
@@ -218,8 +218,8 @@ def test_slots_stay_taken_while_a_failed_sender_may_write(how: str, monkeypatch:
 
 
 def test_what_hangs_leaves_room_for_the_groups_own_requests() -> None:
-    """The frontend asks again while SGLang's transfer hangs. When that has failed, it is to blame for the lack of
-    room."""
+    """The frontend asks again while SGLang's transfer hangs. Once that transfer has failed, the lack of capacity is
+    attributed to it."""
     world = Comes()
     for _ in range(4):
         world.group.add(order())

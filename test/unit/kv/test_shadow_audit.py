@@ -1,4 +1,4 @@
-"""An audit says of KV in the store whether it is what the model computes."""
+"""An audit checks whether stored KV equals what the model computes."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Sender:
 
 
 class Tree:
-    """Caches what it is told to, in full."""
+    """A radix tree that has exactly the sequences in `cached`."""
 
     def __init__(self) -> None:
         self.cached: dict[tuple[int, ...], list[int]] = {}
@@ -281,7 +281,7 @@ def test_a_request_that_vanishes_ends_too(world: World) -> None:
 
 
 def test_who_has_fallen_behind_goes_on_as_soon_as_there_is_room(world: World) -> None:
-    """Many that decode make more KV in eight steps than the window has room for."""
+    """A large decode batch produces more KV in eight steps than the window holds."""
     req = world.request("a", list(range(32 * BLOCK)), row=0)
     world.sender.blocks = 4
     world.prefill(req)

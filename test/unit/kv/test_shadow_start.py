@@ -31,7 +31,7 @@ def opened() -> set[object]:
 def test_a_shadow_that_cannot_start_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, transport: str) -> None:
     key = made_key()
     monkeypatch.setattr(keys, "load", lambda path: key)
-    # Nobody has this address.
+    # No interface has this address.
     args = KevlarArgs(worker_groups=2, shadow_memory=0.001, advertise="192.0.2.1", shadow_transport=transport)
     rows = SimpleNamespace(replicated=False, capacity_tokens=1 << 20)
     place: Any = Place(frontend_fakes.plan(args), None, 0, 1, 0, rows, LAYOUT)  # type: ignore[arg-type]

@@ -87,7 +87,7 @@ def test_groups_that_are_known_no_more_have_no_metrics(tmp_path: Path) -> None:
 
 
 def test_restarted_frontend_keeps_counters_and_forgets_gauges(tmp_path: Path) -> None:
-    # The first process dies as by SIGKILL, with a wall clock an hour ahead: its values carry later timestamps.
+    # The first process crashes as by SIGKILL, with a wall clock an hour ahead: its values carry later timestamps.
     first = run(["advance_wall_clock", "start", "set_gauges", "record_failover", "crash"], tmp_path)
     assert first.returncode == 1, first.stderr
     got = values(["start", "record_failover"], tmp_path)
@@ -122,7 +122,7 @@ def test_import_before_the_directory_was_set_does_not_start(tmp_path: Path, monk
 
 
 def test_a_full_disk_costs_metrics_and_not_the_process(tmp_path: Path) -> None:
-    """Without room for a new entry in a file, or for a new file. With room, everything has its whole value."""
+    """The disk has no space for a new entry or a new file. Once it has, every metric has its full value."""
     front = with_small_disk(tmp_path, 1024)
     full = run(["fill_disk", "count", "scrape"], tmp_path, front)
     assert full.returncode == 0, full.stderr

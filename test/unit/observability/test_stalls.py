@@ -1,4 +1,4 @@
-"""What the frontend says of streams that stood still although no group died."""
+"""What the frontend reports about streams that stalled although no group crashed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def seen(phase: Phase, tokens: int = 0, since: float = 0.0, **others) -> Observa
 
 
 def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
-    """Ten looks a second, each at ``what(time)``."""
+    """Ten polls a second, each of ``what(time)``."""
     doings = ActivityLog()
     for tenth in range(round(begin * 10), round(end * 10) + 1):
         doings.record(tenth / 10, what(tenth / 10))
@@ -58,7 +58,8 @@ def test_stall_of_an_unobserved_group_has_no_explanation():
 
 
 def told(gap: float, waited: float, tokens: int = 1) -> bool:
-    """Whether a stream stood still that got so many tokens after ``waited`` seconds, where ``gap`` is usual."""
+    """Whether a stream counts as stalled if it got so many tokens after ``waited`` seconds, and its usual ITL is
+    ``gap``."""
     stalls = StallDetector(lambda now: gap)
     stalls.went_on(object(), "a", 100.0 - waited, 100.0, tokens, retracted=False)
     return bool(stalls.over(100.0 + 2 * STALL_MERGE_WINDOW_S))

@@ -1,4 +1,4 @@
-"""The stand-ins with which a rank loads its weights, beside upstream's own process groups."""
+"""The stand-ins with which a rank loads its weights, beside SGLang's own process groups."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FOR_OPERATIONS = {
 
 
 def attributes_of_upstream() -> set[str]:
-    """What upstream's class sets in each of its objects."""
+    """The attributes that SGLang's class sets on each instance."""
     program = ast.parse(textwrap.dedent(inspect.getsource(GroupCoordinator.__init__)))
     return {
         node.attr

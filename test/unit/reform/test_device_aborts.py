@@ -1,4 +1,5 @@
-"""Who waits on a device for a dead rank is freed: with stand-ins for NCCL here, with NCCL in `test/gpu`."""
+"""A rank that waits on its device for a crashed rank is released: with stand-ins for NCCL here, and NCCL in
+`test/gpu`."""
 
 from __future__ import annotations
 
@@ -64,7 +65,7 @@ def test_each_communicator_is_given_up_once_though_groups_share_it() -> None:
     aborts = DeviceAborts()
     groups = [Group(one, nccl, gloo), Group(one, nccl, gloo), Group(two, gloo, gloo), Group(without, object(), None)]
     aborts.begin(groups)
-    aborts.begin(groups)  # by whoever comes second
+    aborts.begin(groups)  # by the second caller
     aborts.finish(10)
     assert sorted(map(str, given_up)) == ["1", "2", "nccl"]
     aborts.finish(10)
@@ -119,9 +120,9 @@ class Left(BaseException):
 
 
 def stuck_or_not(stuck: bool, pipe: Any) -> None:
-    """A loop inside a call that no signal ends, as a CUDA call is, or one that hears signals. It cannot be freed at
-    first."""
-    device_aborts.LEAVE_TIMEOUT_S = 1.0  # a busy machine is not to be taken for a loop that does not hear
+    """A loop inside a call that no signal interrupts, like a CUDA call, or a loop that handles signals. It cannot be
+    released at first."""
+    device_aborts.LEAVE_TIMEOUT_S = 1.0  # a busy machine must not be mistaken for a stuck loop
     libc = ctypes.CDLL(None)
     mutex = ctypes.create_string_buffer(64)
     libc.pthread_mutex_init(mutex, None)

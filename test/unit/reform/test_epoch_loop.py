@@ -14,7 +14,7 @@ STATE = []
 
 @contextmanager
 def changed():
-    """As upstream's context of a forward pass: nothing undoes the change if an exception comes right behind it."""
+    """As SGLang's context of a forward pass: nothing undoes the change if an exception comes right behind it."""
     STATE.append("changed")
     try:
         yield
@@ -56,7 +56,7 @@ def test_signal_before_any_line_leaves_no_change():
         with signal_before(line, loop) as left:
             end = loop.run(lambda loop=loop: loop.forward_pass(compute) and loop.forward_pass(compute))
         if left[0] > 0:
-            break  # each line has had its turn
+            break  # every line has been interrupted once
         assert STATE == [], f"line {line}"
         assert end in ("", None)
         interrupted += end == ""

@@ -167,12 +167,12 @@ def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
 
     for victim in ("rank1", "rank0", "rank1"):
         eventually(lambda: set(spares()) == set(RANKS))
-        time.sleep(0.05)  # it says so right after
+        time.sleep(0.05)  # it reports that right afterwards
         spare = spares()[victim]
         os.kill(pid_of(report, victim), signal.SIGKILL)
         report = group.ready(after=report.epoch)
         assert pid_of(report, victim) == spare
-    # A spare that dies is nobody's loss.
+    # The crash of a spare does not affect the epoch.
     eventually(lambda: set(spares()) == set(RANKS))
     # Nor is one that cannot be replaced, because the machine is full.
     limit = resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE)
@@ -186,7 +186,8 @@ def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
 
 
 def test_a_spare_is_enough_for_an_epoch_to_begin_at_once(group: Group) -> None:
-    """Nobody lives, as when the only rank of a group dies; the wait before new processes would be too long to see."""
+    """No rank survives, as when a group's only rank crashes. The backoff before new processes would outlast the
+    test."""
     group.configure(reform="on", on_device=True, spare_ranks=2, restart_backoff=1000.0, restart_backoff_max=1000.0)
     for name in RANKS:
         group.behave(f"{name}.load", member_behaviors.record_pid, "loaded")
@@ -216,7 +217,7 @@ def test_sigterm_also_stops_waiting_ranks(group: Group) -> None:
 
 @pytest.mark.timeout(300)
 def test_the_group_serves_again_after_any_crash(group: Group) -> None:
-    """Deaths at random moments, also while it forms again, of two at once, and stops."""
+    """Crashes at random moments, also while it forms again, of two at once, and stops."""
     chance = random.Random(7)
     group.configure(reform="on", on_device=True, spare_ranks=1, start_timeout=20.0)
     group.start()

@@ -1,4 +1,5 @@
-"""Who outlives an epoch (`reform.policy`): how long, and what is said. The rules: test/sim/test_reform_sim.py."""
+"""Which ranks outlive an epoch (`reform.policy`), for how long, and what is logged. The rules:
+test/sim/test_reform_sim.py."""
 
 from __future__ import annotations
 
@@ -47,7 +48,7 @@ def test_two_bad_reforms_cost_minutes_and_not_the_life_of_the_supervisor() -> No
     assert not survivors(rules, 20.0) and not survivors(rules, 319.0)
     assert rules.suspended_until == 320.0 and not rules.keeps_spares(True, 319.0)
     assert rules.breaker_notes(119.0) == ["no re-forms for 201 s, because 2 in a row failed"]
-    start(rules, 100.0)  # which says nothing about re-forms
+    start(rules, 100.0)  # which does not count for or against re-forms
     assert not survivors(rules, 319.0) and survivors(rules, 320.0)
     assert not rules.breaker_notes(320.0) and rules.keeps_spares(True, 320.0)
     # It works again, and all is as it was.

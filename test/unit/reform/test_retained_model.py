@@ -56,7 +56,7 @@ def test_what_waits_for_a_dead_rank_past_nccl_has_to_be_off(field: str, value: A
     assert reasons(on_a_device()) == []
     (reason,) = reasons(on_a_device(**{field: value}))
     assert why in reason
-    assert reasons(on_a_device(**{field: value}, tp_size=1)) == []  # there is nobody to wait for
+    assert reasons(on_a_device(**{field: value}, tp_size=1)) == []  # there is no peer to wait for
 
 
 @pytest.mark.parametrize(

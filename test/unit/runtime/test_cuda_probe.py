@@ -22,7 +22,7 @@ DEVICES = [
 
 @pytest.fixture
 def devices(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """There are two. In this process, whoever asks is noted, and has begun to use them."""
+    """Two fake devices. Each query in this process is recorded, and counts as initializing CUDA."""
     begun: list[str] = []
     here = os.getpid()
 
@@ -50,7 +50,7 @@ def test_imports_get_device_properties_without_using_a_device(devices: list[str]
         assert torch.cuda.get_device_name(torch.device("cuda", 1)) == "NVIDIA B200"
         assert torch.cuda.get_device_properties(1).multi_processor_count == 148
         kept = torch.cuda.current_device
-        with pytest.raises(RuntimeError):  # upstream asks NVML with what this says, or else what is answered above
+        with pytest.raises(RuntimeError):  # SGLang queries NVML with this result, or else uses the stubs above
             torch.cuda._get_nvml_device_index(0)
     assert not devices
     assert {name: getattr(torch.cuda, name) for name in QUESTIONS} == before

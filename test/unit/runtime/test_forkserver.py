@@ -112,7 +112,7 @@ def test_a_killed_fork_server_is_replaced_and_members_keep_running(group: Group)
 
 
 def test_a_fork_server_that_cannot_start_does_not_affect_members(group: Group) -> None:
-    """The machine has no room for another process, which may be why the last template died."""
+    """The machine cannot start another process, which may be why the last fork server crashed."""
     group.start()
     report = group.ready()
     pid = group.process.pid

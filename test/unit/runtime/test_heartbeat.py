@@ -110,7 +110,7 @@ def test_reader_never_sees_half_a_write(tmp_path: Path) -> None:
             last = beat.steps
             seen.add(last)
         assert len(seen) > 5
-        # Stopped anywhere, also in the middle of a write: what was said before still counts.
+        # Wherever the writer is stopped, also in the middle of a write, its previous heartbeat still counts.
         for _ in range(20):
             process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, process.pid, os.WSTOPPED)

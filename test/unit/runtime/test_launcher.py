@@ -139,7 +139,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def other(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A second launcher. It ends before the first one is looked at, also when the test fails."""
+    """A second launcher. It exits before the first one is inspected, also when the test fails."""
     other = Server(tmp_path_factory.mktemp("scripts"), tmp_path_factory.mktemp("t"))
     yield other
     if other.process is not None and other.process.poll() is None:
@@ -343,7 +343,7 @@ def test_the_standby_frontend_is_promoted_immediately(server: Server) -> None:
         os.kill(server.started("frontend")[-2], signal.SIGKILL)
         assert server.wait_started("turn", times) == waiting
     last = server.wait_started("frontend", 4)
-    os.kill(last, signal.SIGKILL)  # one that only waits is missed by nobody
+    os.kill(last, signal.SIGKILL)  # losing a process that only waits has no effect
     eventually(lambda: not alive(last))
     server.process.terminate()
     assert server.wait() == 0
@@ -392,7 +392,7 @@ def test_a_hanging_supervisor_on_a_follower_node_is_replaced(server: Server) -> 
 
 @pytest.mark.parametrize("full", ["disk", "files"])
 def test_a_failed_restart_on_a_full_machine_does_not_stop_the_server(server: Server, full: str) -> None:
-    """Neither the log nor the run directory has room, or no process can be started. That passes."""
+    """The log and the run directory are full, or no process can be started. Both conditions are temporary."""
     server.start()
     server.up()
     pid = server.process.pid
@@ -410,7 +410,7 @@ def test_a_failed_restart_on_a_full_machine_does_not_stop_the_server(server: Ser
 
 
 def test_a_full_disk_is_logged_before_a_process_crashes(server: Server) -> None:
-    """Not again and again, and not the run directory, which has room."""
+    """It is logged once, and does not name the run directory, which has space."""
     server.start(command=with_small_disk("/dev/shm", 64))
     server.up()
     eventually(lambda: "/dev/shm is full: crashed processes may not restart" in server.stderr())
@@ -471,7 +471,7 @@ def test_configuration_error_of_a_child_ends_the_server(server: Server) -> None:
 
 
 def test_groups_only_for_an_engine(server: Server) -> None:
-    """The engine is the frontend: told about the progress, and the groups end with it."""
+    """The engine is the frontend: it receives the progress reports, and the groups exit with it."""
     reader, writer = os.pipe()
     engine = subprocess.Popen(["sleep", "1000"])
     server.start(pass_fds=(writer,), groups_only=True, owner_pid=engine.pid, status_fd=writer)

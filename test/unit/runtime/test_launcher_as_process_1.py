@@ -1,4 +1,5 @@
-"""Programs that are process 1, as in a container, end when they are told to: the kernel ends no process 1 for them."""
+"""Programs that run as process 1, as in a container, exit on a signal, although the kernel applies no default
+action."""
 
 from __future__ import annotations
 
@@ -81,7 +82,7 @@ def test_a_group_whose_imports_take_long(start: Start, tmp_path: Path) -> None:
 
 
 def test_chaos_that_is_told_twice(start: Start, tmp_path: Path) -> None:
-    """The first time it ends when it can, which takes long with a server that does not answer."""
+    """After the first signal it exits when it can, which takes long with an unresponsive server."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         chaos = start("chaos", "kills", "--url", url, "--out", str(tmp_path / "out"), stdout=subprocess.PIPE)

@@ -88,7 +88,7 @@ class FakeGroup:
 
 
 class World:
-    """A run directory, a monitor, and groups. ``events`` is what the frontend was told."""
+    """A run directory, a monitor, and groups. ``events`` is what the monitor reported to the frontend."""
 
     def __init__(self, **args) -> None:
         self.dir = tempfile.TemporaryDirectory(prefix="kvmon")
@@ -187,7 +187,7 @@ def test_a_process_that_is_stopped_and_continued_many_times_a_second_is_not_lost
     async def scenario(world: World) -> None:
         group = await world.ready()
         began = time.monotonic()
-        # On a busy machine the monitor looks less often, and needs more time to notice.
+        # On a busy machine the monitor polls less often, and needs more time to notice.
         while (now := time.monotonic() - began) < 2 or not any(
             isinstance(e, GroupSuspect) and e.held_up for e in world.events
         ):
@@ -342,7 +342,7 @@ def test_a_blocked_monitor_loop_is_not_a_failure_of_the_group():
         group.beat("rank0", Phase.IDLE)
         await asyncio.sleep(1.0)
         assert world.events == []
-        # stopped, unnoticed while blocked, and going on again
+        # stopped, unnoticed while blocked, and continued
         group.signal("rank0", signal.SIGSTOP)
         await world.until(GroupSuspect)
         time.sleep(1)  # noqa: ASYNC251
@@ -442,7 +442,7 @@ def test_new_frontend_finds_running_groups():
         with open(world.paths.control.removeprefix("ipc://"), "w"):
             pass
         assert all(p.poll() is None for p in group.processes.values())
-        group.report()  # nobody is there; it waits in the socket
+        group.report()  # there is no reader; the report waits in the socket
         group.signal("rank1", signal.SIGKILL)
         await asyncio.to_thread(group.processes["rank1"].wait, PATIENCE)
         world.events.clear()

@@ -30,7 +30,7 @@ def free() -> int:
 
 
 def to_itself(connection: socket.socket, address: tuple[str, int], real=socket.socket.connect) -> None:
-    """`socket.socket.connect`, when the kernel gives it the port at which nobody listens."""
+    """`socket.socket.connect` when the kernel picks the unused target port as the source port."""
     connection.bind(address)
     real(connection, address)
 
@@ -78,7 +78,8 @@ def test_another_program_listens() -> None:
 
 
 def test_one_address_of_a_host_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others may be missing, as those of IPv6. If all are, it is said why, as at port 80 without the right to it."""
+    """Other addresses, such as those of IPv6, may be missing. If all fail, the error says why, as for a privileged
+    port."""
     listener, missing = ("--port", "localhost", free()), [True, False]
 
     def shared(*found: Any, real=held_ports._shared) -> socket.socket:
@@ -103,7 +104,7 @@ def test_a_frontend_listens_at_the_port_that_is_held(port: int, run: Callable[..
         await asyncio.to_thread(port_probe.reach, "127.0.0.1", port, 5)
         server.close()
 
-    for _ in range(2):  # the second one takes the place of one that died
+    for _ in range(2):  # the second one takes the place of one that crashed
         with pytest.raises(ConnectionRefusedError):
             port_probe.reach("127.0.0.1", port, 5)
         run(serve())

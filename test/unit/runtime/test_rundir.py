@@ -46,8 +46,8 @@ def test_directory_is_private_and_removed(base: Path) -> None:
 
 @pytest.mark.skipif(shutil.which("systemd-tmpfiles") is None, reason="no systemd-tmpfiles")
 def test_files_that_are_old_stay_while_the_launch_lives(base: Path) -> None:
-    """Many systems remove what nobody has used in the temporary directory for 10 days, and a group that starts reads
-    the plan again."""
+    """Many systems remove temporary files that were unused for 10 days, and a group that starts reads the plan
+    again."""
     run_dir = rundir.create(None, 2)
     Path(Paths(run_dir.path).plan).touch()
     other = base / "other"
@@ -168,7 +168,7 @@ def test_a_launch_can_begin_while_a_janitor_removes_its_directory(base: Path, mo
         patched.setattr(os, "unlink", watched)
         assert rundir.remove_dead(path, dead.launch_id)
     assert len(looks) == 5 and not Path(path).exists()
-    # A launch refuses a directory with files and without a lock file, because they are somebody else's.
+    # A launch refuses a directory with files but no lock file, because the files belong to another program.
     assert all("lock" in left for left in looks if left), looks
 
 

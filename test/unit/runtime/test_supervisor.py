@@ -39,7 +39,7 @@ def test_reports_ready_with_identities_and_init_info(group: Group) -> None:
     assert report.init_info is not None and report.init_info["max_req_input_len"] == 7
     assert report.shadow_endpoints == []
     assert report.supervisor.pid == group.process.pid
-    # Said again without any change: a frontend that starts late needs nothing else.
+    # The report is repeated unchanged, so a frontend that starts late needs nothing else.
     assert group.ready().members == report.members
 
 
@@ -241,7 +241,8 @@ def test_members_exit_with_a_killed_supervisor_and_epoch_numbers_continue(group:
 
 
 def test_stopped_supervisor_catches_up(group: Group) -> None:
-    """Stopped over the start deadline and the death of a member: what was in time counts, what died is replaced."""
+    """The supervisor is stopped across the start deadline and a member's crash. Timely reports count, and the crashed
+    member is replaced."""
     group.configure(start_timeout=3.0)
     group.behave("rank0", member_behaviors.sleep_in_first_epoch, 1)
     group.start()
@@ -274,7 +275,7 @@ def test_children_of_members_die_with_them(group: Group) -> None:
 
 
 def test_a_member_does_not_block_on_an_unread_log(group: Group) -> None:
-    """Nobody reads our standard error here: 8 MB are more than all buffers together."""
+    """Our standard error is not read here, and 8 MB exceed all buffers together."""
     group.behave("rank0", member_behaviors.flood_stderr)
     group.start()
     group.ready()

@@ -1,4 +1,4 @@
-"""What is the operator's is answered on the operator's port, and on no other."""
+"""Admin routes are served on the admin port, and on no other."""
 
 from __future__ import annotations
 

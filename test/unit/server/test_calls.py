@@ -1,4 +1,4 @@
-"""Calls of clients: an abort ends all answers of a call, and an adapter is free when nothing uses it."""
+"""Calls of clients: an abort ends all sub-requests of a call, and an adapter is released when no request uses it."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_resumable_stream_can_be_aborted_by_the_id_that_its_client_received(
 
 
 def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """First none serves, then one is lost before it has answered."""
+    """At first no group serves; then a group is lost before it has replied."""
     sessions, asked = manager.failover.sessions, []
 
     def open_session(request: Any) -> None:

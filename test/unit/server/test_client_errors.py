@@ -1,4 +1,4 @@
-"""Upstream's own HTTP app tells a client of its mistake, and not that the server has failed."""
+"""SGLang's own HTTP app reports a client's mistake as a client error, and not as a server failure."""
 
 from __future__ import annotations
 

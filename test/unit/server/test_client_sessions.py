@@ -61,7 +61,7 @@ def test_a_session_is_lost_with_its_group() -> None:
 
 
 def test_an_open_session_is_not_reopened_on_another_group() -> None:
-    """Its group refuses a second one of that name. Another group would open it, and know nothing of its turns."""
+    """Its group refuses a second session of that name. Another group would open it, without its history."""
 
     async def script(world: World) -> None:
         await world.ready(0, 1)
@@ -103,7 +103,7 @@ def test_a_closed_or_unknown_session_is_rejected() -> None:
         group = opened(world)
         sessions.close(CloseSessionReqInput(session_id="s"))
         assert isinstance(world.inputs[group][-1], CloseSessionReqInput | AbortReq)
-        sessions.close(CloseSessionReqInput(session_id="s"))  # once more harms nobody
+        sessions.close(CloseSessionReqInput(session_id="s"))  # closing it again is harmless
         with pytest.raises(InvalidRequestError, match="there is no session s"):
             turn(world, "late")
 

@@ -1,4 +1,4 @@
-"""Requests of very many clients are read over several turns of the event loop."""
+"""Requests of very many clients are read over several iterations of the event loop."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None
 
     async def app(scope, receive, send) -> None:
         if not late:
-            connections.close_after_next()  # a request that is under way has come in time
+            connections.close_after_next()  # a request in flight has arrived in time
         late.append(connections.is_late())
         await echo(scope, receive, send)
 

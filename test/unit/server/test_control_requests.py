@@ -53,7 +53,7 @@ from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
 
 class World:
-    """Groups that take what they are sent and answer when the test says so."""
+    """Groups that accept what they are sent, and reply when the test says so."""
 
     def __init__(self, timeout: float = 20.0, parts: int = 1) -> None:
         self.channels: dict[int, Any] = {}
@@ -68,7 +68,7 @@ class World:
         self.killed: list[tuple[int, int]] = []
         #: each time when the KV of dead groups was flushed, the groups that served
         self.flushed: list[Any] = []
-        #: whether groups are told to copy no KV
+        #: whether groups are ordered not to copy KV
         self.flushing = False
         #: groups have nothing to do, and say so at once
         self.idle = True
@@ -250,7 +250,7 @@ def test_update_from_disk_recovers_groups_that_could_not_catch_up() -> None:
 
         update, weights = disk(), w.journal.weights
         call = await begin(w.control.update_weights_from_disk(update))
-        # What waits had tokens of weights that nobody has any more.
+        # The held request had tokens of weights that no group has any more.
         assert w.journal.weights == w.changes.content != weights
         preparing = await begin(w.control.prepare(w.channel(0, 3, up_to_date=False)))
         w.answer(0, done())
@@ -280,7 +280,7 @@ def test_promoted_standby_with_current_weights_is_not_sent_them_again() -> None:
         assert await preparing is None
         assert [message.new_version for _, message in w.sent] == ["7"]
         old = w.changes.content
-        w.changes.record(live())  # which nobody could send again
+        w.changes.record(live())  # which cannot be replayed
         assert "out of date" in str(await (await next_epoch(3, old)))
         preparing = await next_epoch(4, w.changes.content)
         for _ in range(2):
@@ -357,7 +357,7 @@ def test_starting_group_gets_corpora_but_serves_without_them() -> None:
 
 
 def test_starting_group_gets_the_settings_that_the_others_applied() -> None:
-    """With another threshold for drafts, it would give other answers."""
+    """With another acceptance threshold for speculative decoding, the group would generate other outputs."""
 
     async def script(w: World) -> None:
         settings = w.control.communicator("settings", SetInternalStateReqOutput)
@@ -398,7 +398,7 @@ def test_memory_is_not_released_while_requests_run(monkeypatch: pytest.MonkeyPat
 
 
 def test_weights_are_not_updated_where_the_cache_cannot_be_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As while generation is paused in place. A group would end, or go on with KV of the old weights."""
+    """As while generation is paused in place. A group would crash, or continue with KV of the old weights."""
     monkeypatch.setattr(control_guards, "RELEASE_IDLE_TIMEOUT_S", 0)
 
     async def script(w: World) -> None:

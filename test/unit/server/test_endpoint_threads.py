@@ -1,4 +1,4 @@
-"""Upstream's endpoints with long requests: the same answers, made in a thread."""
+"""SGLang's endpoints with long requests: the responses are the same, but are prepared in a thread."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Manager(StubManager):
         setattr(tokenizer, name, noted)
 
     async def generate_request(self, obj: Any, request: Any = None) -> Any:
-        # SGLang 0.5.21 hands on all that the tokenizer says, for Ollama's chat.
+        # For Ollama's chat, SGLang 0.5.21 passes on the tokenizer's whole result.
         ids = obj.input_ids["input_ids"] if isinstance(obj.input_ids, UserDict) else obj.input_ids
         self.prompts.append(obj.text or ids)
         async for output in super().generate_request(obj, request):
@@ -92,7 +92,7 @@ def post(served: tuple[Any, Manager], path: str, body: Any, *, threads: bool) ->
     app, manager = served
     manager.threads.clear()
     manager.prompts.clear()
-    # Without it, upstream's endpoints are as they were.
+    # Without it, SGLang's endpoints are as they were.
     manager.long_prompts = LongPrompts(manager) if threads else SimpleNamespace()
 
     async def request() -> httpx.Response:

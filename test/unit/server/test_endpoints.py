@@ -1,4 +1,4 @@
-"""Our endpoints and the replaced health endpoints, with upstream's own key check in front."""
+"""Our endpoints and the replaced health endpoints, with SGLang's own key check in front."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Source:
 
 
 def upstream_app() -> FastAPI:
-    """The routes of upstream's app that matter here."""
+    """The routes of SGLang's app that matter here."""
     app = FastAPI()
 
     @app.get("/health")

@@ -1,4 +1,4 @@
-"""Control requests: one answer from each group that serves, a deadline, and the name of who is missing."""
+"""Control requests: one reply from each serving group, a deadline, and the names of the groups that did not reply."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ WORDS = [" one", ' "two"', "", " drei\n", " 四", " five", " six", " seven"]
 
 
 class State(SimpleNamespace):
-    """SGLang's state of an answer."""
+    """SGLang's state of a response."""
 
     def append_text(self, text: str) -> None:
         self.text += text
@@ -95,7 +95,7 @@ def served() -> Iterator[tuple[str, Manager]]:
         build = app.build_middleware_stack
         ClientConnections.install(app, keep_alive_s=0)
         fast_path_hooks.install()
-        # Upstream's lifespan would need the whole server.
+        # SGLang's lifespan would need the whole server.
         server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="error", lifespan="off", http="httptools"))
         thread = threading.Thread(target=server.run)
         thread.start()

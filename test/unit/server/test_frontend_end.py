@@ -1,4 +1,4 @@
-"""A frontend ends at once when it is told to, also while SGLang's warm-up still asks it whether it serves."""
+"""A frontend exits at once on a signal, also while SGLang's warm-up still polls it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The frontend looks for garbage rarely, because each look takes longer the more streams there are."""
+"""The frontend collects garbage rarely, because each collection takes longer the more streams there are."""
 
 from __future__ import annotations
 

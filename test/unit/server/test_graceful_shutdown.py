@@ -1,4 +1,5 @@
-"""A frontend that ends lets its answers end, tells those that take too long, and leaves the others to its peers."""
+"""At shutdown a frontend lets responses finish, fails those that take too long, and hands resumable ones to its
+peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The backend of the frontend language on an Engine: what it asks, and whose event loop it turns."""
+"""The backend of the frontend language on an Engine: which requests it sends, and which event loop it runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sglang_kevlar.server.lang_backend import EngineBackend  # noqa: E402
 
 
 class Manager:
-    """Answers with the last word of the prompt, in two pieces when it streams."""
+    """Responds with the last word of the prompt, in two chunks when it streams."""
 
     model_path = "model"
 

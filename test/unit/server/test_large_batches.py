@@ -1,4 +1,4 @@
-"""The answers to many prompts of one request: each comes as it is made, and no turn of the event loop is for all."""
+"""The outputs of a large batch: each is delivered when it is ready, and no iteration of the event loop handles all."""
 
 from __future__ import annotations
 

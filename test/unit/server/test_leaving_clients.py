@@ -1,4 +1,4 @@
-"""Clients that leave before they have their answer."""
+"""Clients that disconnect before their response is complete."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sglang_kevlar.server.middleware import CLIENT_LEFT, OutcomeMiddleware  # is
 
 
 class Asking:
-    """A client of an endpoint that answers as SGLang's do."""
+    """A client of an endpoint that responds as SGLang's do."""
 
     def __init__(self, manager, stream: bool = False, **fields: Any) -> None:  # noqa: F811
         from sglang.srt.managers.io_struct import GenerateReqInput
@@ -88,7 +88,7 @@ def test_a_background_request_continues_without_its_client(manager) -> None:  # 
 
 
 def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noqa: F811
-    """Those of ten thousand requests would ring in the same turn of the event loop."""
+    """The timers of ten thousand requests would fire in the same iteration of the event loop."""
     delays = []
 
     async def test() -> None:
@@ -108,7 +108,7 @@ def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noq
 
 @pytest.mark.parametrize("stream", [True, False])
 def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  # noqa: F811
-    """Its images would take the room of others until the garbage collector looks."""
+    """Its images would hold shared memory that other requests need, until the next garbage collection."""
 
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
@@ -129,7 +129,7 @@ def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  
 
 @pytest.mark.parametrize(("kind", "ends"), [("text/event-stream", True), ("application/json", False)])
 def test_the_endpoint_of_a_stream_ends_with_its_client(kind, ends) -> None:
-    """Others, such as an update of weights, go on."""
+    """Other endpoints, such as a weight update, continue."""
 
     async def endpoint(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", kind.encode())]})

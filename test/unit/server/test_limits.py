@@ -99,7 +99,7 @@ def test_slots_are_released_however_requests_end() -> None:
         refused = await Exchange(limits, "POST", "/v1/completions").end()
         assert (refused.status, refused.headers["retry-after"], kinds) == (429, "1", ["queue_full"])
         for path, root in (("/flush_cache", ""), ("/flush_cache", "/api"), ("/kevlar/groups/0/drain", "/api")):
-            with pytest.raises(RuntimeError):  # operators find room
+            with pytest.raises(RuntimeError):  # admin requests are not limited
                 await Exchange(limits, "POST", path, root=root).end()
         free.set()
         for exchange in running:

@@ -61,7 +61,7 @@ def manager(models: Path, tmp_path: Path) -> Any:
 
 def run(manager: Any, test: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
-        manager.event_loop = asyncio.get_running_loop()  # or it would look for groups
+        manager.event_loop = asyncio.get_running_loop()  # or it would start to search for groups
         async with asyncio.timeout(60):
             await test()
         manager.long_prompts.threads.close()
@@ -70,7 +70,7 @@ def run(manager: Any, test: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 class Client:
-    """One request, whose outputs are kept."""
+    """One request, whose outputs are recorded."""
 
     def __init__(self, manager: Any, **fields: Any) -> None:
         from sglang.srt.managers.io_struct import GenerateReqInput

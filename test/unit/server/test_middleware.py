@@ -1,4 +1,4 @@
-"""OutcomeMiddleware against small ASGI apps that frame their streams as upstream's endpoints do."""
+"""OutcomeMiddleware against small ASGI apps that frame their streams as SGLang's endpoints do."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""OutcomeMiddleware on upstream's own HTTP app and endpoint code, with a stub in place of the tokenizer manager.
+"""OutcomeMiddleware on SGLang's own HTTP app and endpoint code, with a stub in place of the tokenizer manager.
 
-What upstream makes of an aborted request differs per endpoint (error chunk and [DONE], HTTPException in the middle of
+What SGLang makes of an aborted request differs per endpoint (error chunk and [DONE], HTTPException in the middle of
 a stream, 500 "Internal server error", ...); what the client gets must not.
 """
 
@@ -258,7 +258,7 @@ def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
 
     async def endpoint(scope: Any, receive: Any, send: Any) -> None:
         await receive()
-        if not answers:  # another one comes while this one is answered
+        if not answers:  # another request arrives while this one is served
             answers.append(None)
             await ask()
         answers.append(scope["kevlar"].failure)

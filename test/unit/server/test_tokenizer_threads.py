@@ -48,7 +48,7 @@ def run(threads: TokenizerThreads, test: Any) -> None:
 
 @pytest.mark.parametrize("changing", [False, True])
 def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any, changing: bool) -> None:
-    """Upstream turns them off with the first text, which fails while a thread has the Rust object."""
+    """SGLang disables these settings at the first text, which fails while a thread holds the Rust object."""
     expected = tokenizer(TEXT)["input_ids"]
     tokenizer.backend_tokenizer.enable_truncation(10)
     tokenizer.backend_tokenizer.enable_padding(length=20)

@@ -1,4 +1,4 @@
-"""The span of a redirect, in upstream's own classes where OpenTelemetry is installed."""
+"""The span of a redirect, in SGLang's own classes where OpenTelemetry is installed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REDIRECT = Redirect(0, 3, 1, 7, "rank0 exited", "exit", 0.25, 14, 500)
 
 
 class Recorder:
-    """Upstream's context of a request whose dispatch is behind it."""
+    """SGLang's trace context of a request that has been dispatched."""
 
     def __init__(self, enabled: bool) -> None:
         self.tracing_enable = enabled
@@ -82,7 +82,7 @@ def test_the_span_is_in_the_requests_own_trace(exported: Any) -> None:
     stats.set_api_server_dispatch_time()
     stats.set_api_server_dispatch_finish_time()
     redirect_span(stats.trace_ctx, REDIRECT)
-    # A second one of the same request, as after a second death.
+    # A second migration of the same request, as after a second crash.
     redirect_span(stats.trace_ctx, REDIRECT)
     stats.set_finished_time()
     spans = {span.context.span_id: span for span in exported.get_finished_spans()}

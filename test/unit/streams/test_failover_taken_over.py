@@ -50,7 +50,7 @@ class Record:
 
 
 class Endpoint:
-    """Of a run with these recorded outputs: takes one output when it is told to."""
+    """The endpoint of a run with these recorded outputs. It takes one output each time the test asks it to."""
 
     def __init__(self, *outputs: list[bytes], ended: bool = False, failure: Any = None) -> None:
         self.recorded = Recorded(outputs, ended or failure is not None, failure)
@@ -59,7 +59,7 @@ class Endpoint:
         self.outcome = RequestOutcome(kept=self.progress)
 
     async def take(self) -> None:
-        """It asks for the next output; whoever makes it has time to."""
+        """Request the next output, and give its producer time to run."""
         self.recorded.want()
         await asyncio.sleep(0.05)
 
@@ -89,7 +89,7 @@ def test_record_is_replayed_on_demand_and_the_request_then_resumes():
         # Recorded here again, message by message, under its own id.
         again = [wire.decode_output(each) for each in e.progress.messages]
         assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
-        # The detokenizer says its text from the start.
+        # The detokenizer sends its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
         assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.dispatcher.in_flight
 

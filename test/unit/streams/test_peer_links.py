@@ -58,7 +58,7 @@ def test_service_name_resolves_to_all_peers(monkeypatch: pytest.MonkeyPatch):
         a.links.send("c", [CompleteMessage()])
         c.links.send("a", [opened("r")])
         await eventually(lambda: c.handler.messages and a.handler.messages)
-        await asyncio.sleep(1.0)  # they ask again who is at the addresses that they do not dial
+        await asyncio.sleep(1.0)  # they ask again which frontend is at each address that they do not dial
         assert all([what for what, _ in f.handler.log] == ["joined", "joined"] for f in fs)
 
     play(script, *(functools.partial(Frontend, name, KEY, address=f"{host}:{port}") for host, name in there.items()))
@@ -111,7 +111,7 @@ def test_peer_with_another_cluster_key_is_rejected():
 
 @pytest.mark.parametrize("listens", ["a", "b"])
 def test_unexpected_peer_is_rejected(listens: str):
-    """Whoever of the two dials."""
+    """Whichever of the two dials."""
 
     async def script(fs: list[Frontend]) -> None:
         known, stranger = fs

@@ -277,7 +277,7 @@ def test_end_is_published_once_and_before_the_drop():
     play(script)
 
 
-# ---- what goes on here alone
+# ---- requests that continue on this frontend only
 
 
 @pytest.mark.parametrize(

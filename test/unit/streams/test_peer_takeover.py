@@ -52,7 +52,7 @@ def test_request_is_forwarded_to_the_frontend_that_runs_it():
         assert rest.content.split(b"\n\n")[:-1] == events[2:]
         url = f"{c['b'].url}/kevlar/requests/{rid}"
         assert (await c.client.get(url)).json()["state"] == "ended"
-        # An EventSource that has everything is told to connect no more, and the connection is whole after that.
+        # An EventSource that has all events is told not to reconnect, and the connection stays usable.
         over = await c.client.get(f"{url}/stream", headers={"Last-Event-ID": ids(events)[-1]})
         assert over.status_code == 204 and over.content == b"" and over.headers["x-kevlar-request-id"] == rid
         assert (await c.client.get(f"{url}/stream")).content == first.content
@@ -216,7 +216,7 @@ def test_successor_without_the_record_does_not_block_the_client():
         async with c.post("a") as response:
             events = Events(response)
             await events.next()
-            c["b"].records.directory._peers["a"].begin()  # b is connected to a, and was not told of its requests yet
+            c["b"].records.directory._peers["a"].begin()  # b is connected to a, and has not received its records yet
             await c.lose("a")
         say(c, "c", "two", None)
         rest = await c.answer("c", last_event_id=events.last_id)
@@ -227,7 +227,7 @@ def test_successor_without_the_record_does_not_block_the_client():
 
 def test_restarted_frontend_does_not_deny_a_stream_that_a_peer_may_have():
     async def script(c: Cluster) -> None:
-        # What a knows of b is from before b died.
+        # a's records of b are from before b crashed.
         c["a"].records.directory._peers["b"].apply(opened("r", principal=""))
         begun = {"key": "key-r", "last_event_id": "r:1.0~b1"}
         missing = c["b"].records.directory._missing
@@ -366,7 +366,7 @@ def test_unreachable_peer_gives_a_retryable_503():
 
 
 def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
-    """Clients may know only the name of a balancer. Whoever has not that certificate is no peer."""
+    """Clients may know only the name of a balancer. A host without that certificate is no peer."""
     port, files = free_port(), certificate(tmp_path)
     launch = msgspec.structs.replace(plan(KevlarArgs(frontend_name="a", listen="127.0.0.1:1")), port=port)
     identity = identity_of(launch, SimpleNamespace(ssl_certfile=files[0], enable_ssl_refresh=False))
@@ -445,7 +445,7 @@ def test_client_disconnect_ends_the_forwarded_request():
 
 
 def test_request_started_on_two_frontends_at_once_is_served_by_one():
-    """Neither has heard of the other's: what b has begun is given up before its client has anything of it."""
+    """Neither frontend knows the other's run. b's run is abandoned before its client has received any of it."""
 
     async def script(c: Cluster) -> None:
         a, b = c["a"], c["b"]
@@ -477,7 +477,7 @@ def test_request_started_on_two_frontends_at_once_is_served_by_one():
 
 def test_key_is_reusable_immediately_after_a_refusal():
     async def script(c: Cluster) -> None:
-        c["a"].runs._sweep = lambda: None  # it may be long until the next look
+        c["a"].runs._sweep = lambda: None  # the next sweep may be far away
         for _ in range(3):
             bad = await c.client.post(f"{c['a'].url}/generate", content=b"[]", headers={"Idempotency-Key": "k"})
             assert bad.status_code == 400

@@ -152,7 +152,7 @@ def test_event_source_that_has_all_events_gets_204() -> None:
             await again.end()
             assert again.status == 204 and again.body == b"" and again.complete and again.rid == "r"
             assert "content-length" not in again.headers and again.headers["cache-control"] == "no-store"
-        # Who names the request was cut while it read, and goes on reading the same response.
+        # A client that names the request was disconnected while reading, and resumes the same response.
         resumed = await world.post(b'{"rid": "r"}', {**KEY, "Last-Event-ID": last, "X-Kevlar-Request-Id": "r"}).end()
         assert resumed.status == 200 and resumed.headers == first.headers and resumed.events == []
 

@@ -85,7 +85,8 @@ CASES: dict[str, tuple[str, dict[str, Any], list[str]]] = {
 
 
 class Speaker(StubManager):
-    """Says given texts, a few characters a token and a few tokens an output, choices in turn at random."""
+    """Generates given texts, with a few characters per token and a few tokens per output, and choices in random
+    order."""
 
     def __init__(self, texts: list[str], seed: int) -> None:
         super().__init__()
@@ -183,7 +184,7 @@ def body_of(case: str, stream: bool) -> bytes:
 
 
 def serve(manager: StubManager, requests: Any, recorder: Any = None, retention: float = 60.0) -> Any:
-    """Runs ``requests(app, runs)`` on upstream's app."""
+    """Runs ``requests(app, runs)`` on SGLang's app."""
 
     async def run(app: Any, runs: ResumableStreams) -> Any:
         try:
@@ -203,7 +204,7 @@ def post(app: Any, case: str, stream: bool = True, **headers: str) -> Exchange:
     return Exchange(app, "POST", CASES[case][0], body_of(case, stream), {**KEY, **extra})
 
 
-#: what says when it was made, and what endpoints draw at random: all that differs when they run again
+#: timestamps and random ids: all that differs between two runs of an endpoint
 TIMES = re.compile(rb'"(created|created_at|total_duration)":\s*("[^"]*"|[\d.]+)')
 DRAWN = re.compile(rb"\b(msg|resp|call|toolu|rs|fc)_[0-9a-f]{8,32}\b")
 
@@ -261,7 +262,7 @@ def test_each_event_arrives_once_wherever_the_connection_is_cut(case: str, seed:
 
 
 class Silent(StubManager):
-    """Says a word, and then nothing any more."""
+    """Generates one word, and then stalls."""
 
     closed = 0
 

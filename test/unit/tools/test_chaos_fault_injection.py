@@ -81,7 +81,7 @@ def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, m
     """Every kind of harm happens as often as it was ordered, and all KV arrives in the end as it was sent."""
     monkeypatch.setattr(
         "sglang_kevlar.kv.replication.sender.ACK_TIMEOUT_S", 0.3
-    )  # a frame that was dropped is missed by nobody else
+    )  # only the sender notices a dropped frame
     orders = FaultInjectionServer(endpoint)
     store = world.store()
     source = world.source(harm=orders.frames).to(store).linked()

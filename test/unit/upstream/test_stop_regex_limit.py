@@ -25,7 +25,7 @@ ORIGINAL = Req._check_str_based_finish
 
 
 def request(text: str, *expressions: str) -> Req:
-    """A request that has this answer, each character a token."""
+    """A request with this output, one token for each character."""
     req = Req.__new__(Req)
     req.rid, req.output_ids, req.decoded_text = "r", array("q", map(ord, text)), ""
     req.tokenizer = SimpleNamespace(decode=lambda tokens: "".join(map(chr, tokens)), encode=lambda text, **_: text)

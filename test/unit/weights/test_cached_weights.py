@@ -1,4 +1,4 @@
-"""Weights of a weight cache daemon: a rank ends with the daemon, and nobody writes to them."""
+"""Weights of a weight cache daemon: a rank exits with the daemon, and no process writes to them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def process(program: Path, *arguments: str) -> Iterator[Any]:
 
 @contextmanager
 def daemon_at(path: Path) -> Iterator[Any]:
-    """One that answers, and has no weights."""
+    """A daemon that replies, and has no weights."""
     with process(DAEMON, str(path)) as (started, _, errors):
         while not path.exists():
             assert started.poll() is None, errors.read()
@@ -67,7 +67,7 @@ def test_a_rank_ends_with_its_daemon_at_once(tmp_path: Path) -> None:
         assert said.readline() == "mapped\n"
         assert rank.poll() is None
         daemon.kill()
-        # Upstream would look after up to five seconds, and not see one that nobody has waited for.
+        # SGLang would check after up to five seconds, and would not notice a daemon that is a zombie.
         assert rank.wait(4) == EXIT_WEIGHTS_GONE
         assert f"daemon (pid {daemon.pid}) has exited" in errors.read()
 
@@ -94,7 +94,7 @@ def test_weights_of_a_daemon_that_cannot_be_watched_are_not_taken(tmp_path: Path
 
 
 class Loader:
-    """Upstream's, with a daemon or without."""
+    """SGLang's loader, with or without a daemon."""
 
     def __init__(self, path: Path) -> None:
         self.socket_path = str(path)

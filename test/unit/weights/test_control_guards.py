@@ -167,7 +167,7 @@ def test_update_waits_for_requests_but_not_for_stalled_clients(manager: Any) -> 
             new = new or Client(manager, text="new")
             assert not any(each.done() for each in updates)
             manager.abort_request(rid)
-            await output  # and nobody asks for more
+            await output  # and no further output is requested
         await asyncio.wait_for(asyncio.gather(*updates), 5)
         assert new is not None
         await until(lambda: len(held) == 1)
@@ -196,7 +196,7 @@ def test_requests_waiting_for_an_update_do_not_block_it(manager: Any) -> None:
 
 
 def test_pause_with_abort_also_aborts_requests_paused_in_place(manager: Any) -> None:
-    """Their groups do nothing until they are told to retract them, and upstream would wait for ever."""
+    """Their groups do nothing until they are ordered to retract them, and SGLang would wait for ever."""
 
     async def test() -> None:
         for mode in ("in_place", "abort"):
@@ -243,7 +243,7 @@ def test_memory_is_released_and_resumed_once(released: str, call: Any, left: lis
 
 
 def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
-    """Another one then does it. At the second death the call is to blame."""
+    """Another group then executes the call. After a second crash, the call counts as the cause."""
     lives: dict[str, int] = {}
 
     def dying(name: str) -> Any:

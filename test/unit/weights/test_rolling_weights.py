@@ -23,7 +23,7 @@ class Update:
 
 
 class Control:
-    """`ControlRequests` and `UpdateLog`: groups take the weights in a second, or die of them (``deadly``)."""
+    """`ControlRequests` and `UpdateLog`: groups load the weights in a second, or crash on them (``deadly``)."""
 
     def __init__(self, world: World, deadly: bool = False) -> None:
         self.world, self.deadly = world, deadly

@@ -91,7 +91,7 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         monkeypatch.setattr(trainer_groups, "MAX_PROCESS_GROUPS", 1)
         assert "/destroy_weights_update_group" in str((await meet("another"))[0])
         (members,) = recorded(paths.processes)
-        torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer dies
+        torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer crashes
         assert "create the process group again" in str(await send(update(TENSORS), []))
         assert groups.has(NAME)  # the trainer may end it here, too
         with contextlib.suppress(ProcessLookupError):

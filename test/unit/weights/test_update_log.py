@@ -173,7 +173,7 @@ def test_the_weight_version_is_the_last_one_named():
     assert after(version("kept"), disk("/unnamed")).weight_version == "kept"
     live = UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[], weight_version="live")
     assert after(named, live).weight_version == "live"
-    # The weights on disk have no name of their own, so a group that starts has to be told.
+    # The weights on disk have no name of their own, so a starting group must be sent the name.
     unnamed = disk("/later")
     (weights, told) = after(live, unnamed).replay()
     assert weights is unnamed and told.new_version == "live"

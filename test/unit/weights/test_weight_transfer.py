@@ -221,7 +221,7 @@ def test_a_group_that_starts_waits_while_an_operator_has_the_weights(session: An
 def test_a_full_disk_ends_no_rank_that_others_ask_for_its_weights(tmp_path: Path) -> None:
     disk, paths = tmp_path / "full", SimpleNamespace(weights=lambda *at: f"{disk}/weights")
     plan: Any = SimpleNamespace(tp_size=1, pp_size=1)
-    updater = SimpleNamespace(_session=object(), offload_tags=set())  # so it has nothing to give, and says that
+    updater = SimpleNamespace(_session=object(), offload_tags=set())  # so it has no weights to serve, and reports that
     scheduler: Any = SimpleNamespace(weight_updater=updater, flush_cache=None)
     weights = RankWeights(scheduler, plan, paths, group=0, epoch=1, rank=0)  # type: ignore[arg-type]
     weights.serve(ServeWeightsReq(ticket="first"))

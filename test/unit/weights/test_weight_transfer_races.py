@@ -36,13 +36,13 @@ class World:
         self.loop = loop
         self.channels: dict[int, FakeChannel] = {}
         self.weights: dict[int, str] = {}
-        #: groups that do not answer any more
+        #: groups that no longer reply
         self.silent: set[int] = set()
         self.in_progress = False
         #: called with each request, before the group acts on it
         self.hook: Callable[[int, Any], None] = lambda group, request: None
         self.sent_to: list[tuple[int, type]] = []
-        #: by ticket: what the donor had when it began, and who it is
+        #: by ticket: the donor, and the weights that it had at the start of the transfer
         self._offers: dict[str, tuple[int, str]] = {}
         self.fetching = 0
         self.counted: list[str] = []
@@ -107,7 +107,7 @@ class World:
         channel = self.channels.pop(group)
         channel.close()
         channel.lifecycle.end("lost")
-        self.channels[group] = channel  # for donors that are asked about; nobody chooses it
+        self.channels[group] = channel  # only for queries about donors; never routed to
         self.transfers.group_lost((group, channel.epoch))
 
     def update(self) -> str:
@@ -221,7 +221,7 @@ def test_update_mid_transfer_restarts_the_transfer(when: type) -> None:
         assert reason is None and content == world.changes.content
         assert world.weights[1] == world.weights[0] == content
         assert world.counted == ["changed", "done"]
-        # Nobody was asked while it was open what became of the update.
+        # While the update was open, no group was asked for its outcome.
         assert [kind for _, kind in world.sent_to] == [ServeWeightsReq, FetchWeightsReq] * 2
 
     play(script)

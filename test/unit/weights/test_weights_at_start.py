@@ -93,7 +93,7 @@ def others(tmp_path: Path) -> Iterator[Any]:
 
 
 class Files:
-    """In place of upstream's function that loads a model. Files have the value 5."""
+    """Stands in for SGLang's function that loads a model. Weights from files have the value 5."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.reads, self.gone, self.cached = 0, False, 0
@@ -150,7 +150,7 @@ def test_of_a_rank_that_dies_in_the_middle_nothing_is_left(
         assert load(tmp_path) == (5.0, "files") and files.reads == 1
     (said,) = caplog.messages
     assert "worker group 0: the connection was lost" in said
-    # Its socket is still there, and nobody listens: that takes no time.
+    # Its socket file exists but has no listener, which fails immediately.
     monkeypatch.setattr(at_start, "_REPLY_TIMEOUT_S", 60.0)
     began = time.monotonic()
     assert load(tmp_path) == (5.0, "files") and time.monotonic() - began < 30

@@ -78,7 +78,7 @@ def test_a_failed_model_change_is_reported_and_crashes_the_scheduler(monkeypatch
 
 
 def test_memory_is_neither_released_beside_requests_nor_resumed_before_its_release() -> None:
-    """Upstream's scheduler ends at both, although it has changed nothing."""
+    """SGLang's scheduler crashes in both cases, although it has changed nothing."""
     scheduler = FakeScheduler(None)
     assert scheduler.take(ReleaseMemoryOccupationReqInput()) == "taken"
     scheduler.idle = False
@@ -103,7 +103,7 @@ def test_tensors_that_cannot_be_read_are_refused_however_often_they_come() -> No
         for _ in range(MAX_REJECTIONS_IN_A_ROW + 1):
             answer = scheduler.take(UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"no pickle"]))
             assert "the tensors cannot be read: UnpicklingError" in answer.message and not spoiled(answer.message)
-        # Other groups may have taken this update, so nobody may go on with what this one has.
+        # Other groups may have applied this update, so this group must not continue with its weights.
         assert scheduler.failed_updates == MAX_REJECTIONS_IN_A_ROW + 1
     finally:
         torch.distributed.destroy_process_group()

@@ -38,7 +38,7 @@ def made_of(message: Any, output: int = 0) -> Req:
 
 
 class Scheduler:
-    """Computes a token for each request in each turn, and raises an exception as ``fault`` says."""
+    """Computes a token for each request in each step, and raises an exception as ``fault`` says."""
 
     def __init__(self, fault: Callable[[Req], bool]) -> None:
         self.fault = fault
@@ -94,7 +94,7 @@ def check(req: Req) -> None:
 
 def error_in(work: Callable[[Any], None], of: Any) -> Exception:
     with pytest.raises(ValueError, match="fault") as caught:
-        for last in [of]:  # what is left of a loop says nothing
+        for last in [of]:  # a leftover loop variable proves nothing
             work(last)
     return caught.value
 

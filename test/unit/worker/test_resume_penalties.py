@@ -1,4 +1,4 @@
-"""Penalties after a resume and under the overlap schedule, on upstream's own penalizers."""
+"""Penalties after a resume and under the overlap schedule, on SGLang's own penalizers."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def applied(orch: Any, rows: int) -> torch.Tensor:
 
 
 def count_step_by_step(batch: Batch) -> Any:
-    """What upstream does while the requests run undisturbed, one token of each per step (0 where there is none)."""
+    """What SGLang does while the requests run failure-free, one token of each per step (0 where there is none)."""
     singles = []
     for req in batch.reqs:
         single = Batch(reqs=[req], device="cpu")

@@ -33,7 +33,7 @@ from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
 class FakeReq(TextRequest):
-    """The fields of upstream's Req that a resume reads and writes."""
+    """The fields of SGLang's Req that a resume reads and writes."""
 
     def __init__(self, rid: str, **changes: Any) -> None:
         fields = {
@@ -105,7 +105,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def arrive(scheduler: Any, monkeypatch: pytest.MonkeyPatch, req: FakeReq, resume: ResumeState, **changes: Any) -> None:
-    """A ResumedGenerateReqInput from the wire, of which upstream's handler makes ``req``."""
+    """A ResumedGenerateReqInput from the wire, of which SGLang's handler makes ``req``."""
 
     def handle(self: Any, recv_req: Any) -> None:
         queue = self.grammar_manager.grammar_queue
@@ -281,7 +281,7 @@ def test_first_tokens_on_a_cpu_do_not_wait_for_the_next_pass(scheduler: Any, mon
     scheduler.result_queue = scheduler.inflight_steps = deque(["the pass with the first tokens"])
     batch = SimpleNamespace(forward_mode=ForwardMode.EXTEND, reqs=[], extend_num_tokens=5)
     scheduler.run_batch(batch)
-    batch.forward_mode = ForwardMode.DECODE  # upstream goes on with the same batch if no other requests run
+    batch.forward_mode = ForwardMode.DECODE  # SGLang reuses the batch if no other requests run
     assert getattr(scheduler, question)(batch)
     scheduler.run_batch(batch)
     assert not getattr(scheduler, question)(batch)

@@ -27,7 +27,7 @@ from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 
 WORDS = [*"🥹。!\né\ufffd", "你好", "👩\u200d🚀", "今天天气", "日本語", " the", " Say", " isn't", "    ", "u\u0308"]
 KINDS = ("byte-level", "Llama 2", "Gemma", "T5")
-#: random answers of a test. Without our classes each test but those of T5 finds a wrong one among so many.
+#: Random responses for each test. Without our classes, each test but those of T5 finds a wrong one among so many.
 ANSWERS = 150
 
 
@@ -49,7 +49,7 @@ def stops_as_in_a_rank() -> Iterator[None]:
 
 
 def tokens_of(tokenizer: Any, text: str) -> list[int]:
-    """Without the unknown token, which says nothing, and the end of an answer."""
+    """Without the unknown token, which has no text, and the end-of-sequence token."""
     tokens: list[int] = tokenizer(text, add_special_tokens=False).input_ids
     return [token for token in tokens if token > 2]
 
@@ -63,7 +63,7 @@ def random_text(chance: random.Random) -> str:
 
 
 def random_journey(chance: random.Random, length: int) -> dict[str, Any]:
-    """The steps that an answer of so many tokens comes in, and where its groups die."""
+    """The steps in which a response of so many tokens arrives, and the positions at which its groups crash."""
     moves = chance.sample(range(length), min(length, chance.choice([0, 0, 1, 3])))
     return {"interval": chance.choice([1, 2, 4, 4, 8]), "moves": moves, "one_by_one": chance.random() < 0.2}
 
@@ -94,7 +94,7 @@ def test_text_that_a_stop_string_removes_is_never_sent(tokenizers: dict[str, Any
         text = tokenizer.decode(answer)
         start = chance.randrange(len(text))
         stop = text[start : start + chance.randrange(1, 6)]
-        # Upstream does not see the space before an answer's first word, and so not a stop that begins with that one.
+        # SGLang does not see the space before a response's first word, and so not a stop that begins with that one.
         # A pattern is cut off only where the text has it literally.
         if stop[0] == " " or (how == "stop_regex" and re.escape(stop) != stop):
             continue
@@ -105,7 +105,7 @@ def test_text_that_a_stop_string_removes_is_never_sent(tokenizers: dict[str, Any
 
 
 def test_upstream_repeats_characters_in_steps_of_several_tokens(tokenizers: dict[str, Any]) -> None:
-    """When this fails, upstream may have mended it, and `worker.streamed_text` may have become unnecessary."""
+    """When this fails, SGLang may have fixed the bug, and `worker.streamed_text` may have become unnecessary."""
     tokenizer = tokenizers["byte-level"]
     prompt, answer = tokens_of(tokenizer, "Say: "), tokens_of(tokenizer, "你好🥹🥹🥹!")
     assert client_text(DetokenizerManager, tokenizer, prompt, answer, 4) == "你好你好🥹🥹🥹!"
