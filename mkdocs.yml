@@ -60,6 +60,7 @@ nav:
       - Status, metrics and events: reference/metrics.md
       - Limits: reference/limits.md
       - Router failover: reference/router-failover.md
+      - Relay mode: reference/relay-mode.md
       - Signals and debuggers: reference/signals.md
       - Performance: reference/performance.md
       - Conformance: reference/conformance.md

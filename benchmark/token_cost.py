@@ -66,17 +66,20 @@ class ChatStream(asyncio.Protocol):
 
 
 class Router(Launch):
-    """A router in front of ``plain_stand_in``: ours, or sglang-router of another interpreter."""
+    """A router in front of ``plain_stand_in``."""
 
-    def __init__(self, port: int, server: int, log: Path, interpreter: str | None) -> None:
+    def __init__(self, port: int, server: int, log: Path, mode: str, interpreter: str) -> None:
+        """``mode``: our router's --router-mode; empty for sglang-router, which ``interpreter`` has."""
         self.port = port
-        self._ours = interpreter is None
-        module = "sglang_kevlar.launch_router" if self._ours else "sglang_router.launch_router"
-        command = [interpreter or sys.executable, "-m", module, "--port", str(port), "--log-level", "error"]
-        super().__init__([*command, "--worker-urls", f"http://127.0.0.1:{server}"], log)
+        # Token mode has a launcher and a standby frontend beside the process that serves.
+        self._serving_process = "sglang_kevlar.entrypoints.frontend" if mode == "token" else ""
+        ours = [sys.executable, "-m", "sglang_kevlar.launch_router", "--router-mode", mode]
+        command = ours if mode else [interpreter, "-m", "sglang_router.launch_router"]
+        flags = ["--port", str(port), "--log-level", "error", "--worker-urls", f"http://127.0.0.1:{server}"]
+        super().__init__([*command, *flags], log)
 
     def frontends(self) -> list[int]:
-        return self.pids_of("sglang_kevlar.entrypoints.frontend" if self._ours else "")
+        return self.pids_of(self._serving_process)
 
 
 async def ask(port: int, tokens: int = SHORT, delay: float = 0.0) -> None:
@@ -139,8 +142,8 @@ def started(args: argparse.Namespace, directory: Path) -> Iterator[dict[str, tup
             stand_in = subprocess.Popen(command)
             stack.callback(stand_in.wait)
             stack.callback(stand_in.terminate)
-            for name, interpreter in (("sglang-router", args.router), ("our router", None)):
-                router = stack.enter_context(Router(port, server_port, directory / name, interpreter))
+            for name, mode in (("sglang-router", ""), ("relay mode", "relay"), ("token mode", "token")):
+                router = stack.enter_context(Router(port, server_port, directory / name, mode, args.router))
                 ways[name] = port, router.frontends
                 port += 1
         yield ways

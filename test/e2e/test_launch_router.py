@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "Sort a list."}], "temperature": 0, "max_tokens": 40}
 TOOLS = [{"type": "function", "function": {"name": "sort", "parameters": {"type": "object"}}}]
-UNPROTECTED = "x-kevlar-unprotected"
+REASON = "x-kevlar-relay-reason"
 
 
 @pytest.fixture(scope="module")
@@ -59,15 +59,16 @@ def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
         with httpx.Client(timeout=120) as client:
             for body in (CHAT, {**CHAT, "tools": TOOLS}, {**CHAT, "stream": True}):
                 mine, theirs = (client.post(f"{url}/v1/chat/completions", json=body) for url in (router.url, plain.url))
-                assert mine.status_code == 200 and mine.headers[UNPROTECTED] == "chat"
+                assert mine.status_code == 200 and mine.headers[REASON] == "chat"
                 if "stream" not in body:
                     assert mine.json()["choices"] == theirs.json()["choices"]
             text = client.post(f"{router.url}/v1/completions", json={"model": "m", "prompt": PROMPT, "max_tokens": 4})
-            assert text.status_code == 200 and UNPROTECTED not in text.headers
+            assert text.status_code == 200 and REASON not in text.headers
             assert client.get(f"{router.url}/server_info").json()["port"] == int(plain.url.rpartition(":")[2])
-        unprotected = router.status()["unprotected"]
-        assert "--chat-template" in unprotected["because"]["chat"] and "qwen" in unprotected["because"]["tools"]
-        assert unprotected["requests"] == 3 and "--chat-template" in router.log.read_text()
+        mode, unprotected = router.status()["mode"], router.status()["unprotected"]
+        assert "--chat-template" in mode["because"]["chat"] and "qwen" in mode["because"]["tools"]
+        assert unprotected == {"because": mode["because"], "requests": 0}
+        assert mode["requests"] == {"relay": 3, "token": 1} and "--chat-template" in router.log.read_text()
 
 
 def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainServer], tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ import differential
 from waiting import eventually
 
 ADMIN = {"Authorization": "Bearer k"}
-UNPROTECTED = "x-kevlar-unprotected"
+MODE = "x-kevlar-mode"
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 8, "temperature": 0}
 #: flags with which the router once changed responses
 TRICKY = (
@@ -46,14 +46,15 @@ def tricky(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[t
         yield both
 
 
-def assert_same(worker: PlainServer, router: Server, every: int = 1) -> None:
+def assert_same(worker: PlainServer, router: Server, every: int = 1, mode: str = "token") -> None:
     requests = list(differential.catalogue(worker.url))
     for path in ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"):
         whole = (each for each in requests if each.path == path and not each.body["stream"])
         assert any(differential.ask(worker.url, each)["status"] == 200 for each in whole), f"{path} only refuses"
     found = differential.compare(worker.url, router.url, requests[::every])
     assert not found, "\n".join(found)
-    assert router.status()["unprotected"]["because"] == {}
+    status = router.status()["mode"]
+    assert status["default"] == mode and (status["because"] == {} or status["requests"]["token"] == 0)
 
 
 def test_the_comparison_finds_differences() -> None:
@@ -68,6 +69,14 @@ def test_responses_equal_those_of_the_worker(tricky, every: int) -> None:
     assert_same(*tricky, every)
 
 
+@pytest.mark.parametrize("every", [pytest.param(5, id="part"), pytest.param(1, id="all", marks=pytest.mark.slow)])
+@pytest.mark.timeout(900)
+def test_relayed_responses_equal_those_of_the_worker(tricky, tmp_path: Path, every: int) -> None:
+    worker, _ = tricky
+    with Server(None, tmp_path / "router", "--router-mode", "relay", behind=[worker.url]) as router:
+        assert_same(worker, router, every, "relay")
+
+
 def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tricky, models: Path) -> None:
     worker, router = tricky
     adapter = {"lora_name": "late", "lora_path": str(models / "lora")}
@@ -78,7 +87,7 @@ def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tr
         for url, more in ((worker.url, {}), (worker.url, {"lora_path": "late"}), (router.url, {"lora_path": "late"}))
     )
     assert through.json()["output_ids"] == own.json()["output_ids"] != base.json()["output_ids"]
-    assert UNPROTECTED not in through.headers
+    assert through.headers[MODE] == "token"
 
 
 def test_stored_responses_are_found_on_the_router_or_the_worker(tricky) -> None:
@@ -92,7 +101,7 @@ def test_stored_responses_are_found_on_the_router_or_the_worker(tricky) -> None:
         stored = httpx.post(f"{url}/v1/responses", json=body, timeout=60).raise_for_status().json()["id"]
         assert httpx.get(f"{router.url}/v1/responses/{stored}").json()["id"] == stored
         chained = httpx.post(f"{router.url}/v1/responses", json=body | {"previous_response_id": stored}, timeout=60)
-        assert chained.status_code == 200 and (UNPROTECTED in chained.headers) is (url == worker.url)
+        assert chained.status_code == 200 and (chained.headers[MODE] == "relay") is (url == worker.url)
 
 
 def test_custom_labels_reach_the_workers_metrics(tricky) -> None:
@@ -160,12 +169,12 @@ def test_chats_get_the_new_template_after_the_workers_restart(models: Path, tmp_
         router.wait(lambda status: status["groups"][0]["state"] == "ready" and status["groups"][0]["epoch"] > 1, "it")
         own = httpx.post(f"{worker.url}/v1/chat/completions", json=CHAT, timeout=60)
 
-        def has_failover() -> bool:
+        def is_in_token_mode() -> bool:
             through = httpx.post(f"{router.url}/v1/chat/completions", json=CHAT, timeout=60)
             assert through.json()["usage"] == own.json()["usage"], "before, during and after the reload"
-            return UNPROTECTED not in through.headers
+            return through.headers[MODE] == "token"
 
-        eventually(has_failover, 60)
+        eventually(is_in_token_mode, 60)
 
 
 @pytest.mark.slow

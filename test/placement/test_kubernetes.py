@@ -126,7 +126,7 @@ def test_no_probe_kills_a_frontend_that_has_no_groups() -> None:
 def test_a_service_keeps_its_frontends_while_no_group_serves() -> None:
     torchvision_shim.install()
     pytest.importorskip("sglang")
-    from sglang_kevlar.server.endpoints import FRONTEND_READY
+    from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
     assert container(FRONTENDS)["readinessProbe"]["httpGet"] == {"path": FRONTEND_READY, "port": "http"}
 

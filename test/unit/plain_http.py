@@ -44,12 +44,24 @@ class PlainHttp:
         self.asked: list[Asked] = []
         self.left = asyncio.Event()
         self.url = ""
+        self.listener: asyncio.Server
+        self._writers: set[asyncio.StreamWriter] = set()
+
+    def crash(self) -> None:
+        """Stop listening, and break all connections."""
+        self.listener.close()
+        for writer in self._writers:
+            writer.transport.abort()
+
+    async def restart(self) -> None:
+        self.listener = await asyncio.start_server(self._serve, "127.0.0.1", int(self.url.rpartition(":")[2]))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def write(data: bytes) -> None:
             writer.write(data)
             await writer.drain()
 
+        self._writers.add(writer)
         try:
             first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
             method, path, _ = first.split(" ")
@@ -66,18 +78,19 @@ class PlainHttp:
         except (asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError):
             writer.transport.abort()
         finally:
+            self._writers.discard(writer)
             writer.close()
 
 
 @asynccontextmanager
 async def plain_http(answer: Callable[[Asked, Write], Awaitable[None]]) -> AsyncIterator[PlainHttp]:
     fake = PlainHttp(answer)
-    server = await asyncio.start_server(fake._serve, "127.0.0.1", 0)
+    server = fake.listener = await asyncio.start_server(fake._serve, "127.0.0.1", 0)
     fake.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:
         yield fake
     finally:
-        server.close()
+        fake.listener.close()
 
 
 def dead_url() -> str:

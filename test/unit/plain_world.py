@@ -16,12 +16,12 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
+from sglang_kevlar.router.external.channel import TokenModeChannels
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import addresses_from_flags
-from sglang_kevlar.router.frontend import FrontendWorkerRegistry
-from sglang_kevlar.router.relay.targets import RelayTargets
 from sglang_kevlar.server.failover import ResponseSink
 
 #: what `PlainWorld.ask` takes that is no sampling parameter
@@ -74,7 +74,8 @@ class PlainWorld(ResponseSink):
         #: the id and the headers that the client of each request has given
         self.client_rid: str | None = None
         self.headers: list[tuple[bytes, bytes]] = []
-        plain = ExternalWorkers(args, 0, named, self._on_event, lambda: Model(Letters()), self._client_request)
+        channels = TokenModeChannels(lambda: Model(Letters()), self._client_request, args.moved_answers == "exact")
+        plain = ExternalWorkers(args, 0, named, self._on_event, channels.open)
         self.paths = Paths(str(run_dir))
         self.groups = ExternalGroups(plain)
         self.actor = make_failover(
@@ -82,8 +83,7 @@ class PlainWorld(ResponseSink):
             incarnation="i", events=self.events, metrics=metrics,
         )  # fmt: skip
 
-        relayed = RelayTargets(plain.table.groups, self.load)
-        self.servers = FrontendWorkerRegistry(self.actor, plain, relayed, self.paths.servers, key, "m")
+        self.servers = FailoverWorkerRegistry(self.actor, plain, self.paths.servers, key)
         self.failover = self.actor
 
     def _client_request(self, _: str) -> ClientRequest:

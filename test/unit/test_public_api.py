@@ -83,8 +83,9 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
     manager = mock.Mock(**{"server_args.model_path": "model"})
     with mock.patch.object(endpoints, "remove_routes"):  # This app has no routes of SGLang to replace.
         endpoints.install(app, manager, health_timeout=1)
-    for module in (stream_endpoints, trainer_routes, workers):
+    for module in (stream_endpoints, trainer_routes):
         module.install(app, manager)
+    workers.install(app, manager, FastAPI.add_api_route)
     routes = {f"{method} {route.path}" for route in app.routes for method in route.methods}
     routes |= {f"GET {path}" for path in (dashboard.PATH, *probe_paths._SAME)}  # Middleware serves these.
     assert set(first_column("HTTP routes")) == routes

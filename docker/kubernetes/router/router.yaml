@@ -106,7 +106,7 @@ spec:
             requests: {cpu: "2", memory: 4Gi}
             limits: {memory: 4Gi}
           # It reads the tokenizer where the servers have their model. If that is no name on the Hugging Face hub, mount
-          # it at the same path, or add --tokenizer-path. Without it requests pass through unprotected.
+          # it at the same path, or add --tokenizer-path. Without it requests are relayed.
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
       volumes:

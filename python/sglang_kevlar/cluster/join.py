@@ -31,6 +31,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals
 from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, Internal, engine_commands, split_internal
+from sglang_kevlar.runtime.launcher.output import log
 from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import PARENT_ENV
 
@@ -79,7 +80,7 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
                     raise refusals[0]
                 if time.monotonic() - logged_at >= LOG_INTERVAL_S:
                     logged_at = time.monotonic()
-                    main.log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
+                    log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
                 time.sleep(backoff.failed(0.0))
     finally:
         context.destroy(linger=0)

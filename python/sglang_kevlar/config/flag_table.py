@@ -542,6 +542,31 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "the reason."
         ),
     ] = "any"
+    router_mode: Annotated[
+        Literal["auto", "token", "relay"],
+        Flag(
+            "token: the router's own SGLang parses each request that it can, and resumes it from token ids. relay: the "
+            "workers parse all requests, and the router loads neither SGLang nor the model's files. auto: relay if "
+            "SGLang is not installed. Otherwise token, except in front of workers of another SGLang release, where the "
+            "requests that relay mode resumes reliably are relayed."
+        ),
+    ] = "auto"
+    hold_tool_calls: Annotated[
+        bool,
+        Flag(
+            "In relay mode, send a streamed tool call only when it is complete, so that it survives every worker "
+            "crash. Its arguments then arrive at once."
+        ),
+    ] = False
+    relay_memory: Annotated[
+        int,
+        Flag(
+            "Memory for the compressed events of relayed streams, from which they resume. Beyond it a stream "
+            "continues, but ends with an error if its worker crashes.",
+            at_least(1),
+            metavar="MIB",
+        ),
+    ] = 96
     # See `router.external.tls`.
     ca_cert_paths: Annotated[
         tuple[str, ...],

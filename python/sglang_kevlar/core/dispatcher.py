@@ -336,7 +336,7 @@ class Dispatcher(Generic[RequestT]):
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
         # A response that has begun resumes on any group with capacity. A prefill waits for the prefill groups.
         anywhere = role == "decode" and not router.has_room(tokens, weights, role)
-        exact = any(hook.needs_exact_group(request) for hook in self._hooks)
+        exact = not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
         group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
         assert group is not None, "asked only while a group serves"
         return group
@@ -367,7 +367,7 @@ class Dispatcher(Generic[RequestT]):
             self._events.dispatched(entry.rid)
         try:
             message = request.for_attempt(attempt, channel.remote)
-            for hook in self._hooks:
+            for hook in () if request.is_relayed else self._hooks:
                 hook.on_dispatch(request, message)
             self._groups.send(channel, message)
         except CannotSendError as reason:

@@ -86,9 +86,8 @@ class Drainer:
             return len(entries) - len(going)
 
     def _can_migrate(self, entry: Entry) -> bool:
-        # Such a request may report nothing before its end, and would lose all its progress on another group.
-        loses_progress = entry.started and entry.non_resumable_reason is not None
-        return not loses_progress and self._dispatcher.may_migrate(self._dispatcher.in_flight[entry.rid])
+        request = self._dispatcher.in_flight[entry.rid]
+        return request.migrates_without_loss and self._dispatcher.may_migrate(request)
 
 
 def _drain_cause(lifecycle: GroupLifecycle) -> str:

@@ -79,7 +79,7 @@ class Failover(ABC, Generic[RequestT]):
         self.worker_groups = groups
         self._clients = clients
         self._events = events
-        self._make_abort = make_abort
+        self.make_abort = make_abort
         #: held while outputs are delivered, and while requests are taken off a group
         self.lock = asyncio.Lock()
         #: the hooks of features; complete before `run` is called
@@ -187,7 +187,7 @@ class Failover(ABC, Generic[RequestT]):
         channel.token_sink = partial(self.token_sink, channel)
         self.spawn(self._receive(channel))
         # The group may still run requests of a frontend that crashed. Their clients are gone.
-        self.groups.send(channel, self.dispatcher.abort_of_all(self._make_abort(abort_all=True)))
+        self.groups.send(channel, self.dispatcher.abort_of_all(self.make_abort(abort_all=True)))
         await self._let_serve(channel)
 
     def check_again(self, channel: Channel) -> None:

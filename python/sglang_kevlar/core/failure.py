@@ -37,3 +37,10 @@ class RefusedError(Exception):
     def __init__(self, status: int, message: str, retry_after: int | None = None) -> None:
         super().__init__(message)
         self.failure = Failure(status, message, "queue_full" if retry_after else "invalid", retry_after)
+
+
+class InvalidRequestError(ValueError):
+    """A scheduler could not accept this message.
+
+    The error text goes to the client. SGLang maps every ValueError to status 400.
+    """

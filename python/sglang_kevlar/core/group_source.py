@@ -67,6 +67,8 @@ class Channel:
 
     #: whether the group is reached over a network, and its epochs are counted by this frontend alone
     remote = False
+    #: whether a group that has requests keeps sending messages, so that `received` shows its progress
+    reports_progress = True
 
     def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
         self.lifecycle = lifecycle

@@ -74,6 +74,9 @@ class PendingRetry:
 class InFlight(ABC):
     """A request between its submission and its end. ``entry`` is its part of the journal."""
 
+    #: whether a router forwards the request unparsed; `RequestHooks` are not called for it
+    is_relayed = False
+
     def __init__(self, entry: Entry, outcome: Outcome | None) -> None:
         self.entry = entry
         self.outcome = outcome
@@ -99,6 +102,12 @@ class InFlight(ABC):
     def is_probe(self) -> bool:
         """Whether this is a health probe, which asks about one group and has no latency to measure."""
         return self.waits_since is None
+
+    @property
+    def migrates_without_loss(self) -> bool:
+        """Whether a migration keeps the request's progress. A drain lets other requests finish where they are."""
+        # A request that cannot be resumed may report nothing before its end.
+        return not (self.entry.started and self.entry.non_resumable_reason is not None)
 
     @property
     @abstractmethod

@@ -88,6 +88,8 @@ class Entry:
     bound_to: int | None = None
     #: append-only, and written by `Journal.deliver` alone
     delivered: array[int] = field(default_factory=lambda: array("q"))
+    #: whether the request cannot simply start again, although it has no ``delivered`` tokens (`Journal.forbid_resume`)
+    has_begun: bool = False
     attempt: Attempt | None = None
     #: whether the group has scheduled this attempt; before that the request only waits in its queue
     started: bool = False
@@ -230,14 +232,24 @@ class Journal:
         """
         assert recorded or entry.attempt is not None, f"token for request {entry.rid}, which runs nowhere"
         entry.delivered.extend(tokens)
-        # An attempt's first token clears the request of earlier crashes. Only `fence` adds suspicion, and it ends the
-        # attempt, so later tokens skip this: the method runs once per token.
+        # Only `fence` adds suspicion, and it ends the attempt, so later tokens skip this: the method runs once per
+        # token.
         if not entry.had_token and not recorded and len(tokens):
-            entry.started = True
-            entry.crashes_without_progress.clear()
-            entry.intake_crashes.clear()
-            entry.suspect = False
-            entry.had_token = True
+            self.mark_progress(entry)
+
+    def mark_progress(self, entry: Entry) -> None:
+        """The current attempt has its first token, which clears the request of earlier crashes.
+
+        A relayed request calls this itself: its output is recorded as bytes (`router.resume.transcript`).
+        """
+        entry.started = entry.had_token = True
+        entry.crashes_without_progress.clear()
+        entry.intake_crashes.clear()
+        entry.suspect = False
+
+    def forbid_resume(self, entry: Entry, why: str) -> None:
+        """From now on the request can neither resume nor start again. ``why`` is a clause."""
+        entry.has_begun, entry.non_resumable_reason = True, why
 
     def mark_started(self, entry: Entry, recomputed_tokens: int) -> None:
         """The group has scheduled the current attempt, and recomputes so many tokens that an earlier group had."""
@@ -387,7 +399,7 @@ class Journal:
         """What becomes of a request if its group is lost now, although the request itself did nothing wrong."""
         if entry.bound_to is not None:
             return RecoveryMode.ERROR
-        if not entry.delivered:
+        if not (entry.delivered or entry.has_begun):
             return RecoveryMode.FROM_START
         return (
             RecoveryMode.EXACTLY

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Sequence
 
 #: prompt tokens in a block
 BLOCK = 64
+#: the estimate for a text that is not tokenized
+BYTES_PER_TOKEN = 4
 #: The capacity of an index. The least recently used blocks are evicted first.
 MAX_BLOCKS = 32_768
 #: the namespace of prompts without any
@@ -47,6 +49,15 @@ def block_hashes(prompt: array[int] | list[int], namespace: str = ORDINARY) -> a
     value = first_hash(namespace)
     for start in range(0, len(tokens) - BLOCK + 1, BLOCK):
         value = zlib.crc32(tokens[start : start + BLOCK], value)
+        hashes.append(value)
+    return hashes
+
+
+def text_block_hashes(text: bytes) -> array[int]:
+    """`block_hashes` for a prompt whose tokens are unknown."""
+    hashes, value, size = array("q"), first_hash(), BLOCK * BYTES_PER_TOKEN
+    for start in range(0, len(text) - size + 1, size):
+        value = zlib.crc32(text[start : start + size], value)
         hashes.append(value)
     return hashes
 

@@ -55,15 +55,20 @@ class Retries:
         reason["err_type"] = "BadRequestError" if is_clients else "InternalServerError"
         return False
 
+    def untried_groups(self, request: InFlight, group: int) -> list[int]:
+        """The serving groups but ``group`` whose queues were not full for this request, the least busy first."""
+        serving = self._router.having(self._dispatcher.weights_for(request.entry))
+        others = serving.keys() - request.full_groups - {group}
+        return sorted(others, key=lambda other: (serving[other].tokens, other))
+
     def avoid_full_group(self, request: InFlight, group: int) -> None:
         """Migrate a request for which the queue of ``group`` is full. It tries each group once, then waits."""
         request.full_groups |= {group}
-        serving = self._router.having(self._dispatcher.weights_for(request.entry))
-        others = serving.keys() - request.full_groups
+        others = self.untried_groups(request, group)
         if others and not request.is_probe and self._dispatcher.may_migrate(request):
             self._dispatcher.abort_attempt(request)
             self._dispatcher.end_for_migration(request.entry)
-            self._dispatcher.migrate(request, min(others, key=lambda other: (serving[other].tokens, other)))
+            self._dispatcher.migrate(request, others[0])
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt

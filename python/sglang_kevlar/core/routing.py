@@ -83,6 +83,11 @@ class RequestRouter:
         """The groups that serve."""
         return {group: load for group, load in self._loads.items() if self._serves(load.lifecycle)}
 
+    def requests_on(self, group: int) -> int:
+        """How many of this frontend's requests a group has, whether or not it gets new ones."""
+        load = self._loads.get(group)
+        return 0 if load is None else load.requests
+
     def any_serves(self) -> bool:
         return any(self._serves(load.lifecycle) for load in self._loads.values())
 

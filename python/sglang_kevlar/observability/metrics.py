@@ -16,6 +16,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Literal, get_args
 
 from sglang_kevlar.core.failure import FailureKind
@@ -31,8 +32,10 @@ DETECTION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1,
 STALL_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 120)
 
-#: Why the router relays a request without mid-stream failover: what it lacks to parse the request.
+#: What a router with SGLang may lack to parse a request. Only a "route" can leave a request without failover.
 Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "refused"]
+#: Why a request is in relay mode. "release": the workers run another one. "standalone": the router runs without SGLang.
+RelayReason = Literal[Unprotected, "release", "standalone"]
 #: upper bounds in seconds for a copy of weights from one group to another
 TRANSFER_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
 #: "changed": the weights were changed during the transfer, so it does not count
@@ -101,7 +104,10 @@ class NoMetrics:
         """All cached KV was to be discarded, because some of it was corrupt."""
 
     def unprotected(self, why: Unprotected) -> None:
-        """A request was relayed to an external worker unparsed."""
+        """A request was relayed to an external worker without mid-stream failover."""
+
+    def router_request(self, relay_reason: RelayReason | None) -> None:
+        """A router has begun a response, in relay mode or, with None, in token mode."""
 
     def hold(self, seconds: float) -> None:
         """A request was held for so many seconds, until a group took it or it was refused."""
@@ -140,16 +146,13 @@ class PrometheusMetrics(NoMetrics):
     would not show the values then. Create only one in a process: prometheus_client registers the names globally.
     """
 
-    def __init__(self, groups: Iterable[int]) -> None:
-        directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
-        if not directory:
-            raise RuntimeError("PROMETHEUS_MULTIPROC_DIR is not set")
-        forget_dead_processes(directory)
-        # This import has to come after the check, because prometheus_client reads the environment when it is imported.
-        from prometheus_client import Counter, Gauge, Histogram, multiprocess, values
+    def __init__(self, groups: Iterable[int], is_shared: bool = True) -> None:
+        """``is_shared``: False in a router without SGLang, whose one process has all values (`exposition`)."""
+        if is_shared:
+            self._share_with_other_processes()
+        from prometheus_client import Counter, Gauge, Histogram, disable_created_metrics
 
-        if not getattr(values.ValueClass, "_multiprocess", False):
-            raise RuntimeError("prometheus_client was imported before PROMETHEUS_MULTIPROC_DIR was set")
+        disable_created_metrics()  # type: ignore[no-untyped-call]  # the multiprocess mode has none either
 
         def gauge(name: str, text: str, labels: tuple[str, ...] = (), mode: Any = "livemostrecent") -> Any:
             return Gauge(f"sglang_kevlar_{name}", text, labels, multiprocess_mode=mode)
@@ -180,6 +183,9 @@ class PrometheusMetrics(NoMetrics):
             "unprotected_requests_total",
             "Requests relayed to an external worker without mid-stream failover, by reason.",
             ("why",),
+        )
+        self._router_requests = counter(
+            "router_requests_total", "Responses of a router, by mode and the reason for relay mode.", ("mode", "why")
         )
         self._held = gauge("held_requests", "Requests that wait for a worker group.", mode="livesum")
         # A frontend that starts does not know the groups yet, and says 0.
@@ -223,9 +229,6 @@ class PrometheusMetrics(NoMetrics):
         self._most = 0
         #: the groups of which something is shown; None: all
         self._shown: set[int] | None = None
-        # prometheus_client cannot remove what is in its files.
-        collect = multiprocess.MultiProcessCollector.collect
-        multiprocess.MultiProcessCollector.collect = lambda files: self._of_known(collect(files))  # type: ignore
         self.held(0)
         for kind in get_args(FailureKind):
             self._refused.labels(kind)
@@ -233,10 +236,34 @@ class PrometheusMetrics(NoMetrics):
             self._discards.labels(result)
         for why in get_args(Unprotected):
             self._unprotected.labels(why)
+        self._by_relay_reason: dict[RelayReason | None, Any] = {
+            why: self._router_requests.labels("relay", why) for why in get_args(RelayReason)
+        }
+        self._by_relay_reason[None] = self._router_requests.labels("token", "")
         for outcome in get_args(TransferOutcome):
             self._transfers.labels(outcome)
         for group in groups:
             self._introduce(group)
+
+    def _share_with_other_processes(self) -> None:
+        directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
+        if not directory:
+            raise RuntimeError("PROMETHEUS_MULTIPROC_DIR is not set")
+        forget_dead_processes(directory)
+        # This import has to come after the check, because prometheus_client reads the environment when it is imported.
+        from prometheus_client import multiprocess, values
+
+        if not getattr(values.ValueClass, "_multiprocess", False):
+            raise RuntimeError("prometheus_client was imported before PROMETHEUS_MULTIPROC_DIR was set")
+        # prometheus_client cannot remove what is in its files.
+        collect = multiprocess.MultiProcessCollector.collect
+        multiprocess.MultiProcessCollector.collect = lambda files: self._of_known(collect(files))  # type: ignore
+
+    def exposition(self) -> bytes:
+        """The metrics of this process, in Prometheus' text format."""
+        from prometheus_client import REGISTRY, generate_latest
+
+        return generate_latest(SimpleNamespace(collect=lambda: self._of_known(REGISTRY.collect())))
 
     def _introduce(self, group: int) -> None:
         """Set everything that can happen to a group to zero before it happens."""
@@ -254,6 +281,9 @@ class PrometheusMetrics(NoMetrics):
         for how in get_args(GroupFormed):
             self._formed.labels(group, how)
             self._formed_seconds.labels(group, how)
+
+    def router_request(self, relay_reason: RelayReason | None) -> None:
+        self._by_relay_reason[relay_reason].inc()
 
     def failover(self, group: int, cause: str, detection_s: float) -> None:
         self._failovers.labels(group, cause).inc()

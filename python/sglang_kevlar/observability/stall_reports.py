@@ -13,7 +13,7 @@ from sglang_kevlar.observability.stalls import StallDetector
 
 class StallReports(RequestHooks):
     def __init__(self, latency: RollingLatency, router: RequestRouter) -> None:
-        self._latency = latency
+        self.latency = latency
         self._router = router
         self.detector = StallDetector(self._median_itl_s)
         self.record = StallRecord()
@@ -25,5 +25,5 @@ class StallReports(RequestHooks):
             self.record.add(stall, now, 0 if load is None else load.requests)
 
     def _median_itl_s(self, now: float) -> float:
-        itl_ms = self._latency.rolling(now)["inter_token_ms"]["p50"]
+        itl_ms = self.latency.rolling(now)["inter_token_ms"]["p50"]
         return float("inf") if itl_ms is None else itl_ms / 1e3

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -14,18 +13,15 @@ from sglang.srt.runtime_context import get_serving
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.dispatcher import RETRY_AFTER, Dispatcher
-from sglang_kevlar.core.drain import RETRY
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event
-from sglang_kevlar.router.discovery.registry import WorkerRegistry
+from sglang_kevlar.router.external.channel import TokenModeChannels
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress, addresses_from_flags
-from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
-from sglang_kevlar.router.relay.targets import RelayTargets
+from sglang_kevlar.router.external.table import WorkerAddress, addresses_from_flags
+from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 
@@ -35,15 +31,14 @@ def source_of(
     paths: Paths,
     server_args: Any,
     on_event: Callable[[Event], None],
-    model: Callable[[], Model],
-    client_request: Callable[[str], ClientRequest],
+    channels: TokenModeChannels,
 ) -> ExternalWorkers:
     """The workers that a previous frontend has saved in the run directory, or else those from the flags."""
     if os.path.exists(paths.servers):
         addresses = read_json(paths.servers, list[WorkerAddress])
     else:
         addresses = addresses_from_flags(args, server_args.api_key)
-    workers = ExternalWorkers(args, args.worker_groups, addresses, on_event, model, client_request)
+    workers = ExternalWorkers(args, args.worker_groups, addresses, on_event, channels.open)
     if not args.only_routes:
         workers.own_model = {"model_path": server_args.model_path, "served_model_name": server_args.served_model_name}
     return workers
@@ -75,47 +70,13 @@ async def take_over(
     def is_lost(entry: Entry) -> bool:
         channel = None if entry.attempt is None else groups.channels.get(entry.attempt.group)
         waits = channel is None or channel.lifecycle.is_over
+        if failover.dispatcher.in_flight[entry.rid].is_relayed:
+            return False  # its next attempt compares the workers
         return waits and (compatibility.unread != known or bool(differs and entry.delivered))
 
     why = f"its workers are gone, and their replacement {server.url} cannot resume it"
     failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER)
     await failover.refuse_running(is_lost, failure)
-
-
-class FrontendWorkerRegistry(WorkerRegistry):
-    """Migrates the requests of removed workers to the remaining ones."""
-
-    def __init__(
-        self,
-        failover: SglangFailover,
-        plain: ExternalWorkers,
-        relayed: RelayTargets,
-        file: str,
-        key: str | None,
-        model: str,
-    ) -> None:
-        """``relayed`` counts the requests that bypass ``failover``. See `WorkerRegistry` for the others."""
-        super().__init__(plain, file, key)
-        self.model = model
-        self._failover, self._relayed = failover, relayed
-
-    def load(self, server: ExternalWorker) -> int:
-        journaled = self._failover.groups.router.groups.get(server.id)
-        return (0 if journaled is None else journaled.requests) + self._relayed.running(server)
-
-    def route(self) -> None:
-        self._failover.route()
-
-    def empty(self, server: ExternalWorker) -> None:
-        self._failover.spawn(self._drain(server))
-
-    async def _drain(self, server: ExternalWorker) -> None:
-        """Drain a removed worker. Requests that cannot be migrated finish on it."""
-        while self.plain.table.groups.get(server.id) is server and server.withheld == REMOVED:
-            if not await self._failover.drainer.migrate_away(server.id) and not self._relayed.running(server):
-                self.plain.forget(server)
-                return
-            await asyncio.sleep(RETRY)
 
 
 def model_of(manager: TokenizerManager) -> Model:

@@ -13,6 +13,7 @@ from sglang_kevlar.router.arguments import RouterArgs, parsed
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import Translation, translate
 from sglang_kevlar.runtime import engine_required
+from sglang_kevlar.runtime.launcher.output import log
 
 #: The processes of a router have no use for a GPU.
 ALWAYS = ("--worker-groups", "0", "--device", "cpu")
@@ -31,9 +32,7 @@ def launch_router(args: Any) -> None:
     ``args``: `RouterArgs`, or the result of a parser with its flags. Raises ValueError for settings that cannot work,
     and `runtime.launcher.embedded.ServerFailed`.
     """
-    engine_required.raise_without_engine()
     from sglang_kevlar.runtime.launcher import embedded
-    from sglang_kevlar.runtime.launcher.main import log
 
     if isinstance(args, argparse.Namespace):
         args = RouterArgs.from_cli_args(args)
@@ -44,7 +43,23 @@ def launch_router(args: Any) -> None:
         raise ValueError(translation.problem)
     for line in surprises(translation):
         log(line)
-    embedded.serve([*ALWAYS, *translation.argv], "", None)
+    argv = [*ALWAYS, *translation.argv]
+    if not (why := why_standalone("auto")):
+        embedded.serve(argv, "", None)
+        return
+    from sglang_kevlar.router.standalone import flags, main
+
+    try:
+        main.serve(flags.parse(argv), why)
+    except main.StartError as error:
+        raise embedded.ServerFailed(str(error)) from error
+
+
+def why_standalone(mode: str) -> str:
+    """Why the router runs without SGLang, as a clause; empty if it runs with it. ``mode``: --router-mode."""
+    if mode == "relay":
+        return "--router-mode relay was given"
+    return "SGLang is not installed here" if mode == "auto" and engine_required.problem() else ""
 
 
 def surprises(translation: Translation) -> list[str]:

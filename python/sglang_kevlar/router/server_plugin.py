@@ -14,20 +14,24 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.router.discovery import routes
+from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.external import tls
+from sglang_kevlar.router.external.channel import TokenModeChannels
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
 from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
-from sglang_kevlar.router.frontend import FrontendWorkerRegistry, client_request_of, model_of, source_of, take_over
-from sglang_kevlar.router.relay import middleware
-from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
+from sglang_kevlar.router.frontend import client_request_of, model_of, source_of, take_over
+from sglang_kevlar.router.relay.service import Relay
+from sglang_kevlar.router.token_mode import middleware
+from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.server.failover import MakeHooks
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, StartupWatch
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import http_api
 
 
 class ExternalHooksPlugin(ServerPlugin):
@@ -54,7 +58,8 @@ class RouterPlugin(ServerPlugin):
 
     def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
         args = self._plan.kevlar
-        self._workers = source_of(args, self._paths, server_args, on_event, self._model, self._client_request)
+        self._channels = TokenModeChannels(self._model, self._client_request, args.moved_answers == "exact")
+        self._workers = source_of(args, self._paths, server_args, on_event, self._channels)
         return self._workers
 
     def _model(self) -> Model:
@@ -65,14 +70,15 @@ class RouterPlugin(ServerPlugin):
 
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._failover = frontend.manager, frontend.failover
-        self._calls, self._metrics = frontend.calls, frontend.metrics
+        self._calls = frontend.calls
+        failover, workers = frontend.failover, self._workers.table.groups
+        self._relay = Relay(
+            self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics
+        )
 
     def add_routes(self, app: FastAPI) -> None:
         plan, manager, workers = self._plan, self._manager, self._workers
-        choose = self._failover.groups.router.for_unparsed
-        compatibility = self._compatibility = middleware.install(
-            app, plan, self._metrics, workers.table.groups, manager.load, choose, workers.pairs
-        )
+        compatibility = self._compatibility = middleware.install(app, plan, self._relay)
         manager.has_worker_meta = True
         workers.on_other_model = partial(take_over, self._failover, compatibility, app)
         if not plan.kevlar.only_routes:
@@ -81,18 +87,11 @@ class RouterPlugin(ServerPlugin):
         if not plan.unread.all:
             compatibility.vocab_size = manager.model_config.vocab_size
         if not plan.unread.all and contract.holds_or_warn("settings-reload"):
-            from sglang_kevlar.router.relay.reload import reload_settings
+            from sglang_kevlar.router.token_mode.reload import reload_settings
 
-            compatibility.reload = partial(reload_settings, manager, self._calls, app, workers)
-        registry = FrontendWorkerRegistry(
-            self._failover,
-            workers,
-            compatibility.relay.servers,
-            self._paths.servers,
-            manager.server_args.api_key,
-            manager.served_model_name,
-        )
-        routes.install(app, registry)
+            compatibility.reload = partial(reload_settings, manager, self._calls, app, self._channels)
+        registry = FailoverWorkerRegistry(self._failover, workers, self._paths.servers, manager.server_args.api_key)
+        routes.install(app, registry, http_api.add_admin_route)
         self._pod_watches = pod_watches(plan.kevlar, registry)
 
     def discovery_services(self) -> Sequence[Service]:
@@ -107,20 +106,14 @@ class RouterPlugin(ServerPlugin):
         return finish_reason.pop(REFUSED_AT_ONCE, False) and self._plan.kevlar.only_routes
 
     def status(self) -> dict[str, Any]:
-        return {} if self._compatibility is None else {"unprotected": self._compatibility.status()}
-
-    def count_relayed(self, group: int) -> int:
-        worker = self._workers.table.groups.get(group)
-        if worker is None or self._compatibility is None:
-            return 0
-        return self._compatibility.relay.servers.running(worker)
+        return {} if self._compatibility is None else self._compatibility.status(self._relay.modes)
 
     def relayed_responses(self) -> RelayedResponses | None:
-        return None if self._compatibility is None else self._compatibility.relay.under_way
+        return self._relay.responses
 
     async def close(self) -> None:
         if self._compatibility is not None:
-            await self._compatibility.close()
+            self._compatibility.close()
 
 
 class _FirstWorker:

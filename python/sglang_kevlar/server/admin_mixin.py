@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import time
 import uuid
 from collections.abc import Sequence
 from typing import Any
 
-import fastapi
 from sglang.srt.managers.io_struct import (
     ConfigureLoggingReq,
     EmbeddingReqInput,
     GenerateReqInput,
 )
 
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import RefusedCallError
+from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
 from sglang_kevlar.upstream.adapter import frontend_api
-from sglang_kevlar.version import __version__
 
 #: the group that a health probe must go to, or None to let the router choose
 probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
@@ -36,6 +34,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     plugins: Sequence[ServerPlugin]
     groups: WorkerGroups
     failover: SglangFailover
+    admin: GroupAdmin
     others: Siblings | None
     rolling: Rollout
 
@@ -45,37 +44,14 @@ class AdminMixin(frontend_api.TokenizerManager):
 
     def kevlar_status(self) -> dict[str, Any]:
         """The JSON of GET /kevlar/status."""
-        groups = self.groups.snapshot()
-        running = self.failover.dispatcher.running()
-        for group in groups:
-            known = self.groups.known(group["id"])
-            assert known is not None
+        status = self.admin.status()
+        status |= {"upstream": self.plan.upstream, "full_disks": full_disks.find(self.paths.run_dir)}
+        for group in status["groups"]:
+            lifecycle = self.admin.known(group["id"]).lifecycle
             # Until a group is up to date, it may have any weights, so none are shown.
-            group["weight_version"] = self._weight_version(known.lifecycle) if known.lifecycle.is_up_to_date else None
-            group["running"] = running[group["id"]]
+            group["weight_version"] = self._weight_version(lifecycle) if lifecycle.is_up_to_date else None
             group["queued"] = self._queued(group["id"])
-            group["work"] = self.failover.groups.router.roles.get(group["id"]) or known.half or None
-            group["grace_left_s"] = known.moves_in(time.monotonic())
-            group["moves_in_s"] = group["grace_left_s"]  # the former name
-            outage = self.failover.outages.last.get(group["id"])
-            group["last_outage"] = None if outage is None else outage.rounded()
-        status = {
-            "version": __version__,
-            "upstream": self.plan.upstream,
-            "uptime_s": round(time.monotonic() - self.started_at, 3),
-            "held": len(self.failover.dispatcher.hold),
-            "groups": groups,
-            "full_disks": full_disks.find(self.paths.run_dir),
-            "weights": None,
-            "published": None,
-            "kept": None,
-            "frontends": [],
-            "failovers": self.failover.events.history(),
-            "standstills": self.failover.outputs.stalls.record.status(),
-            "unprotected": None,
-            "hand_overs": None,
-        }
-        for plugin in self.plugins:  # the empty fields above belong to features, and exist without them too
+        for plugin in self.plugins:
             status.update(plugin.status())
         return status
 
@@ -86,53 +62,32 @@ class AdminMixin(frontend_api.TokenizerManager):
         load = self.load_snapshot_reader.read(group)
         return 0 if load is None else load.num_waiting_reqs
 
-    def load(self, group: int) -> int:
-        """The number of requests in flight on the group."""
-        known = self.failover.groups.router.groups.get(group)
-        return 0 if known is None else known.requests
-
     def serves(self) -> bool:
         """Whether any group currently accepts requests."""
         return self.failover.groups.router.any_serves()
 
     async def drain_group(self, group: int, grace: float) -> None:
-        """Stop routing requests to this group, and migrate its running requests after ``grace`` seconds.
-
-        The drain persists across restarts of the group. A later call replaces the deadline. Raises HTTPException, as
-        `undrain_group` and `restart_group` do.
-        """
+        """`GroupAdmin.drain`, in all frontends of the launch. So are the next two methods."""
         self.rolling.refuse_if_in_progress()
-        self._known(group).moves_at = time.monotonic() + grace
-        self.failover.route()
+        self.admin.drain(group, grace)
         if self.others is not None:
             await self.others.too("drain_group", group, grace)
 
     async def undrain_group(self, group: int) -> None:
-        self._known(group).moves_at = None
-        self.failover.route()
+        self.admin.drain(group, None)
         if self.others is not None:
             await self.others.too("undrain_group", group)
 
     async def restart_group(self, group: int) -> None:
-        """Migrate the group's requests and restart it, even if it hangs during startup."""
         self.rolling.refuse_if_in_progress()
-        lifecycle = self._known(group).lifecycle
-        if lifecycle.is_over:
-            raise fastapi.HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")
+        epoch = self.admin.epoch_to_restart(group)
         if self.others is not None:
             # The other frontends must learn the cause before they see the group exit.
-            await self.others.too("end_for_operator", group, lifecycle.epoch)
-        await self.end_for_operator(group, lifecycle.epoch)
+            await self.others.too("end_for_operator", group, epoch)
+        await self.end_for_operator(group, epoch)
 
     async def end_for_operator(self, group: int, epoch: int) -> None:
-        self._known(group).moves_at = None
-        self.groups.kill(group, epoch, "restart asked for by an operator", planned=True)
-
-    def _known(self, group: int) -> KnownGroup:
-        if (known := self.groups.known(group)) is None:
-            there = ", ".join(map(str, self.groups.ids())) or "none"
-            raise fastapi.HTTPException(404, f"there is no worker group {group}; there are {there}")
-        return known
+        self.admin.restart(group, epoch)
 
     async def probe_groups(self, timeout: float) -> dict[int, bool]:
         """Whether each serving group generates. An idle group gets a one-token request; a busy group's output is
@@ -150,7 +105,7 @@ class AdminMixin(frontend_api.TokenizerManager):
             load = self.failover.groups.router.groups.get(group)
             if load is None:
                 return False
-            if load.requests == 0:
+            if load.requests == 0 or not channel.reports_progress:
                 await self._generate_one(group)
             else:
                 await asyncio.sleep(0.01)

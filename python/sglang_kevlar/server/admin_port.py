@@ -16,11 +16,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import uvicorn
-from sglang.srt.environ import envs
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ class AdminGate:
 
 
 class _Server(uvicorn.Server):
-    """A server that does not handle signals, because SGLang's server does."""
+    """A server that does not handle signals, because the process does."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -63,7 +62,7 @@ class _Server(uvicorn.Server):
 
 
 class ExtraPort:
-    """Serves an application on a port other than that of SGLang's server."""
+    """Serves an application on a port that SGLang's server does not open."""
 
     def __init__(self, app: ASGIApp, marks: Sequence[str], sockets: list[socket.socket] | None, **config: Any) -> None:
         """``marks``: keys to set in the ASGI scope of each request on this port. ``config``: uvicorn's settings,
@@ -75,6 +74,7 @@ class ExtraPort:
             await app(scope, receive, send)
 
         self._server = _Server(uvicorn.Config(marked, interface="asgi3", lifespan="off", **config))
+        self._server.config.load()  # so that an unusable certificate raises OSError here
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -97,47 +97,43 @@ def tls_of(server_args: Any) -> dict[str, Any]:
     return {name: getattr(server_args, name) for name in _TLS}
 
 
-class AdminPort(ExtraPort):
-    """The server on the admin port.
+def install(app: Any, plan: LaunchPlan, server_args: Any) -> list[ExtraPort]:
+    """The servers beside SGLang's own. Call before the application serves, so that startup fails with OSError if a port
+    is in use."""
+    from sglang.srt.environ import envs
 
-    It is created before the application serves, so that startup fails with OSError if the port is in use.
-    """
-
-    def __init__(self, app: Any, plan: LaunchPlan, server_args: Any) -> None:
-        bound = _bound("--admin-port", plan.kevlar.admin_host, plan.kevlar.admin_port, shared=plan.frontends > 1)
+    args, shared, ports = plan.kevlar, plan.frontends > 1, []
+    level = server_args.log_level_http or server_args.log_level
+    if args.admin_port:
+        keep_alive_s = envs.SGLANG_TIMEOUT_KEEP_ALIVE.get()  # SGLang sets the same on the clients' port
+        ports.append(admin_server(app, args, server_args, shared, log_level=level, timeout_keep_alive=keep_alive_s))
         # The gate wraps the whole stack, because the dashboard is served ahead of all other middleware.
         build = app.build_middleware_stack
         app.build_middleware_stack = lambda: AdminGate(build())
-        super().__init__(
-            app,
-            [MARK],
-            [bound],
-            log_level=server_args.log_level_http or server_args.log_level,
-            **tls_of(server_args),
-            timeout_keep_alive=envs.SGLANG_TIMEOUT_KEEP_ALIVE.get(),  # SGLang sets the same on the clients' port
-        )
+    if args.prometheus_port:
+        ports.append(metrics_server(app, args, shared, log_level=level))
+    return ports
 
 
-class MetricsPort(ExtraPort):
-    """The server on --prometheus-port. Raises OSError as `AdminPort` does."""
-
-    def __init__(self, app: ASGIApp, plan: LaunchPlan, server_args: Any) -> None:
-        host, port = plan.kevlar.prometheus_host, plan.kevlar.prometheus_port
-
-        async def metrics(scope: Scope, receive: Receive, send: Send) -> None:
-            found = scope["type"] == "http" and scope["path"].rstrip("/") == "/metrics"
-            await (app if found else JSONResponse({"detail": "Not Found"}, 404))(scope, receive, send)
-
-        super().__init__(
-            metrics,
-            [MARK],
-            [_bound("--prometheus-port", host, port, shared=plan.frontends > 1)],
-            log_level=server_args.log_level_http or server_args.log_level,
-        )
+def admin_server(app: ASGIApp, args: KevlarArgs, server_args: Any, shared: bool = False, **config: Any) -> ExtraPort:
+    """The server on --admin-port. ``app`` needs an `AdminGate`. See `bind` and `ExtraPort` for the rest."""
+    bound = bind("--admin-port", args.admin_host, args.admin_port, shared)
+    return ExtraPort(app, [MARK], [bound], **tls_of(server_args), **config)
 
 
-def _bound(flag: str, host: str, port: int, shared: bool) -> socket.socket:
-    """``shared``: other frontends of this launch listen on the same port."""
+def metrics_server(app: ASGIApp, args: KevlarArgs, shared: bool = False, **config: Any) -> ExtraPort:
+    """The server on --prometheus-port."""
+
+    async def metrics(scope: Scope, receive: Receive, send: Send) -> None:
+        found = scope["type"] == "http" and scope["path"].rstrip("/") == "/metrics"
+        await (app if found else JSONResponse({"detail": "Not Found"}, 404))(scope, receive, send)
+
+    bound = bind("--prometheus-port", args.prometheus_host, args.prometheus_port, shared)
+    return ExtraPort(metrics, [MARK], [bound], **config)
+
+
+def bind(flag: str, host: str, port: int, shared: bool = False) -> socket.socket:
+    """``shared``: other frontends of this launch listen on the same port. Raises OSError."""
     bound = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -152,4 +148,4 @@ def _bound(flag: str, host: str, port: int, shared: bool) -> socket.socket:
 
 def _log_crash(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        logger.error("The server on the admin or metrics port has stopped: %s: %s", type(error).__name__, error)
+        logger.error("An HTTP server of this process has stopped: %s: %s", type(error).__name__, error)

@@ -98,7 +98,7 @@ class ActiveCalls:
     def use(self, adapter: str) -> bool:
         """Whether a call or a request needs the adapter with this ``lora_id``."""
         return any(adapter in call.adapters and call.runs(self._in_flight) for call in self._calls) or any(
-            request.adapter == adapter for request in self._in_flight.values()
+            not request.is_relayed and request.adapter == adapter for request in self._in_flight.values()
         )
 
 

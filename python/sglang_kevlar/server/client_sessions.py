@@ -14,10 +14,10 @@ import msgspec
 from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqInput
 
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
-from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)

@@ -30,11 +30,12 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromIPCReqInput,
 )
 
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import DpRankReplies, GroupCommunicator, GroupEpoch
-from sglang_kevlar.server.message_validation import InvalidRequestError, check_message
+from sglang_kevlar.server.message_validation import check_message
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.worker.messages import RefusedReqOutput, tag_of

@@ -1,4 +1,4 @@
-"""The /kevlar endpoints, and replacements for SGLang's health endpoints that account for several worker groups."""
+"""Adds `server.admin_routes` to SGLang's application, and makes its health routes account for several worker groups."""
 
 from __future__ import annotations
 
@@ -6,25 +6,18 @@ import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from http import HTTPStatus
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
-from fastapi import FastAPI, HTTPException, Request
-from fastapi.responses import JSONResponse, Response
+from fastapi import FastAPI, Request
+from fastapi.responses import Response
 from sglang.srt.environ import envs
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 
-from sglang_kevlar.config.plan import DRAIN_GRACE_S
-from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.observability import dashboard
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
+from sglang_kevlar.server import admin_routes
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
 
-#: longest grace period of a drain
-MAX_GRACE_S = 86_400.0
 #: SGLang's routes that we replace: path -> name of the endpoint function
 HEALTH_ROUTES = {"/ready": "ready", "/health": "health_generate", "/health_generate": "health_generate"}
 
@@ -33,25 +26,13 @@ _SERVER_INFO_ROUTES = {"/server_info": "server_info", "/get_server_info": "get_s
 _SECRET_FLAGS = ("api_key", "admin_api_key", "ssl_keyfile_password")
 
 
-class AdminApi(Protocol):
+class HealthApi(admin_routes.AdminApi, Protocol):
     """What the endpoints need of the tokenizer manager. `server.admin_mixin` documents the methods."""
 
     gracefully_exit: bool
     server_status: ServerStatus
 
-    def serves(self) -> bool: ...
-
     async def probe_groups(self, timeout: float) -> dict[int, bool]: ...
-
-    def kevlar_status(self) -> dict[str, Any]: ...
-
-    def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]: ...
-
-    async def drain_group(self, group: int, grace: float) -> None: ...
-
-    async def undrain_group(self, group: int) -> None: ...
-
-    async def restart_group(self, group: int) -> None: ...
 
 
 async def first_success(probes: Mapping[int, Awaitable[bool]], timeout: float) -> dict[int, bool]:
@@ -86,7 +67,7 @@ class HealthCheck:
     not load the groups.
     """
 
-    def __init__(self, source: AdminApi, timeout: float) -> None:
+    def __init__(self, source: HealthApi, timeout: float) -> None:
         self._source = source
         self._timeout = timeout
         self._probe: asyncio.Task[bool] | None = None
@@ -123,56 +104,23 @@ class HealthCheck:
         return True
 
 
-def install(app: FastAPI, source: AdminApi, health_timeout: float) -> None:
+def install(app: FastAPI, source: HealthApi, health_timeout: float) -> None:
     """Add our routes to SGLang's app, and replace its health routes.
 
     ``health_timeout`` is SGLang's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError if SGLang's health routes are not the
-    expected ones. The routes are added individually and not as a router, because SGLang's key check reads the auth
-    level only from the app's own routes.
+    expected ones.
     """
     remove_routes(app, HEALTH_ROUTES)
     check = HealthCheck(source, health_timeout)
-
-    async def ready() -> Response:
-        return Response(status_code=HTTPStatus.OK if check.serving() else HTTPStatus.SERVICE_UNAVAILABLE)
-
-    async def frontend_ready() -> Response:
-        return Response(status_code=HTTPStatus.OK if check.takes_requests() else HTTPStatus.SERVICE_UNAVAILABLE)
+    admin_routes.install(app, source, check.takes_requests, http_api.add_admin_route)
 
     async def health(request: Request) -> Response:
-        if not check.serving():
-            return Response(status_code=HTTPStatus.SERVICE_UNAVAILABLE)
         generate = request.url.path.endswith("/health_generate") or envs.SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION.get()
-        if not generate or envs.SGLANG_DIAG_BYPASS_HEALTH_GENERATE.get():
-            return Response(status_code=HTTPStatus.OK)
-        healthy = await check.generates()
-        return Response(status_code=HTTPStatus.OK if healthy else HTTPStatus.SERVICE_UNAVAILABLE)
+        generate = generate and not envs.SGLANG_DIAG_BYPASS_HEALTH_GENERATE.get()
+        return admin_routes.status_response(check.serving() and (not generate or await check.generates()))
 
-    async def kevlar_status() -> Response:
-        return JSONResponse(source.kevlar_status())
-
-    async def kevlar_history(instance: str = "", after: int = -1) -> Response:
-        return JSONResponse(source.kevlar_history(instance, after))
-
-    for path in HEALTH_ROUTES:
-        app.add_api_route(path, ready if path == "/ready" else health, methods=["GET"])
-    app.add_api_route(FRONTEND_READY, frontend_ready, methods=["GET"])
-    app.add_api_route("/kevlar/status", kevlar_status, methods=["GET"])
-    app.add_api_route("/kevlar/history", kevlar_history, methods=["GET"])
-    dashboard.install(app)
-
-    async def drain(group: int, query: Mapping[str, str]) -> None:
-        await source.drain_group(group, grace_of(query))
-
-    async def undrain(group: int, query: Mapping[str, str]) -> None:
-        await source.undrain_group(group)
-
-    async def restart(group: int, query: Mapping[str, str]) -> None:
-        await source.restart_group(group)
-
-    for act in (drain, undrain, restart):
-        maintain = _maintenance(act.__name__, act)
-        http_api.add_admin_route(app, f"/kevlar/groups/{{group}}/{act.__name__}", maintain, methods=["POST"])
+    for path in ("/health", "/health_generate"):
+        app.add_api_route(path, health, methods=["GET"])
 
 
 def patch_server_info(app: FastAPI, ranks: Callable[[], int]) -> None:
@@ -232,38 +180,3 @@ def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
         found += matching
     for route in found:
         routes.remove(route)
-
-
-def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE_S) -> float:
-    """The grace period in seconds, in which requests may finish on their group. ``deadline`` is a legacy name.
-
-    Raises HTTPException.
-    """
-    value = given.get("grace", given.get("deadline"))
-    try:
-        seconds = default if value is None else float(value)
-    except (TypeError, ValueError):
-        seconds = -1.0
-    if not 0 <= seconds <= MAX_GRACE_S:
-        raise HTTPException(400, f"grace: must be 0 to {MAX_GRACE_S:g} seconds, got {str(value)[:64]!r}")
-    return seconds
-
-
-_Act: TypeAlias = Callable[[int, Mapping[str, str]], Awaitable[None]]
-
-
-def _maintenance(action: str, act: _Act) -> Callable[[str, Request], Awaitable[Response]]:
-    async def maintain(group: str, request: Request) -> Response:
-        try:
-            if not (group.isascii() and group.isdigit() and len(group) < 10):
-                raise HTTPException(404, f"there is no worker group {group[:64]!r}")
-            await act(int(group), request.query_params)
-        except HTTPException as error:
-            return error_response(error)
-        return JSONResponse({"group": int(group), "action": action}, HTTPStatus.ACCEPTED)
-
-    return maintain
-
-
-def error_response(error: HTTPException) -> Response:
-    return own_refusal(Failure(error.status_code, str(error.detail), "invalid"))

@@ -20,6 +20,8 @@ from sglang_kevlar.core.failure import Failure
 
 #: maximum length of a string in an error response; anything longer merely echoes the request
 _MAX_TEXT_CHARS = 10_000
+#: A browser lets a page of another origin read these headers only if the server names them.
+EXPOSED_HEADERS = ("retry-after", "x-should-retry", "x-kevlar-request-id")
 
 
 class Framing(Enum):

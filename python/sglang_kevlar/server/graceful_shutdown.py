@@ -10,15 +10,13 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-
-from sglang.srt.managers.io_struct import AbortReq
+from typing import Any
 
 from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.server import connections
-from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.message_validation import InvalidRequestError
-from sglang_kevlar.server.middleware import fail_unstarted_responses
+from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.plugin import ServerPlugin
 
@@ -28,7 +26,7 @@ logger = logging.getLogger(__name__)
 _LINGER_S = 1.0
 #: Retry-After during shutdown; by then another server may have replaced this one
 RETRY_AFTER_S = 5
-_SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
+SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
 
 
 def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None:
@@ -37,21 +35,26 @@ def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None
         return
     if outcome.kept is not None and outcome.kept.recorded is not None:
         return  # not new: taken over from a frontend that has exited
-    outcome.fail(_SHUTTING_DOWN)
-    raise InvalidRequestError(_SHUTTING_DOWN.message)
+    outcome.fail(SHUTTING_DOWN)
+    raise InvalidRequestError(SHUTTING_DOWN.message)
 
 
 class GracefulShutdown:
     """Drains the requests of a frontend that was told to shut down."""
 
     def __init__(
-        self, failover: SglangFailover, plugins: Sequence[ServerPlugin], generating: Callable[[], int], seconds: float
+        self,
+        failover: Failover[Any],
+        plugins: Sequence[ServerPlugin],
+        generating: Callable[[], int],
+        seconds: float,
+        relayed: Sequence[RelayedResponses] = (),
     ) -> None:
         """``generating`` returns how many calls are in flight, without those that ``plugins`` count.
-        ``seconds``: --drain-timeout."""
+        ``seconds``: --drain-timeout. ``relayed``: the responses that other processes write."""
         self._failover = failover
         self._plugins = plugins
-        self._relayed = [each for plugin in plugins if (each := plugin.relayed_responses()) is not None]
+        self._relayed = relayed
         self._generating = generating
         self._seconds = seconds
         #: ids of the requests that other frontends resume
@@ -64,7 +67,7 @@ class GracefulShutdown:
             plugin.begin_drain()
         connections.close_after_next()
         for relayed in self._relayed:
-            relayed.refuse(_SHUTTING_DOWN)
+            relayed.refuse(SHUTTING_DOWN)
         if not await self._ended_within(self._seconds):
             await self._cut()
             await self._ended_within(FINAL_RESPONSES_TIMEOUT_S / 2)
@@ -79,7 +82,6 @@ class GracefulShutdown:
         """
         for plugin in self._plugins:
             plugin.on_stopped()
-        fail_unstarted_responses(_SHUTTING_DOWN)
 
     async def _ended_within(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds
@@ -111,5 +113,5 @@ class GracefulShutdown:
         """Stop computing the requests that other frontends resume."""
         for plugin in self._plugins:
             for rid in plugin.hand_over():
-                self._failover.abort(AbortReq(rid=rid))
+                self._failover.abort(self._failover.make_abort(rid=rid))
                 self._handed_over.add(rid)

@@ -109,6 +109,7 @@ def serve(
     from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
     from sglang_kevlar.server import (
         admin_key,
+        admin_port,
         connections,
         endpoints,
         event_publishers,
@@ -119,7 +120,6 @@ def serve(
         refused_routes,
         request_ids,
     )
-    from sglang_kevlar.server.admin_port import AdminPort, MetricsPort
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
     from sglang_kevlar.server.startup_banner import log_startup_banner
@@ -153,10 +153,9 @@ def serve(
         listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])
     optional = (
         *(listener for plugin in plugins for listener in plugin.listeners(app)),
-        AdminPort(app, plan, server_args) if args.admin_port else None,
-        MetricsPort(app, plan, server_args) if args.prometheus_port else None,
+        *admin_port.install(app, plan, server_args),
         *(service for plugin in plugins for service in plugin.services()),
-        Repeated(1.0, lambda: count_requests(manager, plugins)) if server_args.enable_metrics else None,
+        Repeated(1.0, lambda: count_requests(manager)) if server_args.enable_metrics else None,
         *(service for plugin in plugins for service in plugin.discovery_services()),
         beats(paths),
     )
@@ -182,13 +181,10 @@ def serve(
     )
 
 
-def count_requests(manager: KevlarTokenizerManager, plugins: Sequence[ServerPlugin]) -> None:
+def count_requests(manager: KevlarTokenizerManager) -> None:
     """Update the gauge of how many requests each worker group has."""
-    counts = {
-        group: manager.load(group) + sum(plugin.count_relayed(group) for plugin in plugins)
-        for group in manager.groups.ids()
-    }
-    manager.metrics.requests(counts)
+    router = manager.failover.groups.router
+    manager.metrics.requests({group: router.requests_on(group) for group in manager.groups.ids()})
 
 
 def skip_warmup(server_args: ServerArgs) -> bool:

@@ -23,6 +23,8 @@ from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedG
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.utils.msgpack_utils import dec_hook, enc_hook, ext_hook
 
+from sglang_kevlar.core.failure import InvalidRequestError
+
 #: Schedulers put these sampling parameters into int32 tensors, and a number that does not fit raises an error there.
 _INT32 = ("top_k", "min_new_tokens")
 #: fields with positions in the prompt, which SGLang uses as indices
@@ -41,13 +43,6 @@ _lax_decoders = {
     kind: msgspec.msgpack.Decoder(kind, strict=False, dec_hook=dec_hook, ext_hook=ext_hook)
     for kind in (TokenizedGenerateReqInput, TokenizedEmbeddingReqInput)
 }
-
-
-class InvalidRequestError(ValueError):
-    """A scheduler could not accept this message.
-
-    The error text goes to the client. SGLang maps every ValueError to status 400.
-    """
 
 
 def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput) -> None:

@@ -32,6 +32,7 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import client_errors
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
+    EXPOSED_HEADERS,
     FRAMING_OF_ENDPOINT,
     OPENAI_ENDPOINTS,
     refusal,
@@ -53,8 +54,6 @@ HOLD_MESSAGES = 64
 BUSY_RETRY_AFTER_S = 5
 #: nginx's status for a request whose client disconnected before the response
 CLIENT_LEFT = 499
-#: A browser lets a page of another origin read these headers only if the server names them.
-EXPOSED_HEADERS = ("retry-after", "x-should-retry", "x-kevlar-request-id")
 
 #: the outcome of each running endpoint, by the timeout that can cancel it
 _running: dict[asyncio.Timeout, RequestOutcome] = {}

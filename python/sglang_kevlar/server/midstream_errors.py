@@ -39,10 +39,14 @@ class StartedResponse:
         if message["type"] == "http.response.start":
             self.start = message
         else:
-            self._last = message.get("body", b"") or self._last
-            self._first = self._first or self._last
+            self.note_sent(message.get("body", b""))
             self.complete = not message.get("more_body", False)
         await self._send(message)
+
+    def note_sent(self, chunk: bytes) -> None:
+        """Record the last chunk, if it was written to the connection directly."""
+        self._last = chunk or self._last
+        self._first = self._first or self._last
 
     async def fail(self, failure: Failure, before: bytes = b"") -> None:
         """End the response with ``failure``. ``before``: extra lines of the error event in a stream."""

@@ -143,7 +143,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     def finish_aborted(self, abort: AbortReq) -> None:
         state, request = self.rid_to_state.get(abort.rid), self.failover.dispatcher.in_flight.get(abort.rid)
-        if request is not None and request.fast_path is not None:
+        if request is not None and not request.is_relayed and request.fast_path is not None:
             request.fast_path.close()
         try:
             self._handle_abort_req(abort)

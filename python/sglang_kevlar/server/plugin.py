@@ -220,10 +220,6 @@ class ServerPlugin:
         """How many ranks the groups of `group_source` have, for ``num_gpus`` in /server_info."""
         return 0
 
-    def count_relayed(self, group: int) -> int:
-        """How many requests a group has from this frontend that bypass the journal. Called each second for metrics."""
-        return 0
-
     def update_metrics(self) -> None:
         """Called every few seconds with --enable-metrics."""
 

@@ -1,4 +1,4 @@
-"""sglang-router's liveness and readiness paths, for probes that were configured for it.
+"""The liveness and readiness paths of sglang-router and sgl-router, for probes that were configured for them.
 
 They are aliases of paths that are exempt from SGLang's key check, so they are rewritten ahead of that check.
 """
@@ -17,7 +17,7 @@ FRONTEND_READY = "/ready/frontend"
 _SAME = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}
 #: On a router, /health ignores the workers: restarting the router because they are down would drop the requests that
 #: wait for a worker. On an SGLang server, /health reports whether it generates.
-_ROUTER_ALIASES = {**_SAME, "/health": FRONTEND_READY}
+ROUTER_ALIASES = {**_SAME, "/health": FRONTEND_READY, "/healthz": FRONTEND_READY, "/readyz": "/ready"}
 
 
 class ProbePaths:
@@ -34,5 +34,5 @@ class ProbePaths:
 
 def install(app: Any, only_routes: bool) -> None:
     """``only_routes``: the frontend is a router, with external workers only."""
-    build, paths = app.build_middleware_stack, _ROUTER_ALIASES if only_routes else _SAME
+    build, paths = app.build_middleware_stack, ROUTER_ALIASES if only_routes else _SAME
     app.build_middleware_stack = lambda: ProbePaths(build(), paths)

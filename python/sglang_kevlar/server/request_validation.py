@@ -19,9 +19,9 @@ import torch
 from sglang.srt.lora.lora_registry import LoRARegistry
 from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.client_sessions import ClientSessions
 from sglang_kevlar.server.large_batches import batch_shape
-from sglang_kevlar.server.message_validation import InvalidRequestError
 from sglang_kevlar.upstream.adapter import messages_api
 
 

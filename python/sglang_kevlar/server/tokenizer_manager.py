@@ -10,7 +10,6 @@ import asyncio
 import contextvars
 import logging
 import os
-import time
 import uuid
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from functools import partial
@@ -39,7 +38,7 @@ from sglang.srt.runtime_context import get_lora
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
@@ -60,11 +59,13 @@ from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
 from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_during_shutdown
+from sglang_kevlar.server.graceful_shutdown import SHUTTING_DOWN, GracefulShutdown, refuse_during_shutdown
+from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.large_batches import LargeBatches, check_sub_request_count, endings
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
-from sglang_kevlar.server.message_validation import InvalidRequestError, check_request
+from sglang_kevlar.server.message_validation import check_request
+from sglang_kevlar.server.middleware import fail_unstarted_responses
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
@@ -118,7 +119,6 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.plugins = plugins
         self._call_checkers = overriding(plugins, ServerPlugin.check_call)
         self._call_gates = overriding(plugins, ServerPlugin.admit_call)
-        self.started_at = time.monotonic()
         #: Calls in flight, each with the HTTP request that it ends with. Resumable streams are not included.
         self._generating: dict[int, RequestOutcome | None] = {}
         self._is_draining = False
@@ -187,6 +187,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         journal.weights = AT_START
         hooks = [make for plugin in plugins for make in plugin.request_hooks()]
         self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)
+        self.admin = GroupAdmin(self.failover, self.failover.events, self.failover.outputs.stalls.record)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels)
 
@@ -480,11 +481,14 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         while not self.gracefully_exit:
             await asyncio.sleep(0.25)
         # SGLang counts `rid_to_state` here, but every request with n > 1 leaves an entry in it forever.
-        shutdown = GracefulShutdown(self.failover, self.plugins, self._count_generating, self.plan.kevlar.drain_timeout)
+        relayed = [each for plugin in self.plugins if (each := plugin.relayed_responses()) is not None]
+        timeout_s = self.plan.kevlar.drain_timeout
+        shutdown = GracefulShutdown(self.failover, self.plugins, self._count_generating, timeout_s, relayed)
         self._is_draining = True
         await shutdown.end()
         self.stop()
         shutdown.tell()
+        fail_unstarted_responses(SHUTTING_DOWN)
         if self._server_stop_hook is not None:
             self._server_stop_hook()
 

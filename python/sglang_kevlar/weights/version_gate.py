@@ -13,8 +13,7 @@ from typing import Any, NoReturn
 import fastapi
 
 from sglang_kevlar.config.files import write_atomically
-from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, parse_constraint
 

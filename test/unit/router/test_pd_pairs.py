@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from functools import partial
 from typing import Any
 
 import pytest
@@ -16,8 +15,9 @@ from asgi_exchange import Exchange
 from frontend_fakes import AbortReq
 from plain_stand_in import StandIn, answer
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.router.relay.proxy import Relay
-from sglang_kevlar.router.relay.targets import RelayTargets
+from sglang_kevlar.router.relay.middleware import RelayMiddleware
+from sglang_kevlar.router.relay.service import Relay
+from sglang_kevlar.router.standalone.sglang_routes import find_endpoint
 
 PREFILL, DECODE = {"half": "prefill"}, {"half": "decode"}
 PAIR = [PREFILL, DECODE]
@@ -217,27 +217,24 @@ def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         plain = world.groups.plain
-        relay = Relay(RelayTargets(plain.table.groups, world.load, pairs=plain.pairs), 5.0, 5, 2, NoMetrics())
+        relay = Relay(
+            world.args, world.actor, plain.table.groups, world.events, world.actor.outputs.stalls, NoMetrics()
+        )
+        app = RelayMiddleware(None, world.args, relay, find_endpoint)
         body = json.dumps({"rid": "a", "input_ids": PROMPT, "sampling_params": {"max_new_tokens": 5}}).encode()
 
         several = json.dumps({"text": "a", "sampling_params": {"n": 2}}).encode()
-
-        async def app(scope: Any, receive: Any, send: Any, body: bytes = body) -> None:
-            await relay.to_one(scope, body, receive, send, "files")
 
         async def ask() -> None:
             answered = await Exchange(app, "POST", "/generate", body, {}).end()
             assert answered.status == 200 and answered.json()["output_ids"] == answer(PROMPT, 5)
 
-        try:
-            await ask()
-            dies = next(filter(requests, servers))
-            dies.poison = lambda body: len(body["input_ids"]) > 1
-            await ask()
-            refused = await Exchange(partial(app, body=several), "POST", "/generate", several, {}).end()
-            assert refused.status == 400 and "wait for each other" in refused.message
-        finally:
-            await relay.close()
+        await ask()
+        dies = next(filter(requests, servers))
+        dies.poison = lambda body: len(body["input_ids"]) > 1
+        await ask()
+        refused = await Exchange(app, "POST", "/generate", several, {}).end()
+        assert refused.status == 400 and "wait for each other" in refused.message
         assert [server for server in servers if not server.lives] == [dies]
 
     play(script, tmp_path, how=[PREFILL, PREFILL, DECODE])

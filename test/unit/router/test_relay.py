@@ -1,44 +1,51 @@
-"""Requests that the frontend cannot parse are relayed to an external worker, and its response comes back unchanged."""
+"""Relay mode, in a router without SGLang: responses come back unchanged, and survive the loss of their worker."""
 
 from __future__ import annotations
 
 import asyncio
-import copy
+import gc
 import json
-import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from importlib.metadata import version
-from types import SimpleNamespace
-from typing import Any
+import weakref
 
 import pytest
-from plain_http import CHUNKED, Asked, Write, chunk, dead_url, head, plain_http
-from upstream_app import MESSAGES, REQUESTS, StubManager, serving
+from plain_http import CHUNKED, Asked, Write, chunk, dead_url, head
+from relay_world import (
+    MODE,
+    ODD_JSON,
+    REASON,
+    UNPROTECTED,
+    CrashError,
+    count_to,
+    counting,
+    crash,
+    error_of,
+    eventually,
+    respond_json,
+    respond_with,
+    router,
+    token_event,
+    tokens_of,
+    worker,
+)
 
-# SGLang itself must not be imported before the line above.
-from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip
-
-from asgi_exchange import Exchange
-from sglang_kevlar.config.plan import KevlarArgs, Unparsed
-from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.router.external.server_info import fields_of
-from sglang_kevlar.router.external.table import ExternalWorkerTable, WorkerAddress, addresses_from_flags
-from sglang_kevlar.router.relay import middleware, route_table, tokenizer_probe
-from sglang_kevlar.router.relay.compatibility import WorkerCompatibility
-from sglang_kevlar.server.endpoints import FRONTEND_READY
-from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.router.relay import (
+    attempt,
+    client_response,
+    prompt_estimate,
+    route_table,
+    worker_client,
+    worker_events,
+)
+from sglang_kevlar.router.resume import transcript
+from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 #: no frontend of ours would write them like this
 EVENTS = [b'data: {"new":   "shape"}\n\n', b"data: \xc3", b"\xa9\n\n", b"data: [DONE]\n\n"]
-TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {}}}]
-HEADER = "x-kevlar-unprotected"
-ALL = Unparsed(all="no files")
-
-
-async def answer_json(asked: Asked, write: Write) -> None:
-    body = b'{"odd":   "spaces"}'
-    await write(head(len(body)) + body)
+MESSAGES = [{"role": "user", "content": "hi"}]
+REQUESTS = {"/v1/completions": {"prompt": "hi"}, "/v1/chat/completions": {"messages": MESSAGES}}
+#: the first worker gets the first request
+IN_ORDER = {"policy": "round_robin"}
 
 
 async def stream(asked: Asked, write: Write) -> None:
@@ -49,428 +56,528 @@ async def stream(asked: Asked, write: Write) -> None:
     await write(b"0\r\n\r\n")
 
 
-async def die(asked: Asked, write: Write) -> None:
+async def drop_connection(asked: Asked, write: Write) -> None:
     raise ConnectionResetError
 
 
-class Frontend:
-    def __init__(self, app: Any, side: WorkerCompatibility) -> None:
-        self.app = app
-        self.relay = side.relay
-        self.side = side
-
-    def begin(self, path: str, body: Any = None, method: str = "POST", **headers: str) -> Exchange:
-        data = b"" if body is None else json.dumps(body).encode()
-        return Exchange(self.app, method, path, data, headers)
-
-    async def ask(self, path: str, body: Any = None, method: str = "POST", **headers: str) -> Exchange:
-        return await self.begin(path, body, method, **headers).end()
+async def hang(*_: object) -> None:
+    await asyncio.sleep(1000)
 
 
-@asynccontextmanager
-async def frontend(
-    *urls: str,
-    unread: Unparsed = ALL,
-    key: str | None = None,
-    choose: Any = lambda _: None,
-    manager: Any = None,
-    has_own_limits: bool = False,
-    **flags: Any,
-) -> AsyncIterator[Frontend]:
-    kevlar = KevlarArgs(worker_groups=0, worker_urls=urls, **{"hold_timeout": 0.0, **flags})
-    plan: Any = SimpleNamespace(
-        kevlar=kevlar,
-        unread=unread,
-        worker_settings={"chat_template": None, "context_length": None},
-        has_own_limits=has_own_limits,
-    )
-    table = ExternalWorkerTable(kevlar, 0)
-    for named in addresses_from_flags(kevlar, key):
-        table.answers(table.add(named), 1000, 0.0)
-    with serving(manager or StubManager(), ResumableStreams(1, 1 << 20)) as app:
-        side = middleware.install(app, plan, NoMetrics(), table.groups, lambda _: 0, choose)
-        yield Frontend(app, side)
-        await side.close()
+# ---- while nothing fails
 
 
 def test_response_is_relayed_byte_for_byte():
     async def main() -> None:
-        async with plain_http(answer_json) as server, plain_http(stream) as streams:
-            async with frontend(server.url) as ours:
-                answer = await ours.ask("/v1/chat/completions?a=%2F", {"model": "m", "messages": MESSAGES}, accept="x")
-                assert answer.body == b'{"odd":   "spaces"}' and answer.headers["x-own"] == "1"
-                assert "access-control-allow-origin" not in answer.headers, "our own middleware says that"
-                assert answer.headers[HEADER] == "files" and answer.headers["content-length"] == str(len(answer.body))
-                asked = server.asked[0]
-                assert asked.path == "/v1/chat/completions?a=%2F" and json.loads(asked.body)["messages"] == MESSAGES
-                assert asked.headers["accept"] == "x" and "user-agent" not in asked.headers
-            async with frontend(streams.url) as ours:
-                answer = await ours.ask("/generate", {"text": "a", "stream": True})
-                assert answer.body == b"".join(EVENTS) and answer.headers["content-type"].startswith("text/event")
-                assert len(answer.sent) > 3, "the events came in one piece"
-                assert ours.relay.relayed == {"files": 2 - 1}
+        async with worker(respond_json) as server, router(server) as ours:
+            response = await ours.ask("/v1/chat/completions?a=%2F", {"model": "m", "messages": MESSAGES}, accept="x")
+            assert response.body == ODD_JSON and response.headers["x-own"] == "1"
+            assert "access-control-allow-origin" not in response.headers, "our own middleware says that"
+            assert response.headers["content-length"] == str(len(response.body))
+            assert (response.headers[MODE], response.headers[REASON]) == ("relay", "standalone")
+            asked = server.asked[0]
+            assert asked.path == "/v1/chat/completions?a=%2F" and json.loads(asked.body)["messages"] == MESSAGES
+            assert asked.headers["accept"] == "x" and "user-agent" not in asked.headers
+        async with worker(stream) as streams, router(streams) as ours:
+            response = await ours.ask("/generate", {"text": "a", "stream": True})
+            assert response.body == b"".join(EVENTS) and response.headers["content-type"].startswith("text/event")
+            assert len(response.sent) > 3, "the events came in one piece"
+            assert UNPROTECTED not in response.headers
+            status = (await ours.ask("/kevlar/status", method="GET")).json()
+            assert status["mode"]["default"] == "relay" and status["mode"]["requests"] == {"token": 0, "relay": 1}
+            assert status["unprotected"]["requests"] == 0
 
     asyncio.run(main())
 
 
 def test_health_probes_are_served_by_the_router():
-    """Also where it can read no requests."""
-    for path in (FRONTEND_READY, "/ready"):
-        assert route_table.RouteTable([], ALL, only_routes=True).of(None, path).handling is route_table.Handling.HERE
-
-
-def test_only_unparsable_requests_are_relayed():
-    """Text completions are protected beside a chat template that the frontend lacks."""
-
     async def main() -> None:
-        async with plain_http(answer_json) as server:
-            async with frontend(server.url, unread=Unparsed(chat="no template")) as ours:
-                for path, body in REQUESTS.items():
-                    answer = await ours.ask(path, body)
-                    chat = path not in ("/generate", "/v1/completions", "/api/generate")
-                    assert answer.headers.get(HEADER) == ("chat" if chat else None), path
-                    assert (b"odd" in answer.body) is chat
-            async with frontend(server.url, unread=Unparsed(tools="no parser")) as ours:
-                chat = {"model": "m", "messages": MESSAGES}
-                assert HEADER not in (await ours.ask("/v1/chat/completions", chat)).headers
-                assert HEADER not in (await ours.ask("/v1/chat/completions", {**chat, "tools": []})).headers
-                assert (await ours.ask("/v1/chat/completions", {**chat, "tools": TOOLS})).headers[HEADER] == "tools"
-                assert HEADER not in (await ours.ask("/v1/completions", REQUESTS["/v1/completions"])).headers
+        for path in (FRONTEND_READY, "/ready"):
+            assert route_table.kind_of(None, path, only_routes=True) is route_table.RouteKind.OWN
+        alive, ready = ("/health", "/healthz", "/liveness"), ("/ready", "/readyz", "/readiness")
+        keys = HttpArgs(api_key="k")
+        async with worker(respond_json) as server, router(server, http=keys) as ours:
+            assert {(await ours.ask(path, method="GET")).status for path in (*alive, *ready)} == {200}
+            assert not server.asked
+        async with router(dead_url(), http=keys) as ours:
+            assert {(await ours.ask(path, method="GET")).status for path in alive} == {200}
+            assert {(await ours.ask(path, method="GET")).status for path in ready} == {503}
 
     asyncio.run(main())
 
 
 def test_unknown_routes_are_relayed():
     async def main() -> None:
-        async with plain_http(answer_json) as server:
-            async with frontend(server.url, unread=Unparsed()) as ours:
-                assert (await ours.ask("/v2/thoughts", {"a": 1})).headers[HEADER] == "route"
-                assert (await ours.ask("/generate", method="DELETE")).headers[HEADER] == "route"
-                assert HEADER not in (await ours.ask("/server_info", method="GET")).headers
-                assert [asked.method for asked in server.asked] == ["POST", "DELETE", "GET"]
-
-    asyncio.run(main())
-
-
-def test_crash_before_the_first_byte_is_retried_on_another_worker():
-    async def main() -> None:
-        async def die_behind_headers(asked: Asked, write: Write) -> None:
-            await write(CHUNKED)
-            raise ConnectionResetError
-
-        for death in (die, die_behind_headers):
-            async with plain_http(death) as bad, plain_http(answer_json) as good:
-                async with frontend(dead_url(), bad.url, good.url) as ours:
-                    answers = [await ours.ask("/generate", {"text": "a"}) for _ in range(4)]
-                    assert [answer.status for answer in answers] == [200] * 4
-
-    asyncio.run(main())
-
-
-def test_poison_request_does_not_crash_every_worker():
-    async def main() -> None:
-        async with plain_http(die) as a, plain_http(die) as b, plain_http(die) as c:
-            async with frontend(a.url, b.url, c.url, poison_deaths=2) as ours:
-                answer = await ours.ask("/generate", {"text": "a"})
-                assert answer.status == 502 and "2 worker(s)" in answer.message
-                assert len(a.asked) + len(b.asked) + len(c.asked) == 2
-                answer = await ours.ask("/v2/orders", {"text": "a"})
-                assert answer.status == 502 and len(a.asked) + len(b.asked) + len(c.asked) == 3
-            async with frontend(a.url, b.url, max_redirects=0) as ours:  # nothing is to be sent twice
-                answer = await ours.ask("/generate", {"text": "a"})
-                assert answer.status == 502 and len(a.asked) + len(b.asked) + len(c.asked) == 4
-
-    asyncio.run(main())
-
-
-def test_truncated_response_does_not_look_complete():
-    async def main() -> None:
-        async def cut(asked: Asked, write: Write) -> None:
-            if b'"stream": true' not in asked.body:
-                await write(head(1000) + b'{"text": "a')
-            else:
-                await write(CHUNKED + chunk(b'data: {"a": 1}\n\n') + chunk(b'data: {"b"'))
-            await asyncio.sleep(0.05)
-            raise ConnectionResetError
-
-        async with plain_http(cut) as server:
-            async with frontend(server.url) as ours:
-                answer = await ours.ask("/generate", {"text": "a", "stream": True})
-                assert answer.body.startswith(b'data: {"a": 1}\n\ndata: {"b"\n\ndata: {"error"')
-                error = json.loads(answer.body.split(b"data: ")[-1])["error"]
-                assert "without failover" in error["message"] and error["retryable"] and answer.complete
-                answer = await ours.ask("/generate", {"text": "a"})
-                assert answer.body == b'{"text": "a' and not answer.complete
+        async with worker(respond_json) as server, router(server) as ours:
+            assert (await ours.ask("/v2/thoughts", {"a": 1})).headers[UNPROTECTED] == "route"
+            assert UNPROTECTED not in (await ours.ask("/v2/thoughts", method="GET")).headers, "it can be sent again"
+            assert MODE not in (await ours.ask("/server_info", method="GET")).headers
+            assert (await ours.ask("/v1/models", method="HEAD")).status == 200
+            assert [asked.method for asked in server.asked] == ["POST", "GET", "GET", "HEAD"]
 
     asyncio.run(main())
 
 
 def test_client_disconnect_reaches_the_worker():
     async def main() -> None:
-        async def endless(asked: Asked, write: Write) -> None:
-            await write(CHUNKED)
-            while True:
-                await write(chunk(b"data: 1\n\n"))
-                await asyncio.sleep(0.01)
+        async with worker(counting(3, hang)) as server, router(server) as ours:
+            exchange = ours.begin("/generate", count_to(9))
+            await exchange.until(lambda response: len(response.events) == 3)
+            await exchange.leave()
+            await asyncio.wait_for(server.left.wait(), 20)
+            assert ours.relay.load(ours.workers[0]) == 0 and not len(ours.core.failover.journal)
 
-        async with plain_http(endless) as server:
-            async with frontend(server.url) as ours:
-                exchange = ours.begin("/generate", {"text": "a", "stream": True})
-                await exchange.until(lambda answer: len(answer.events) > 2)
-                await exchange.leave()
-                await asyncio.wait_for(server.left.wait(), 20)
-                assert ours.relay.servers.all[0].running == 0
+    asyncio.run(main())
+
+
+def test_a_slow_client_holds_its_worker_back_and_loses_nothing():
+    async def main() -> None:
+        written, event = 0, b"data: " + b"x" * 65536 + b"\n\n"
+
+        async def flood(asked: Asked, write: Write) -> None:
+            nonlocal written
+            await write(CHUNKED)
+            for _ in range(1000):
+                await write(chunk(event))
+                written += 1
+            await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+
+        async with worker(flood) as server, router(server, hang_timeout=0.1) as ours:
+            exchange = ours.begin("/v1/chat/completions", {"messages": MESSAGES, "stream": True}, read=1)
+            (channel,) = ours.relay.serving()
+            await eventually(lambda: channel.paused)
+            await asyncio.sleep(2.5)  # two polls of the hang detector
+            (request,) = ours.core.failover.dispatcher.in_flight.values()
+            assert written < 500 and request.response._backlog_bytes < 20 * client_response.MAX_BACKLOG_BYTES
+            assert ours.workers[0].shown == "ready"
+            exchange.read(10_000)
+            assert (await exchange.end()).body == event * 1000 + b"data: [DONE]\n\n"
+
+    asyncio.run(main())
+
+
+def test_a_finished_request_is_freed_without_the_garbage_collector():
+    async def main() -> None:
+        async with worker(counting()) as server, router(server) as ours:
+            exchange = ours.begin("/generate", count_to(3))
+            while not ours.core.failover.dispatcher.in_flight:
+                await asyncio.sleep(0)
+            requests = [weakref.ref(request) for request in ours.core.failover.dispatcher.in_flight.values()]
+            await exchange.end()
+            await eventually(lambda: not any(request() for request in requests))
+
+    gc.disable()
+    try:
+        asyncio.run(main())
+    finally:
+        gc.enable()
+
+
+# ---- a worker is lost
+
+
+def test_crash_before_the_first_byte_is_retried_on_another_worker():
+    async def crash_behind_headers(asked: Asked, write: Write) -> None:
+        await write(CHUNKED)
+        raise CrashError
+
+    async def crash_within_the_body(asked: Asked, write: Write) -> None:
+        await write(head(1000) + b'{"text": "a')
+        await asyncio.sleep(0.05)
+        raise CrashError
+
+    async def main() -> None:
+        for script in (crash, drop_connection, crash_behind_headers, crash_within_the_body):
+            async with worker(script) as bad, worker(respond_json) as good, router(dead_url(), bad, good) as ours:
+                responses = [await ours.ask("/generate", {"text": "a"}) for _ in range(4)]
+                assert [(response.status, response.body) for response in responses] == [(200, ODD_JSON)] * 4
+                assert bad.asked
+
+    asyncio.run(main())
+
+
+async def half_an_event(write: Write) -> None:
+    await write(chunk(token_event(99, 99)[:40]))
+    await asyncio.sleep(0.02)
+    raise CrashError
+
+
+async def end_early(write: Write) -> None:
+    await write(b"0\r\n\r\n")
+
+
+@pytest.mark.parametrize("then", [None, half_an_event, end_early], ids=["crash", "mid-event", "proxy-ends-cleanly"])
+def test_a_stream_resumes_after_each_of_two_failures(then):
+    async def main() -> None:
+        async with worker(counting(3, then)) as a, worker(counting(4, then)) as b, worker(counting(6, then)) as c:
+            async with router(a, b, c, **IN_ORDER) as ours:
+                response = await ours.ask("/generate", count_to(12))
+                assert tokens_of(response) == [*range(1, 13)] and response.body.endswith(b"data: [DONE]\n\n")
+                failovers = ours.core.kevlar_status()["failovers"]
+                assert [each["redirected"] for each in failovers] == ([] if then is end_early else [1, 1])
+                assert all(each["stall_ms"] and not each["pending"] for each in failovers)
+                assert ours.relay.settings.budget.used_bytes == 0
+
+    asyncio.run(main())
+
+
+def test_a_stream_waits_for_its_only_worker_to_restart():
+    async def main() -> None:
+        async with worker(counting(5)) as server, router(server) as ours:
+            exchange = ours.begin("/generate", count_to(8))
+            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+            await server.restart()
+            assert tokens_of(await exchange.end()) == [*range(1, 9)]
+
+    asyncio.run(main())
+
+
+def test_a_stream_is_not_resumed_by_a_worker_with_another_model():
+    async def main() -> None:
+        async with worker(counting(2)) as old, worker(counting(), model_path="other") as new, router(old) as ours:
+            exchange = ours.begin("/generate", count_to(8))
+            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+            assert (await ours.ask("/workers", {"url": new.url})).status == 202
+            assert "another model" in error_of(await exchange.end())["message"] and tokens_of(exchange) == [1, 2]
+
+    asyncio.run(main())
+
+
+def test_poison_request_does_not_crash_every_worker():
+    async def crash_soon(asked: Asked, write: Write) -> None:
+        await asyncio.sleep(0.02)
+        raise CrashError
+
+    async def main() -> None:
+        async with worker(crash_soon) as a, worker(crash_soon) as b, worker(crash_soon) as c:
+            async with router(a, b, c, poison_deaths=2) as ours:
+                response = await ours.ask("/generate", {"text": "a"})
+                assert response.status == 500 and "one after the other" in response.message
+                assert len(a.asked) + len(b.asked) + len(c.asked) == 2
+        async with worker(drop_connection) as a, worker(drop_connection) as b:
+            async with router(a, b) as ours:
+                response = await ours.ask("/v2/orders", {"text": "a"})
+                assert response.status == 502 and "not sent twice" in response.message
+                assert response.headers["x-should-retry"] == "false" and len(a.asked) + len(b.asked) == 1
+            async with router(a, b, max_redirects=0) as ours:  # nothing is to be sent twice
+                response = await ours.ask("/generate", {"text": "a"})
+                assert response.status == 502 and len(a.asked) + len(b.asked) == 2
+
+    asyncio.run(main())
+
+
+def test_truncated_response_does_not_look_complete(monkeypatch):
+    async def cut(asked: Asked, write: Write) -> None:
+        if b'"stream": true' not in asked.body:
+            await write(head(1000) + b'{"text": "a')
+        else:
+            await write(CHUNKED + chunk(b'data: {"a": 1}\n\n') + chunk(b'data: {"b"'))
+        await asyncio.sleep(0.05)
+        raise ConnectionResetError
+
+    async def main() -> None:
+        async with worker(cut) as server, router(server) as ours:
+            response = await ours.ask("/v1/audio/transcriptions", {"stream": True})
+            assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"b"\n\ndata: {"error"')
+            assert "cannot resume" in error_of(response)["message"] and response.headers[UNPROTECTED] == "route"
+            response = await ours.ask("/generate", {"text": "a", "stream": True})
+            assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"error"') and error_of(response)["retryable"]
+            monkeypatch.setattr(attempt, "MAX_BUFFERED_BYTES", 5)
+            response = await ours.ask("/generate", {"text": "a"})
+            assert response.body == b'{"text": "a' and not response.complete
+
+    asyncio.run(main())
+
+
+def test_a_stream_beyond_its_transcript_bound_continues_but_is_not_resumed(monkeypatch):
+    async def main() -> None:
+        monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
+        async with worker(counting(50)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
+            ours.relay.settings.budget.total_bytes = 300
+            cut, whole = [await ours.ask("/generate", count_to(60)) for _ in range(2)]
+            assert tokens_of(cut) == [*range(1, 51)] and "--relay-memory" in error_of(cut)["message"]
+            assert tokens_of(whole) == [*range(1, 61)] and ours.relay.settings.budget.used_bytes == 0
+
+    asyncio.run(main())
+
+
+def test_a_resume_waits_for_capacity_within_a_bound(monkeypatch):
+    async def main() -> None:
+        monkeypatch.setattr(worker_client, "BUSY_RETRY_INTERVAL_S", 0.01)
+        for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
+            monkeypatch.setattr(worker_client, "BUSY_TIMEOUT_S", timeout_s)
+
+            async def busy(asked: Asked, write: Write, refusals: int = refusals) -> None:
+                is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals
+                await (respond_with(503) if is_full else counting())(asked, write)
+
+            async with worker(counting(2)) as a, worker(busy) as b, router(a, b, **IN_ORDER) as ours:
+                response = await ours.ask("/generate", count_to(5))
+                if refusals == 3:
+                    assert tokens_of(response) == [1, 2, 3, 4, 5]
+                else:
+                    assert "full" in error_of(response)["message"]
 
     asyncio.run(main())
 
 
 def test_requests_wait_while_no_worker_is_reachable():
     async def main() -> None:
-        async with frontend(dead_url(), hold_timeout=0.0) as ours:
-            answer = await ours.ask("/generate", {"text": "a"})
-            assert answer.status == 503 and "retry-after" in answer.headers
-        async with plain_http(answer_json) as server:
-            async with frontend(dead_url(), hold_timeout=60.0) as ours:
-                exchange = ours.begin("/generate", {"text": "a"})
-                await asyncio.sleep(0.1)
-                ours.relay.servers.all[0].url = server.url
-                assert (await exchange.end()).status == 200
-                ours.relay.servers.all[0].url = dead_url()
-                assert (await ours.ask("/server_info", method="GET")).status == 503  # at once
+        async with router(dead_url(), hold_timeout=0.01) as ours:
+            response = await ours.ask("/generate", {"text": "a"})
+            assert response.status == 503 and "retry-after" in response.headers
+        async with router() as ours:
+            assert "POST /workers" in (await ours.ask("/generate", {"text": "a"})).message
+        async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
+            server.crash()
+            await eventually(lambda: not ours.relay.serving())
+            exchange = ours.begin("/generate", {"text": "a"})
+            assert (await ours.ask("/server_info", method="GET")).status == 503  # at once
+            await server.restart()
+            assert (await exchange.end()).status == 200
 
     asyncio.run(main())
 
 
 def test_waiting_requests_do_not_connect_until_the_worker_serves():
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url, hold_timeout=60.0) as ours:
-            (target,) = ours.relay.servers.all
-            known, serves = target.server, target.server.lifecycle
-            lost = copy.copy(serves)
-            lost.end("it hangs")
-            for away_since, lifecycle in ((1.0, serves), (None, lost)):
-                known.unreachable_since, known.lifecycle = away_since, lifecycle
-                exchange, before = ours.begin("/generate", {"text": "a"}), len(server.asked)
-                await asyncio.sleep(0.1)
-                assert len(server.asked) == before
-                known.unreachable_since, known.lifecycle = None, serves
-                assert (await exchange.end()).status == 200
+        async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
+            ours.core.registry.withhold(ours.workers[0], "its pod is not ready")
+            exchange = ours.begin("/generate", {"text": "a"})
+            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+            assert not server.asked
+            ours.core.registry.withhold(ours.workers[0], "")
+            assert (await exchange.end()).status == 200
 
     asyncio.run(main())
 
 
-def test_request_on_a_hung_worker_ends_once_the_worker_is_declared_lost():
+def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
     async def main() -> None:
-        async def hang(asked: Asked, write: Write) -> None:
-            if b"stream" in asked.body:
-                await write(CHUNKED + chunk(b"data: 1\n\n"))
-            await asyncio.sleep(1000)
+        async def good_script(asked: Asked, write: Write) -> None:
+            await (respond_json if asked.path == "/encode" else counting())(asked, write)
 
-        async with plain_http(hang) as bad, plain_http(answer_json) as good:
-            async with frontend(bad.url, good.url) as ours:
-                first, second = (target.server for target in ours.relay.servers.all)
-                second.moves_at = math.inf  # so the first one is asked
-                stream, other = ours.begin("/generate", {"stream": True}), ours.begin("/generate", {})
-                await stream.until(lambda answer: answer.events)
-                while len(bad.asked) < 2:
-                    await asyncio.sleep(0.01)
-                first.lifecycle.end("hangs")
-                assert (await other.end()).body == b'{"odd":   "spaces"}'
-                assert b'"error"' in (await stream.end()).body
+        async def bad_script(asked: Asked, write: Write) -> None:
+            await (hang if asked.path == "/encode" else counting(2, hang))(asked, write)
+
+        async with worker(bad_script) as bad, worker(good_script) as good, router(bad, good) as ours:
+            await ours.core.drain_group(1, 1000)  # so the first one is asked
+            streamed, other = ours.begin("/generate", count_to(5)), ours.begin("/encode", {"text": "a"})
+            await streamed.until(lambda response: len(response.events) == 2)
+            await eventually(lambda: len(bad.asked) == 2)
+            await ours.core.undrain_group(1)
+            await ours.core.restart_group(0)
+            assert (await other.end()).body == ODD_JSON and tokens_of(await streamed.end()) == [1, 2, 3, 4, 5]
 
     asyncio.run(main())
+
+
+def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
+    async def main() -> None:
+        flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
+        async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **flags) as ours:
+            assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
+            assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
+
+        async def slow(asked: Asked, write: Write) -> None:
+            await asyncio.sleep(3.5)
+            await respond_json(asked, write)
+
+        async with worker(slow) as server, router(server, **flags) as ours:
+            assert (await ours.ask("/generate", {"text": "a"})).body == ODD_JSON
+            assert len(server.asked) == 1 and not ours.core.kevlar_status()["failovers"]
+
+    asyncio.run(main())
+
+
+def test_a_removed_worker_hands_over_exact_streams_and_finishes_the_others():
+    async def main() -> None:
+        finish = asyncio.Event()
+
+        async def script(asked: Asked, write: Write) -> None:
+            if asked.path == "/generate":
+                return await counting(2, hang)(asked, write)
+            await write(CHUNKED + chunk(b"data: 1\n\n"))
+            await finish.wait()
+            await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+
+        async with worker(script) as old, worker(counting()) as new, router(old) as ours:
+            exact, other = ours.begin("/generate", count_to(5)), ours.begin("/v2/new", {"stream": True})
+            await exact.until(lambda response: len(response.events) == 2)
+            await other.until(lambda response: response.events)
+            await ours.ask("/workers", {"url": new.url})
+            await ours.until_serving(2)
+            old_id = (await ours.ask("/workers", method="GET")).json()["workers"][0]["id"]
+            await ours.ask(f"/workers/{old_id}", method="DELETE")
+            assert tokens_of(await exact.end()) == [1, 2, 3, 4, 5] and 0 in ours.workers
+            finish.set()
+            assert (await other.end()).body.endswith(b"[DONE]\n\n")
+            await eventually(lambda: 0 not in ours.workers)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        b'data: {"error": {"message": "The request queue is full.", "code": 503}}\n\n',
+        b'data: {"meta_info": {"finish_reason": {"type": "abort", "status_code": 503, "message": "full"}}}\n\n',
+    ],
+)
+def test_a_stream_that_a_full_worker_refuses_goes_to_another_one(event):
+    async def full(asked: Asked, write: Write) -> None:
+        await write(CHUNKED + chunk(event) + chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+
+    async def main() -> None:
+        async with worker(full) as a, worker(counting()) as b:
+            async with router(a, b, **IN_ORDER) as ours:
+                assert tokens_of(await ours.ask("/generate", count_to(2))) == [1, 2] and a.asked
+            async with router(a) as ours:
+                assert (await ours.ask("/generate", count_to(2))).body.startswith(event), "the worker's own refusal"
+
+    asyncio.run(main())
+
+
+# ---- routing, keys and limits
 
 
 def test_workers_get_their_own_key_and_clients_cannot_choose_the_host():
     async def main() -> None:
-        async with plain_http(answer_json) as server:
-            async with frontend(server.url) as ours:
+        shared = HttpArgs(api_key="shared")
+        async with worker(respond_json) as server:
+            async with router(server) as ours:
                 await ours.ask("/generate", {}, authorization="Bearer mine")
-            async with frontend(server.url, key="shared") as ours:
-                await ours.ask("/generate", {}, authorization="Bearer mine")
-            async with frontend(server.url, key="shared", worker_api_key="theirs") as ours:
-                await ours.ask("/generate", {})
-                for path in ("@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9"):
-                    assert (await ours.ask(path, {}, host="127.0.0.1:9")).status == 200
-            assert [asked.headers["authorization"] for asked in server.asked[:3]] == [
-                "Bearer mine",
-                "Bearer shared",
-                "Bearer theirs",
-            ]
+            async with router(server, http=shared) as ours:
+                assert (await ours.ask("/generate", {}, authorization="Bearer mine")).status == 401
+                await ours.ask("/generate", {}, authorization="Bearer shared")
+            async with router(server, http=shared, worker_api_key="theirs") as ours:
+                for path in ("/generate", "@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9"):
+                    assert (await ours.ask(path, {}, host="127.0.0.1:9", authorization="Bearer shared")).status == 200
+            keys = [asked.headers["authorization"] for asked in server.asked[:3]]
+            assert keys == ["Bearer mine", "Bearer shared", "Bearer theirs"]
             assert {asked.headers["host"] for asked in server.asked} == {server.url.removeprefix("http://")}
+            assert all(asked.path.startswith("/") for asked in server.asked)
 
     asyncio.run(main())
 
 
 def test_single_worker_update_is_refused_and_flush_is_broadcast():
     async def main() -> None:
-        async with plain_http(answer_json) as one, plain_http(answer_json) as other:
-            async with frontend(one.url, other.url, unread=Unparsed()) as ours:
-                answer = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
-                assert answer.status == 400 and one.url in answer.message and other.url in answer.message
+        async with worker(respond_json) as one, worker(respond_json) as other:
+            async with router(one, other) as ours:
+                response = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
+                assert response.status == 400 and one.url in response.message and other.url in response.message
                 assert (await ours.ask("/load_lora_adapter", {})).status == 400 and not one.asked
                 assert (await ours.ask("/flush_cache")).status == 200
                 assert [asked.path for asked in one.asked + other.asked] == ["/flush_cache"] * 2
                 loads = (await ours.ask("/get_loads", method="GET")).json()
                 assert loads == {"workers": [{"worker": one.url, "load": 0}, {"worker": other.url, "load": 0}]}
-            async with frontend(one.url, dead := dead_url()) as ours:
-                answer = await ours.ask("/flush_cache")
-                assert answer.status == 500 and dead in answer.body.decode()
+            async with router(one, dead := dead_url()) as ours:
+                response = await ours.ask("/flush_cache")
+                assert response.status == 500 and dead in response.body.decode()
 
     asyncio.run(main())
 
 
 def test_abort_spares_requests_of_other_routers():
     async def main() -> None:
-        async def hang(asked: Asked, write: Write) -> None:
-            if asked.path == "/generate":
-                await asyncio.sleep(1000)
-            await write(head(0))
+        async def script(asked: Asked, write: Write) -> None:
+            await (hang if asked.path == "/generate" else respond_json)(asked, write)
 
-        async with plain_http(hang) as server:
-            async with frontend(server.url, unread=Unparsed()) as ours:  # what runs at the server it has sent itself
-                for order in ({"abort_all": True}, {"rid": "a"}, {}):
-                    answer = await ours.ask("/abort_request", order)
-                    assert answer.status == 200 and not server.asked, answer.body
-            async with frontend(server.url) as ours:
-                exchange = ours.begin("/generate", {"rid": "a"})
-                while not server.asked:
-                    await asyncio.sleep(0.01)
-                refused = await ours.ask("/abort_request", {"rid": "", "abort_all": True})
-                assert refused.status == 400 and server.url in refused.message
-                assert (await ours.ask("/abort_request", {"rid": "a"})).status == 200
-                assert [json.loads(asked.body)["rid"] for asked in server.asked] == ["a", "a"]
-                exchange.left.set()
+        async with worker(script) as server, router(server) as ours:
+            exchange = ours.begin("/generate", {"rid": "a"})
+            await eventually(lambda: server.asked)
+            refused = await ours.ask("/abort_request", {"rid": "", "abort_all": True})
+            assert refused.status == 400 and server.url in refused.message
+            assert (await ours.ask("/abort_request", {"rid": "a"})).status == 200
+            assert [json.loads(asked.body)["rid"] for asked in server.asked] == ["a", "a"]
+            await exchange.leave()
 
     asyncio.run(main())
 
 
-def test_routing_key_selects_its_worker():
+@pytest.mark.parametrize("header", ["x-smg-routing-key", "x-session-id"])
+def test_routing_key_selects_its_worker(header):
     async def main() -> None:
-        async with plain_http(answer_json) as one, plain_http(answer_json) as other:
-            async with frontend(one.url, other.url, choose={"a": 0, "b": 1}.get) as ours:
-                for key in "aabab":
-                    await ours.ask("/generate", {"text": "a"}, **{"x-smg-routing-key": key})
-                assert (len(one.asked), len(other.asked)) == (3, 2)
-            manager = StubManager()
-            async with frontend(one.url, unread=Unparsed(), manager=manager) as ours:
-                await ours.ask("/generate", {"text": "a"}, **{"x-smg-routing-key": "c"})
-                await ours.ask("/generate", {"text": "a"})
-                assert manager.keys == ["c", None]
+        async with worker(respond_json) as one, worker(respond_json) as other:
+            async with router(one, other, policy="manual") as ours:
+                for key in [*map(str, range(40))] * 2:
+                    await ours.ask("/generate", {"text": "a"}, **{header: key})
+            first, second = ({asked.headers[header] for asked in each.asked} for each in (one, other))
+            assert first and second and not first & second
 
     asyncio.run(main())
+
+
+def test_chats_with_one_long_prefix_go_to_one_worker():
+    async def main() -> None:
+        async with worker(hang) as one, worker(hang) as other, router(one, other) as ours:
+            exchanges = []
+            for number in range(8):
+                system = {"role": "system", "content": [{"type": "text", "text": "ab"[number % 2] * 2000}]}
+                exchanges.append(ours.begin("/v1/chat/completions", {"messages": [system, {"content": str(number)}]}))
+                await eventually(lambda: len(one.asked) + len(other.asked) == len(exchanges))
+            assert [{b"aaaa" in asked.body for asked in each.asked} for each in (one, other)] == [{True}, {False}]
+            await asyncio.gather(*(exchange.leave() for exchange in exchanges))
+
+    asyncio.run(main())
+
+
+def test_dp_aware_routing_names_a_rank():
+    async def main() -> None:
+        async with worker(respond_json, dp_size=2) as server, router(server, dp_aware=True) as ours:
+            for body in ({"text": "a"}, {"text": "a", "routed_dp_rank": 7}):
+                await ours.ask("/generate", body)
+            chosen, given = (json.loads(asked.body)["routed_dp_rank"] for asked in server.asked)
+            assert chosen in (0, 1) and given == 7
+
+    asyncio.run(main())
+
+
+def test_concurrency_limit_and_timeout_apply():
+    async def main() -> None:
+        limits = {"max_concurrent_requests": 1, "queue_size": 0, "request_timeout_secs": 1.0}
+        async with worker(counting(2, hang)) as server, router(server, **limits) as ours:
+            exchange = await ours.begin("/generate", count_to(5)).until(lambda response: response.events)
+            assert (await ours.ask("/generate", count_to(5))).status == 429
+            assert error_of(await exchange.end())["code"] == 504
+            await asyncio.wait_for(server.left.wait(), 20)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        {"messages": 5, "max_tokens": "many"},
+        {"input_ids": [1, "a"], "sampling_params": [None]},
+        {"input_ids": [1 << 80]},
+        {"prompt": [[1], [2]]},
+        {"text": "\ud800"},
+        {"messages": [{"content": [{"image_url": {"url": "x" * 100_000}}]}]},
+    ],
+)
+def test_any_json_has_a_small_prompt_estimate(request_):
+    assert 0 < prompt_estimate.estimate(request_).tokens < 10
+
+
+def test_an_endless_event_is_an_error(monkeypatch):
+    monkeypatch.setattr(worker_events, "MAX_RESPONSE_BYTES", 10)
+    taken = []
+    events = worker_events.WholeEvents(b"\n\n", taken.append)
+    for piece in (b"a\n", b"\nb", b"\n\nc\n\nd"):
+        events.feed(piece)
+    assert taken == [b"a\n\n", b"b\n\nc\n\n"]
+    with pytest.raises(ConnectionError, match="longer"):
+        events.feed(b"d" * 10)
 
 
 def test_oversized_body_is_refused():
     async def main() -> None:
-        async with plain_http(answer_json) as server:
-            async with frontend(server.url, max_payload_size=1000) as ours:
+        async with worker(respond_json) as server:
+            async with router(server, max_payload_size=1000) as ours:
                 assert (await ours.ask("/generate", {"text": "a" * 900})).status == 200
                 assert (await ours.ask("/generate", {"text": "a" * 1100})).status == 413
-
-    asyncio.run(main())
-
-
-def test_sglang_has_every_endpoint_in_the_route_table():
-    async def main() -> None:
-        async with frontend("http://a:1") as ours:
-            names = {getattr(route, "name", "") for route in ours.app.router.routes}
-            # The others are routes that SGLang 0.5.21 lacks, and one of an included router.
-            optional = {"v1_decisions_request", "systemone_decisions", "get_loads"}
-            assert {
-                *route_table._CHAT,
-                *route_table._WORKER_INFO,
-                *route_table._BROADCAST,
-                *route_table._FRONTEND_ADMIN,
-            } - optional <= names
-
-    asyncio.run(main())
-
-
-def test_tokenizer_mismatch_enables_relay_mode():
-    """Which files a name leads to may depend on the host."""
-
-    def tokenizer(text: list[int] | None, chat: list[int] | None) -> Any:
-        async def tokenize(body: Any) -> list[int] | None:
-            return chat if "messages" in body else text
-
-        return tokenize
-
-    async def main() -> None:
-        ours = tokenizer([1, 2], [3, 4])
-        for text, chat, lacks in (
-            ([1, 2], [3, 4], []),
-            ([1], [3, 4], ["all"]),
-            ([1, 2], [3], ["chat"]),
-            (None, None, []),
-        ):
-            unread = await tokenizer_probe.compare(Unparsed(), ours, tokenizer(text, chat))
-            assert [name for name in ("all", "chat", "tools") if getattr(unread, name)] == lacks
-
-    asyncio.run(main())
-
-
-def test_tokenizer_probe_queries_the_worker():
-    async def main() -> None:
-        async def answer(asked: Asked, write: Write) -> None:
-            body = json.dumps({"tokens": [1, 2, 3], "count": 3}).encode()
-            if asked.path == "/openapi.json":
-                newer = copy.deepcopy(schema)
-                newer["components"]["schemas"]["CompletionRequest"]["properties"]["dreams"] = {}
-                body = json.dumps(newer).encode()
-            await write(head(len(body)) + body)
-
-        async with plain_http(answer) as server, frontend(server.url, unread=Unparsed(), key="k") as ours:
-            schema = ours.app.openapi()
-            known = fields_of(schema)
-            assert "routed_dp_rank" in known["/generate"] and "input_ids" in known["/encode"]
-            ours.app.state.openai_serving_tokenize = OpenAIServingTokenize(StubManager())
-            await ours.side.compare(ours.app)  # the stub says 1 and 2
-            assert "--tokenizer-path" in ours.side.status()["because"]["all"]
-            assert "dreams" in ours.side.status()["because"]["fields"]
-            ours.side._route_table.unread = Unparsed()
-            usual = REQUESTS["/v1/completions"]
-            for body, header in (
-                (usual, None),
-                ({**usual, "dreams": None}, None),
-                ({**usual, "dreams": False}, "field"),
-            ):
-                assert (await ours.ask("/v1/completions", body)).headers.get(HEADER) == header
-            assert server.asked[0].path == "/v1/tokenize" and server.asked[0].headers["authorization"] == "Bearer k"
-        async with frontend(dead_url(), unread=Unparsed()) as ours:
-            await ours.side.compare(ours.app)
-            assert not ours.side.status()["because"]
-
-    asyncio.run(main())
-
-
-# ---- what the worker decides
-
-
-def answer_with(status: int, body: bytes = b"{}", headers: bytes = b""):
-    async def respond(asked: Asked, write: Write) -> None:
-        await write(b"HTTP/1.1 %d X\r\n%bcontent-length: %d\r\n\r\n%b" % (status, headers, len(body), body))
-
-    return respond
-
-
-@pytest.mark.parametrize("stream", [False, True])
-def test_request_refused_by_the_routers_sglang_is_relayed(stream):
-    async def main() -> None:
-        new_value = {"model": "m", "messages": [{"role": "narrator", "content": "a"}], "stream": stream}
-        async with plain_http(answer_json) as accepts, frontend(accepts.url, unread=Unparsed()) as ours:
-            answer = await ours.ask("/v1/chat/completions", new_value)
-            assert (answer.status, answer.headers[HEADER]) == (200, "refused")
-            assert json.loads(accepts.asked[0].body) == new_value and ours.relay.relayed == {"refused": 1}
-        refusal = answer_with(400, b'{"object": "error", "message": "its own words", "code": 400}')
-        async with plain_http(refusal) as refuses, frontend(refuses.url, unread=Unparsed()) as ours:
-            answer = await ours.ask("/v1/chat/completions", new_value)
-            assert answer.status == 400 and json.loads(answer.body)["error"]["message"] == "its own words"
-            assert HEADER not in answer.headers and not ours.relay.relayed
-        async with frontend(unread=Unparsed()) as ours:
-            assert (await ours.ask("/v1/chat/completions", new_value)).status == 400, "it does not wait for a worker"
-        async with plain_http(answer_json) as lax, frontend(lax.url, unread=Unparsed(), has_own_limits=True) as ours:
-            assert (await ours.ask("/v1/chat/completions", new_value)).status == 400 and not lax.asked
 
     asyncio.run(main())
 
@@ -489,7 +596,7 @@ def test_request_refused_by_the_routers_sglang_is_relayed(stream):
 )
 def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url) as ours:
+        async with worker(respond_json) as server, router(server) as ours:
             assert (await ours.ask(path, body)).status == 400 and not server.asked
             assert (await ours.ask("/generate", {"text": "", "image_data": "a"})).status == 200
 
@@ -509,23 +616,10 @@ def test_worker_specific_refusal_is_retried_on_another_worker(status, path, meth
     """A proxy's worker has crashed, a queue is full, or another worker has the stored response."""
 
     async def main() -> None:
-        async with plain_http(answer_with(status)) as bad, plain_http(answer_json) as good:
-            async with frontend(bad.url, good.url) as ours:
-                answers = [await ours.ask(path, {"text": "a"}, method) for _ in range(4)]
-                assert [answer.status for answer in answers] == [200] * 4 and bad.asked
-
-    asyncio.run(main())
-
-
-def test_redirects_point_to_the_router():
-    async def main() -> None:
-        async def redirect(asked: Asked, write: Write) -> None:
-            await answer_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
-
-        async with plain_http(redirect) as server, frontend(server.url, unread=Unparsed()) as ours:
-            assert (await ours.ask("/v2/new/?a=1", {})).headers["location"] == "/v2/new?a=1"
-            own = await ours.ask("/v1/chat/completions/", {})
-            assert own.status == 307 and server.url not in own.headers["location"] and len(server.asked) == 1
+        async with worker(respond_with(status)) as bad, worker(respond_json) as good:
+            async with router(bad, good) as ours:
+                responses = [await ours.ask(path, {"text": "a"}, method) for _ in range(4)]
+                assert [response.status for response in responses] == [200] * 4 and bad.asked
 
     asyncio.run(main())
 
@@ -533,66 +627,8 @@ def test_redirects_point_to_the_router():
 @pytest.mark.parametrize("path", ["/checkpoint/prepare", "/plugin_weight_update", "/unified-cache/external-linker"])
 def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url, unread=Unparsed()) as ours:
+        async with worker(respond_json) as server, router(server) as ours:
             assert (await ours.ask(path, {})).status == 400 and not server.asked
-
-    asyncio.run(main())
-
-
-def test_chats_are_relayed_to_workers_with_another_template():
-    async def main() -> None:
-        async with plain_http(answer_json) as a, plain_http(answer_json) as b:
-            async with frontend(a.url, b.url, unread=Unparsed()) as ours:
-
-                async def marks_after_start(url: str, template: str | None) -> list[str | None]:
-                    await ours.side.joins(
-                        WorkerAddress(url=url), {"version": version("sglang"), "chat_template": template}
-                    )
-                    ours.side.follow_workers()
-                    paths = "/v1/chat/completions", "/v1/completions"
-                    return [(await ours.ask(path, REQUESTS[path])).headers.get(HEADER) for path in paths]
-
-                await marks_after_start(b.url, None)
-                await marks_after_start(a.url, "new")
-                mixed = [await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"]) for _ in range(4)]
-                assert sorted(answer.headers.get(HEADER, "") for answer in mixed) == ["", "", "settings", "settings"]
-                assert await marks_after_start(b.url, "new") == ["settings", None]
-                assert "--chat-template is new" in ours.side.status()["because"]["settings"]
-                await marks_after_start(b.url, None)
-                assert await marks_after_start(a.url, None) == [None, None], "a rollback"
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize(
-    ("new", "fails", "reloads", "mark"),
-    [
-        pytest.param([{"chat_template": "new"}] * 2, False, 1, None, id="rollout-ended"),
-        pytest.param([{"chat_template": "new"}, {"chat_template": "other"}], False, 0, "settings", id="workers-differ"),
-        pytest.param([{"chat_template": "new"}] * 2, True, 1, "settings", id="reload-fails"),
-        pytest.param([{"context_length": 64}] * 2, False, 0, "settings", id="needs-restart"),
-    ],
-)
-def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, reloads, mark):
-    async def main() -> None:
-        async with plain_http(answer_json) as a, plain_http(answer_json) as b:
-            async with frontend(a.url, b.url, unread=Unparsed()) as ours:
-                applied = []
-
-                async def reload(values) -> None:
-                    applied.append(values)
-                    if fails:
-                        raise FileNotFoundError("new")
-
-                ours.side.reload = reload
-                for url in (a.url, b.url):
-                    await ours.side.joins(WorkerAddress(url=url), {"version": version("sglang")})
-                for url, values in zip((a.url, b.url), new, strict=True):
-                    await ours.side.joins(WorkerAddress(url=url), {"version": version("sglang"), **values})
-                    ours.side.follow_workers()
-                    await asyncio.sleep(0)
-                chat = await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"])
-                assert chat.headers.get(HEADER) == mark and applied == new[:reloads]
 
     asyncio.run(main())
 
@@ -609,24 +645,11 @@ def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, relo
 )
 def test_no_worker_gets_a_minimum_length_beside_a_grammar(path, grammar, status):
     async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url) as ours:
+        async with worker(respond_json) as server, router(server) as ours:
             body = REQUESTS[path] | grammar
             assert (await ours.ask(path, body | {"min_tokens": 9})).status == status
             assert [json.loads(asked.body) for asked in server.asked] == ([body] if status == 200 else [])
             await ours.ask(path, REQUESTS[path] | {"min_tokens": 9})
             assert json.loads(server.asked[-1].body)["min_tokens"] == 9
-
-    asyncio.run(main())
-
-
-def test_later_release_and_its_new_setting_are_reported(caplog):
-    async def main() -> None:
-        async with plain_http(answer_json) as server, frontend(server.url, unread=Unparsed()) as ours:
-            await ours.side.joins(WorkerAddress(url=server.url), {"version": "9.0.0", "brand_new": "on", "unset": None})
-            ours.side.follow_workers()
-            answer = await ours.ask("/generate", REQUESTS["/generate"])
-            assert answer.headers["x-kevlar-sglang-version"] == version("sglang") and HEADER not in answer.headers
-            for said in (ours.side.status()["other_release"], caplog.text):
-                assert "SGLang 9.0.0" in said and "brand_new" in said and "unset" not in said
 
     asyncio.run(main())

@@ -30,7 +30,7 @@ from sglang_kevlar.upstream.adapter import http_api
 class Calls:
     def __init__(self, world: PlainWorld, key: str | None = None, admin_key: str | None = None) -> None:
         self.app = FastAPI()
-        routes.install(self.app, world.servers)
+        routes.install(self.app, world.servers, http_api.add_admin_route)
         if key or admin_key:
             http_api.check_keys(self.app, api_key=key, admin_api_key=admin_key)
 
@@ -192,7 +192,7 @@ def test_next_frontend_finds_the_same_workers(tmp_path) -> None:
         await calls.add(f"{servers[1].url}/")
         await calls.add(servers[2].url, api_key="theirs")
         unused: Any = None
-        found = source_of(world.args, world.paths, unused, lambda event: None, unused, unused)
+        found = source_of(world.args, world.paths, unused, lambda event: None, SimpleNamespace(open=None))
         assert [g.named for g in found.table.groups.values()] == [
             WorkerAddress(servers[1].url, None),
             WorkerAddress(servers[2].url, "theirs"),

@@ -21,7 +21,7 @@ from sglang.srt.environ import envs  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.observability import dashboard  # noqa: E402
-from sglang_kevlar.server.admin_port import AdminPort, is_admin_path  # noqa: E402
+from sglang_kevlar.server.admin_port import ExtraPort, install, is_admin_path  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 ARGS = SimpleNamespace(
@@ -30,13 +30,13 @@ ARGS = SimpleNamespace(
 )  # fmt: skip
 
 
-def made(port: int) -> tuple[FastAPI, AdminPort]:
+def made(port: int) -> tuple[FastAPI, ExtraPort]:
     app = FastAPI()
     dashboard.install(app)
     for path in ("/kevlar/status", "/metrics", "/kevlar/requests/{rid}", "/health", "/generate"):
         app.add_api_route(path, lambda: "here", methods=["GET"])
     http_api.check_keys(app, api_key="user", admin_api_key=None)
-    return app, AdminPort(app, plan(KevlarArgs(admin_port=port)), ARGS)
+    return app, install(app, plan(KevlarArgs(admin_port=port)), ARGS)[0]
 
 
 def free() -> int:

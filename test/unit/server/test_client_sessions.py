@@ -6,9 +6,9 @@ import pytest
 from actor_world import World, play
 
 from frontend_fakes import AbortReq
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.server import client_sessions
-from sglang_kevlar.server.message_validation import InvalidRequestError
 from steps import growth, steps
 
 from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqInput, SessionParams  # isort: skip

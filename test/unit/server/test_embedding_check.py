@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from frontend_fakes import tokenized
-from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.request_validation import check_embeddings, check_generates
 
 # isort: split

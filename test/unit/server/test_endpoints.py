@@ -19,7 +19,8 @@ from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
-from sglang_kevlar.server.endpoints import FRONTEND_READY, first_success, install, patch_server_info, remove_routes  # noqa: E402
+from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
+from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 from sglang_kevlar.weights import trainer_routes  # noqa: E402
 

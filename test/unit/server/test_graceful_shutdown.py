@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,15 +13,13 @@ from actor_world import World
 from actor_world import play as play_actor
 from cluster_world import eventually
 from peer_nodes import Events, Node, play
-from plain_http import CHUNKED, chunk, plain_http
-from test_relay import frontend
+from plain_http import CHUNKED, chunk
+from relay_world import router, worker
 
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server import connections, graceful_shutdown
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
-from sglang_kevlar.server.message_validation import InvalidRequestError
-from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.server.plugin import ServerPlugin
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
 
@@ -78,16 +77,10 @@ def test_a_request_taken_over_from_another_frontend_is_not_refused() -> None:
     assert outcome.failure is None
 
 
-class Relaying(ServerPlugin):
-    def __init__(self, responses: RelayedResponses) -> None:
-        self._responses = responses
-
-    def relayed_responses(self) -> RelayedResponses:
-        return self._responses
-
-
 class Groups:
     """In place of `Failover`."""
+
+    make_abort = SimpleNamespace
 
     def __init__(self, node: Node | None = None) -> None:
         self._node = node
@@ -104,9 +97,7 @@ class Groups:
 
 async def end(node: Node, seconds: float, groups: Any) -> None:
     """As `KevlarTokenizerManager.sigterm_watchdog` does."""
-    last = GracefulShutdown(
-        groups, [ResumableStreamsPlugin(node.runs), Relaying(node.peers.relayed)], lambda: 0, seconds
-    )
+    last = GracefulShutdown(groups, [ResumableStreamsPlugin(node.runs)], lambda: 0, seconds, [node.peers.relayed])
     await last.end()
     await node.peers.close()
     node.hangs()  # its sessions end
@@ -164,12 +155,12 @@ def test_shutdown_drains_responses_relayed_from_an_external_worker() -> None:
                 await write(CHUNKED + chunk(b'data: {"a": 1}\n\n'))
             await asyncio.sleep(1000)
 
-        async with plain_http(endless) as server, frontend(server.url) as ours:
+        async with worker(endless) as server, router(server) as ours:
             begun = ours.begin("/generate", {"text": "a", "stream": True})
             await begun.until(lambda answer: answer.events)
             silent = ours.begin("/generate", {"text": "silent"})
             await eventually(lambda: len(server.asked) == 2)
-            last = GracefulShutdown(Groups(), [Relaying(ours.relay.under_way)], lambda: 0, 0.3)
+            last = GracefulShutdown(ours.core.failover, [], lambda: 0, 0.3, [ours.relay.responses])
             ending = asyncio.ensure_future(last.end())
             await asyncio.sleep(0)
             assert (await ours.ask("/generate", {"text": "new"})).status == 503

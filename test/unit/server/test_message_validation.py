@@ -9,7 +9,8 @@ import pytest
 
 from frontend_fakes import tokenized
 from release_lines import only_on
-from sglang_kevlar.server.message_validation import InvalidRequestError, check_message, check_request
+from sglang_kevlar.core.failure import InvalidRequestError
+from sglang_kevlar.server.message_validation import check_message, check_request
 
 # isort: split
 from sglang.srt.managers import io_struct

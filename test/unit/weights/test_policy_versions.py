@@ -10,7 +10,7 @@ from typing import Any
 import fastapi
 import pytest
 
-from sglang_kevlar.server.message_validation import InvalidRequestError
+from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.weights import version_gate
 from sglang_kevlar.weights.policy_versions import MAX_VERSIONS, PublishedVersions, parse_constraint

@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, given_flags, keys
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs
-from sglang_kevlar.runtime.launcher import main, signals
+from sglang_kevlar.runtime.launcher import signals
+from sglang_kevlar.runtime.launcher.output import log
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
 
 _FLAGS = ("--nnodes", "--node-rank", "--dist-init-addr")
@@ -75,7 +76,7 @@ class LaunchesTogether:
 
     def _on_exit(self, name: str, status: int) -> None:
         if status < 0 and not self._ending:
-            main.log(f"{name} {describe_exit(status)}; next start in {_RESTART_DELAY_S:g} s")
+            log(f"{name} {describe_exit(status)}; next start in {_RESTART_DELAY_S:g} s")
             self._due[name] = time.monotonic() + _RESTART_DELAY_S
             return
         self._exit_status = self._exit_status or max(0, status)

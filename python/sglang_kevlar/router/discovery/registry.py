@@ -8,61 +8,39 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.group_lifecycle import REMOVED
-from sglang_kevlar.router.external.table import ExternalWorker, ExternalWorkerTable, WorkerAddress
-
-if TYPE_CHECKING:
-    from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress
 
 logger = logging.getLogger(__name__)
 
 
-class WorkerSource(Protocol):
-    """Monitors the workers of a registry. A protocol, because `external.source.ExternalWorkers` needs SGLang."""
+class WorkerRegistry:
+    def __init__(self, source: ExternalWorkers, file: str | None, key: str | None) -> None:
+        """``source``: monitors the workers. ``file``: where the worker list is saved for the next frontend, if there
+        may be one. ``key``: the API key that clients send, which is also used for workers that were added without their
+        own."""
+        self.source, self.key = source, key
+        self._file = file
 
     @property
-    def table(self) -> ExternalWorkerTable: ...
-
-    def start(self) -> None:
-        """Start monitoring the workers in `table`."""
-
-    def close(self) -> None:
-        """Stop monitoring."""
-
-    def add(self, named: WorkerAddress, /) -> None:
-        """Add a worker to `table` and monitor it. Raises TooManyWorkersError."""
-
-    def forget(self, worker: ExternalWorker, /) -> None:
-        """Stop monitoring a worker and remove it from `table`."""
-
-    def facts(self, worker: ExternalWorker, /) -> ServerFacts:
-        """The settings and capabilities of a worker that has been ready at least once."""
-
-
-class WorkerRegistry:
-    #: The served model name, once it is known.
-    model = "unknown"
-
-    def __init__(self, plain: WorkerSource, file: str, key: str | None) -> None:
-        """``plain``: monitors the workers. ``file``: where the worker list is saved for the next frontend. ``key``: the
-        API key that clients send, which is also used for workers that were added without their own."""
-        self.plain, self.key = plain, key
-        self._file = file
+    def model(self) -> str:
+        """The served model name, once a worker has reported it."""
+        return "unknown" if self.source.last_joined is None else self.source.last_joined.served_name
 
     def active_workers(self) -> Iterable[ExternalWorker]:
         """All workers except those that are being removed."""
-        return (g for g in self.plain.table.groups.values() if g.withheld != REMOVED)
+        return (g for g in self.source.table.groups.values() if g.withheld != REMOVED)
 
     def register(self, named: WorkerAddress) -> None:
         """Add a worker, cancel its pending removal, or update its API key. Raises TooManyWorkersError."""
-        known = next((each for each in self.plain.table.groups.values() if each.url == named.url), None)
+        known = next((each for each in self.source.table.groups.values() if each.url == named.url), None)
         if known is None:
-            self.plain.add(named)
+            self.source.add(named)
             logger.info("%s was added", named.url)
         elif known.withheld == REMOVED:
             known.named = named
@@ -85,7 +63,8 @@ class WorkerRegistry:
         self.route()
 
     def _save(self) -> None:
-        write_atomically(self._file, msgspec.json.encode([worker.named for worker in self.active_workers()]))
+        if self._file is not None:
+            write_atomically(self._file, msgspec.json.encode([worker.named for worker in self.active_workers()]))
 
     # ---- overridden by a frontend that serves requests -------------------------------------------------------------
 
@@ -98,4 +77,4 @@ class WorkerRegistry:
 
     def empty(self, worker: ExternalWorker) -> None:
         """Drain the worker, then forget it."""
-        self.plain.forget(worker)
+        self.source.forget(worker)

@@ -13,6 +13,7 @@ from fastapi.responses import JSONResponse
 
 from sglang_kevlar.config.address_flags import usable_key, worker_url
 from sglang_kevlar.router.external.table import ExternalWorker, TooManyWorkersError, WorkerAddress
+from sglang_kevlar.server.admin_routes import AddAdminRoute
 
 if TYPE_CHECKING:
     from sglang_kevlar.router.discovery.registry import WorkerRegistry
@@ -31,9 +32,8 @@ class _RefusedError(Exception):
         return JSONResponse({"error": str(self), "code": self.code}, self.status)
 
 
-def install(app: FastAPI, registry: WorkerRegistry) -> None:
+def install(app: FastAPI, registry: WorkerRegistry, add_admin_route: AddAdminRoute) -> None:
     """Add the routes. They are admin routes, because a caller can register a worker that gets all clients' requests."""
-    from sglang_kevlar.upstream.adapter import http_api
 
     async def workers(request: Request) -> JSONResponse:
         try:
@@ -53,7 +53,7 @@ def install(app: FastAPI, registry: WorkerRegistry) -> None:
             return refused.response()
 
     for path, methods in ((PATH, ["GET", "POST"]), (f"{PATH}/{{worker_id}}", ["GET", "DELETE"])):
-        http_api.add_admin_route(app, path, workers, methods=methods, include_in_schema=False)
+        add_admin_route(app, path, workers, methods=methods, include_in_schema=False)
 
 
 def id_of(url: str) -> str:

@@ -1,4 +1,4 @@
-"""The channel to one epoch of an external worker. Each client request runs as one asyncio task."""
+"""Token mode's channel to an external worker: turns SGLang's messages into ``/generate`` requests, and back."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ import asyncio
 import copy
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from functools import partial
-from itertools import islice
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import cached_property, partial
 from typing import Any
 
 import msgspec
@@ -25,9 +24,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
-from sglang_kevlar.core.dp_rank_choice import DpRankChoice
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_source import Place, QueuedChannel, TokenSink
+from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resume_state import MOVED
 from sglang_kevlar.router.external import batches
@@ -35,145 +32,114 @@ from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.continuation import CannotResumeError, Segment, next_segment
 from sglang_kevlar.router.external.events import BadEventError, Event, EventReader, Failed, Meta
-from sglang_kevlar.router.external.http import BAD_GATEWAY, WorkerHttp, message_of, parsed
+from sglang_kevlar.router.external.http import BAD_GATEWAY, message_of, parsed
 from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.pd_pairs import (
     BusyError,
     KVTransferUnreachableError,
-    PdPairs,
     PrefillFailedError,
     PrefillLostError,
     PrefillRefusedError,
+    PrefillRequest,
     Prompt,
 )
-from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
 from sglang_kevlar.router.external.response import DivergedError, Row, WorkerResponse
-from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.wire_ids import WireIds
-from sglang_kevlar.runtime.monitor.loads import of_dp_ranks, together
+from sglang_kevlar.router.external.worker_channel import (
+    BUSY_RETRY_INTERVAL_S,
+    BUSY_TIMEOUT_S,
+    CONTROL_TIMEOUT_S,
+    MAX_PREFILL_CRASHES,
+    MAX_RECONNECTS,
+    QUEUE_FULL_STATUSES,
+    WorkerChannel,
+    WorkerEpoch,
+)
+from sglang_kevlar.runtime.monitor.loads import together
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
 
-#: How often a response is resumed on the same worker after its connection broke.
-MAX_RECONNECTS = 3
-#: A request fails once this many prefill workers have crashed on its prompt.
-MAX_PREFILL_CRASHES = 3
-#: The statuses by which a worker reports a full queue, the retry interval, and how long to keep retrying.
-_QUEUE_FULL_STATUSES, BUSY_RETRY_INTERVAL_S, BUSY_TIMEOUT_S = (429, 503), 0.5, 60.0
 #: Stream interval in tokens for non-streaming clients, on workers whose events are cumulative. SGLang itself reports
 #: such requests as often.
 NON_STREAMING_INTERVAL_TOKENS = 50
-#: How many prompts a worker is assumed to prefill at once.
-MAX_CONCURRENT_PREFILLS = 8
-#: Timeout of a control request.
-CONTROL_TIMEOUT_S = 60.0
 _CONTROL = (FlushCacheReqInput, GetInternalStateReq, FreezeGCReq)
 
 
-class ExternalWorkerChannel(QueuedChannel):
-    remote = True
+class TokenModeChannels:
+    """Opens token mode's channels, and has what they share."""
 
-    def __init__(
-        self,
-        lifecycle: GroupLifecycle,
-        place: Place,
-        server: ServerFacts,
-        http: WorkerHttp,
-        model: Model,
-        original: Callable[[str], ClientRequest],
-        lives: Callable[[], Awaitable[bool]],
-        exact_only: bool,
-        pairs: PdPairs | None = None,
-        ranks: DpRankChoice | None = None,
-    ) -> None:
-        """``server``, ``http``: the worker's capabilities and its connection pool.
+    def __init__(self, model: Callable[[], Model], original: Callable[[str], ClientRequest], exact_only: bool) -> None:
+        """``model``: called once the first worker is ready.
         ``original``: returns the client's request for the id of an attempt.
-        ``lives``: probes whether the worker still responds.
         ``exact_only``: fail a response that would resume only approximately.
-        ``pairs``: provides prefill workers, if this is a decode worker.
-        ``ranks``: chooses each request's DP rank; None leaves that to the worker.
         """
-        super().__init__(lifecycle, place)
-        self.server, self.http, self.model = server, http, model
-        self._original, self._is_alive, self._exact_only, self._pairs = original, lives, exact_only, pairs
-        self._ranks = ranks
-        self._runs: dict[str, asyncio.Task[None]] = {}
+        self._make_model, self.original, self.exact_only = model, original, exact_only
+
+    @cached_property
+    def model(self) -> Model:
+        return self._make_model()
+
+    def renew_model(self) -> None:
+        """Rebuild the `Model` after the router's settings changed, which may change the tokens that end reasoning."""
+        self.model = self._make_model()
+
+    def open(self, epoch: WorkerEpoch) -> ExternalWorkerChannel:
+        return ExternalWorkerChannel(epoch, self)
+
+
+class ExternalWorkerChannel(WorkerChannel):
+    def __init__(self, epoch: WorkerEpoch, shared: TokenModeChannels) -> None:
+        super().__init__(epoch)
+        self._shared = shared
         self._wire_ids = WireIds()
         #: The id under which the worker currently knows each request.
         self._worker_rids: dict[str, str] = {}
         #: The last `WorkerFieldsOutput` of each request.
         self._fields: dict[str, dict[str, Any]] = {}
-        self._background_tasks: set[asyncio.Task[None]] = set()
         self._rows: dict[str, Row] = {}
-        #: Tokens to prefill for each request that has produced no output yet.
-        self._prompts: dict[str, int] = {}
-        #: Requests that the worker has accepted and that have no output yet. True once `_report_started` has reported
-        #: them.
-        self._accepted: dict[str, bool] = {}
-        self._throttle = PrefillThrottle()
-        #: Migrated requests in prefill on this worker: token count and monotonic start time.
-        self._prefilling: dict[str, tuple[int, float]] = {}
         #: Migrated requests that wait because the worker's queue is full.
         self._waiting_for_capacity: set[str] = set()
-        #: Tokens received from the worker so far.
-        self.tokens = 0
-        #: The last load report of each of the worker's schedulers.
-        self.loads: list[LoadSnapshot] = []
-
-    def assigns_shadow(self) -> bool:
-        return False
 
     def load(self) -> LoadSnapshot | None:
-        return together(self.loads) if self.loads else None
+        try:
+            loads = msgspec.convert(self.load_report, list[LoadSnapshot], strict=False)
+        except msgspec.ValidationError:  # the report of another release
+            return None
+        return together(loads) if loads else None
 
     def refusal(self, message: Any) -> str | None:
         if isinstance(message, _CONTROL):
             return None
         return f"{self.http.url} is an external worker; send {type(message).__name__} to it directly"
 
-    @property
-    def running(self) -> int:
-        return len(self._runs)
-
-    @property
-    def prompts(self) -> Collection[int]:
-        """Tokens to prefill for each request that has produced no output yet."""
-        return self._prompts.values()
-
     def send(self, message: Any) -> None:
         if self.closed:
             return
         if isinstance(message, TokenizedGenerateReqInput | TokenizedEmbeddingReqInput):
             generates = isinstance(message, TokenizedGenerateReqInput)
-            client = self._original(message.rid)
+            client = self._shared.original(message.rid)
             original = client.parsed
             body = asked(message, original, self.server)
             if generates and self.server.repeats and original is not None and not original.stream:
                 params = message.sampling_params = copy.copy(message.sampling_params)
                 params.stream_interval = max(NON_STREAMING_INTERVAL_TOKENS, params.stream_interval or 0)
-            if generates and (rank := self.choose_rank(message.input_ids or ())) is not None:
+            prompt = message.input_ids or ()
+            if generates and (rank := self.choose_rank(len(prompt), lambda: block_hashes([*prompt]))) is not None:
                 body.setdefault(self.server.dp_rank_field, rank)
-            self._runs[message.rid] = asyncio.get_running_loop().create_task(self._handle(message, body, client))
+            self._start(message.rid, self._handle(message, body, client))
         elif isinstance(message, AbortReq):
-            # The worker's other clients keep their requests, even when all of ours are aborted.
-            for rid in [rid for rid in self._runs if message.abort_all or rid.startswith(message.rid or "\0")]:
-                self._runs.pop(rid).cancel()
+            for rid in self._cancel(message):
                 if (wire_rid := self._worker_rids.get(rid)) is not None:
-                    self._spawn(self._abort(wire_rid))
+                    self.abort_at_worker(wire_rid)
                 self._rows.pop(rid, None)
                 reason = message.finished_reason or {"type": "abort", "message": message.abort_message or "Aborted"}
                 self.put(AbortReq(rid=rid, finished_reason=reason))
         elif isinstance(message, FlushCacheReqInput | GetInternalStateReq):
             self._spawn(self._control(message))
-
-    def choose_rank(self, prompt: Sequence[int]) -> int | None:
-        """The DP rank for a request, or None if the worker decides."""
-        if self._ranks is None:
-            return None
-        self._ranks.observe(of_dp_ranks(self.loads))
-        return self._ranks.choose(len(prompt), blocks=block_hashes([*prompt]))
+        else:
+            super().send(message)
 
     # ---- one request ---------------------------------------------------------------------------------------------
 
@@ -193,12 +159,8 @@ class ExternalWorkerChannel(QueuedChannel):
             logger.exception("Cannot process the response of %s to request %r", self.http.url, rid)
             self._end(rid, 500, f"cannot process the response of {self.http.url}: {type(error).__name__}: {error}")
         finally:
-            self._runs.pop(rid, None)
-            self._prompts.pop(rid, None)
-            self._accepted.pop(rid, None)
             self._fields.pop(rid, None)
             self._release_id(rid)
-            self._end_prefill(rid)
 
     def _take_id(self, rid: str, client: ClientRequest, segment: int) -> str:
         self._release_id(rid)
@@ -211,18 +173,18 @@ class ExternalWorkerChannel(QueuedChannel):
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
-        rid, response = message.rid, WorkerResponse(message, self.model)
+        rid, response = message.rid, WorkerResponse(message, self._shared.model)
         no_replay_reason, approximate, disconnects, crashes = "", "", 0, 0
         full_since: float | None = None
         try:
             if rid.endswith(MOVED):
-                tokens = len(message.input_ids or ()) + len(response.tokens)
-                await self._throttle.begin(tokens)
-                self._prefilling[rid] = tokens, time.monotonic()
+                await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens))
             for number in range(1, 1_000_000):
-                segment = next_segment(message, body, response.tokens, self.model, self.server, no_replay_reason)
+                segment = next_segment(
+                    message, body, response.tokens, self._shared.model, self.server, no_replay_reason
+                )
                 if segment.approximate and segment.approximate != approximate:
-                    if self._exact_only:
+                    if self._shared.exact_only:
                         raise CannotResumeError(f"{segment.approximate} (--moved-answers exact)")
                     self.put(ApproximateOutput(rid, segment.approximate))
                     approximate = segment.approximate
@@ -236,7 +198,7 @@ class ExternalWorkerChannel(QueuedChannel):
                         no_replay_reason = "min_new_tokens with a grammar takes two requests"
                 except DivergedError:
                     no_replay_reason = "a replay from the start produced different tokens"
-                    self._spawn(self._abort(wire_rid))
+                    self.abort_at_worker(wire_rid)
                 except BusyError as full:
                     full_since = time.monotonic() if full_since is None else full_since
                     self.put(QueueFullOutput(rid))
@@ -258,13 +220,13 @@ class ExternalWorkerChannel(QueuedChannel):
                     disconnects, crashes = disconnects + 1, crashes + isinstance(error, PrefillLostError)
                     if isinstance(error, PrefillFailedError):
                         logger.info("Retrying the prefill of request %r: %s", rid, error)
-                    if self._pairs is not None:
-                        self._spawn(self._abort(wire_rid))  # the decode worker may wait for KV that never comes
+                    if self.pairs is not None:
+                        self.abort_at_worker(wire_rid)  # the decode worker may wait for KV that never comes
                     if crashes >= MAX_PREFILL_CRASHES:
                         self._end(rid, 503, f"{crashes} prefill workers crashed on this prompt")
                         return
                     why = f"{type(error).__name__}: {error}"
-                    if not await self._is_alive() or self.closed:
+                    if not await self.is_alive() or self.closed:
                         return  # the response resumes on another worker
                     if disconnects > MAX_RECONNECTS:
                         self._end(rid, 500, f"the connection to {self.http.url} broke {disconnects} times: {why}")
@@ -272,7 +234,7 @@ class ExternalWorkerChannel(QueuedChannel):
         except CannotResumeError as why:
             self._end(rid, 503, f"it cannot be resumed on another worker: {why}")
         except BadEventError as why:
-            if await self._is_alive():
+            if await self.is_alive():
                 self._end(rid, 500, f"{self.http.url} sent a response that is not in SGLang's format: {why}")
 
     async def _wait_for_capacity(self, rid: str, until: float) -> None:
@@ -290,7 +252,7 @@ class ExternalWorkerChannel(QueuedChannel):
         """Run one segment. Returns whether the whole response has finished."""
         # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
         streams, rid, reader = response.message.stream, response.message.rid, EventReader()
-        self._prompts[rid] = len(response.message.input_ids or ()) + segment.offset
+        self.prompt_tokens[rid] = len(response.message.input_ids or ()) + segment.offset
         sink: TokenSink | None = None
 
         def take(data: bytes) -> bool | None:
@@ -306,7 +268,7 @@ class ExternalWorkerChannel(QueuedChannel):
                     continue
                 if (ended := self._read(response, segment, event)) is not None:
                     if ended and not isinstance(event, Failed) and event.meta_info.finish_reason is None:
-                        self._spawn(self._abort(wire_rid))  # a stop condition matched that the worker cannot see
+                        self.abort_at_worker(wire_rid)  # a stop condition matched that the worker cannot see
                     return ended
             return None
 
@@ -318,7 +280,7 @@ class ExternalWorkerChannel(QueuedChannel):
         ):
             if status != 200:
                 content = message_of(parsed(await connection.read()), status)
-                if status in _QUEUE_FULL_STATUSES:
+                if status in QUEUE_FULL_STATUSES:
                     raise BusyError(content)
                 if status in BAD_GATEWAY:
                     raise ConnectionError(f"a proxy returned status {status}")
@@ -326,8 +288,7 @@ class ExternalWorkerChannel(QueuedChannel):
                 return True
             if response.lacks_input_logprobs and (prefilled := await prompt.computed()) is not None:
                 response.prefill_meta = msgspec.convert(prefilled["meta_info"], Meta)
-            self._accepted.setdefault(rid, False)
-            self._report_started()
+            self.accepted(rid, partial(self.put, StartedReqOutput(rid=rid, recomputed_tokens=0)))
             ended = await connection.give(take) if streams else take(b"data: " + await connection.read() + b"\n\n")
             if ended is None:
                 raise ConnectionError(f"{self.http.url} closed the response before it was complete")
@@ -337,22 +298,20 @@ class ExternalWorkerChannel(QueuedChannel):
         """Handle one event. Returns None while the segment continues, else whether the whole response has finished."""
         rid = response.message.rid
         if isinstance(event, Failed):
-            if event.code in _QUEUE_FULL_STATUSES:
+            if event.code in QUEUE_FULL_STATUSES:
                 raise BusyError(event.message)
             self._end(rid, event.code, event.message)
             return True
         reason = event.meta_info.finish_reason
-        if rid in self._prompts and reason is not None:
-            if reason.get("status_code") in _QUEUE_FULL_STATUSES:
+        if rid in self.prompt_tokens and reason is not None:
+            if reason.get("status_code") in QUEUE_FULL_STATUSES:
                 raise BusyError(reason.get("message"))
-            if self._pairs is not None and reason.get("status_code") == 500:
+            if self.pairs is not None and reason.get("status_code") == 500:
                 raise ConnectionError(reason.get("message"))  # the KV transfer failed
         self.tokens += len(event.output_ids)
-        if rid in self._prompts:  # first event of this segment
-            del self._prompts[rid]
-            self._accepted.pop(rid, None)
-            self._report_started()
-            self._end_prefill(rid, pause=True)
+        if rid in self.prompt_tokens:  # first event of this segment
+            del self.prompt_tokens[rid]
+            self.prefilled(rid)
             self._put_recomputed(response, segment, event.meta_info.cached_tokens)
         if (row := response.read(event)) is not None:
             self._put_fields(rid, event.worker_fields())
@@ -368,53 +327,11 @@ class ExternalWorkerChannel(QueuedChannel):
             self.put(WorkerFieldsOutput(rid, fields))
 
     def _prompt(self, rid: str, body: Mapping[str, Any]) -> AbstractAsyncContextManager[Prompt]:
-        if self._pairs is None:
+        if self.pairs is None:
             return nullcontext(Prompt())
-        return self._pairs.prompt(self.lifecycle, body, lambda: rid in self._prompts)
-
-    async def compute(self, path: str, body: Mapping[str, Any]) -> Any:
-        """Prefill a request that another worker decodes. Returns this worker's response.
-
-        Raises BusyError, PrefillRefusedError, PrefillFailedError.
-        """
-        rid, task = body["rid"], asyncio.current_task()
-        assert task is not None
-        self._runs[rid], self._prompts[rid] = task, len(body.get("input_ids") or ())
-        try:
-            status, content = await self.http.ask(path, body=body)
-        except asyncio.CancelledError:
-            self._spawn(self._abort(rid))
-            raise
-        except OSError as error:
-            kind = PrefillFailedError if await self._is_alive() else PrefillLostError
-            raise kind(f"prefill worker {self.http.url}: {error}") from error
-        finally:
-            self._runs.pop(rid, None)
-            self._prompts.pop(rid, None)
-        self.tokens += 1
-        if status == 200:
-            return content
-        message = message_of(content, status)
-        if status in _QUEUE_FULL_STATUSES:
-            raise BusyError(message)
-        raise PrefillRefusedError(status, message) if status < 500 else PrefillFailedError(message)
-
-    def _report_started(self) -> None:
-        """Report the requests that the worker may be prefilling, so that a crash can be attributed to one of them.
-
-        The worker reports nothing before a request's first token, but it starts requests in order, and only a few at a
-        time.
-        """
-        for rid in list(islice(self._accepted, MAX_CONCURRENT_PREFILLS)):
-            if not self._accepted[rid]:
-                self._accepted[rid] = True
-                self.put(StartedReqOutput(rid=rid, recomputed_tokens=0))
-
-    def _end_prefill(self, rid: str, pause: bool = False) -> None:
-        """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
-        tokens, since = self._prefilling.pop(rid, (0, 0.0))
-        if tokens:
-            self._throttle.end(tokens, DECODE_TIME_RATIO * (time.monotonic() - since) if pause else 0.0)
+        tokens = list(body.get("input_ids") or ())
+        prefill = PrefillRequest("/generate", body, len(tokens), block_hashes(tokens))
+        return self.pairs.prompt(self.lifecycle, prefill, lambda: rid in self.prompt_tokens)
 
     def _put_recomputed(self, response: WorkerResponse, segment: Segment, cached: int) -> None:
         if resume_of(response.message) is not None:
@@ -428,7 +345,7 @@ class ExternalWorkerChannel(QueuedChannel):
         body["rid"] = self._take_id(message.rid, client, 1)
         ask = partial(self.http.ask, "/encode", body=body, headers=client.header_lines(self.http.key is not None))
         try:
-            while (reply := await ask())[0] in _QUEUE_FULL_STATUSES and time.monotonic() < until:
+            while (reply := await ask())[0] in QUEUE_FULL_STATUSES and time.monotonic() < until:
                 self.put(QueueFullOutput(message.rid))
                 await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
             status, content = reply
@@ -439,13 +356,9 @@ class ExternalWorkerChannel(QueuedChannel):
             else:
                 self.put(batches.embedding(message.rid, content[0] if isinstance(content, list) else content))
         except OSError as error:
-            if await self._is_alive():
+            if await self.is_alive():
                 why = f"{type(error).__name__}: {error}"
                 self._end(message.rid, 500, f"the connection to {self.http.url} broke: {why}")
-
-    async def _abort(self, rid: str) -> None:
-        with suppress(OSError):  # the worker also aborts a request whose connection closes
-            await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
 
     async def _control(self, message: Any) -> None:
         try:
@@ -456,12 +369,7 @@ class ExternalWorkerChannel(QueuedChannel):
                 _, content = await self.http.ask("/server_info", seconds=CONTROL_TIMEOUT_S)
                 self.put(GetInternalStateReqOutput(internal_state=content["internal_states"][0]))
         except (OSError, LookupError, TypeError):
-            await self._is_alive()
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._background_tasks.add(task)
-        task.add_done_callback(self._background_tasks.discard)
+            await self.is_alive()
 
     # ---- what the frontend reads ---------------------------------------------------------------------------------
 
@@ -484,9 +392,3 @@ class ExternalWorkerChannel(QueuedChannel):
     def drain(self) -> list[Any]:
         self._flush()
         return super().drain()
-
-    def close(self) -> None:
-        super().close()
-        for task in self._runs.values():
-            task.cancel()
-        self._runs.clear()

@@ -10,7 +10,7 @@ import asyncio
 import errno
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -28,6 +28,7 @@ CONNECT_TIMEOUT_S = 5.0
 MAX_IDLE_CONNECTIONS = 1000
 #: SGLang sends neither status. A proxy does when the worker behind it is gone.
 BAD_GATEWAY = (502, 504)
+JSON_HEADER = b"Content-Type: application/json\r\n"
 
 T = TypeVar("T")
 
@@ -45,6 +46,8 @@ class ServerConnection(asyncio.Protocol):
         self._began: asyncio.Future[int]
         self._ended: asyncio.Future[Any]
         self._consumer: Callable[[bytes], object] | None = None
+        #: The response's headers, with their names in lower case.
+        self.headers: list[tuple[bytes, bytes]] = []
         #: Chunks that arrived before `give` set a consumer.
         self._buffered: list[bytes] = []
         #: Whether the whole response has arrived.
@@ -64,7 +67,7 @@ class ServerConnection(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self._parser = httptools.HttpResponseParser(self)
         self._began, self._ended = loop.create_future(), loop.create_future()
-        self._consumer, self._buffered = None, []
+        self._consumer, self._buffered, self.headers = None, [], []
         self.is_complete = self.is_reusable = False
         self._has_no_length = True
         if self.is_lost:
@@ -108,6 +111,11 @@ class ServerConnection(asyncio.Protocol):
         if not self.is_lost:
             await ended.wait()
 
+    def set_reading(self, reads: bool) -> None:
+        """Pause or continue reading. While reading is paused, TCP's flow control holds the worker's output back."""
+        if not self._transport.is_closing():
+            self._transport.resume_reading() if reads else self._transport.pause_reading()
+
     def close(self) -> None:
         self._transport.abort()
 
@@ -131,8 +139,9 @@ class ServerConnection(asyncio.Protocol):
         self._fail(error or ConnectionResetError("the worker closed the connection"))
         self.on_change(self)
 
-    def on_header(self, name: bytes, _: bytes) -> None:
-        if name.lower() in (b"content-length", b"transfer-encoding"):
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers.append((name := name.lower(), value))
+        if name in (b"content-length", b"transfer-encoding"):
             self._has_no_length = False
 
     def on_headers_complete(self) -> None:
@@ -180,9 +189,9 @@ class WorkerHttp:
         self._secure = parts.scheme == "https"
         self._host, self._port = parts.hostname or "", parts.port or (443 if self._secure else 80)
         authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
-        self._head = f"Host: {parts.netloc}\r\n{authorization}Content-Type: application/json\r\n".encode()
+        self._head = f"Host: {parts.netloc}\r\n{authorization}".encode()
         #: Path prefix: a proxy may serve several workers, each under its own path.
-        self._path = parts.path
+        self._path = parts.path.encode()
         self._idle: list[ServerConnection] = []
         self._is_closed = False
 
@@ -202,21 +211,33 @@ class WorkerHttp:
                     break
         return status, parsed(content)
 
-    @asynccontextmanager
-    async def stream(
+    def stream(
         self, path: str, body: Any = None, headers: bytes = b""
+    ) -> AbstractAsyncContextManager[tuple[int, ServerConnection]]:
+        """`exchange` for a JSON ``body``. Without one this is a GET."""
+        method, data = (b"GET", b"") if body is None else (b"POST", msgspec.json.encode(body))
+        return self.exchange(method, path.encode(), JSON_HEADER + headers, data)
+
+    @asynccontextmanager
+    async def exchange(
+        self,
+        method: bytes,
+        target: bytes,
+        headers: bytes,
+        body: bytes,
+        on_sending: Callable[[], None] = lambda: None,
+        is_idempotent: bool = True,
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Send a request, and yield the status and the connection that carries the response. Raises OSError.
 
-        ``headers``: additional header lines. If the block raises, the connection is closed, which makes the worker
-        abort the request.
+        ``target``: path and query. ``headers``: additional header lines. ``on_sending``: called when there is a
+        connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice. If the
+        block raises, the connection is closed, which makes the worker abort the request.
         """
-        method = "GET" if body is None else "POST"
-        data = b"" if body is None else msgspec.json.encode(body)
-        first = f"{method} {self._path}{path} HTTP/1.1\r\n".encode()
-        connection, status = await self._send(
-            b"%b%b%bContent-Length: %d\r\n\r\n%b" % (first, self._head, headers, len(data), data)
-        )
+        head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, self._head, headers)
+        request = b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
+        connection, status = await self._send(request, on_sending, is_idempotent)
+        del request  # a copy of the body, which would otherwise last as long as the response
         try:
             yield status, connection
         except BaseException:
@@ -224,15 +245,19 @@ class WorkerHttp:
             raise
         self._release(connection)
 
-    async def _send(self, request: bytes) -> tuple[ServerConnection, int]:
-        if self._idle:
+    async def _send(
+        self, request: bytes, on_sending: Callable[[], None], is_idempotent: bool
+    ) -> tuple[ServerConnection, int]:
+        if self._idle and is_idempotent:
             connection = self._idle.pop()
             connection.on_change = lambda _: None
+            on_sending()
             try:
                 return connection, await _status(connection, request)
             except ConnectionError:
                 pass  # The worker may just have closed the idle connection. Retry once on a new one.
         connection = await self.connect()
+        on_sending()
         return connection, await _status(connection, request)
 
     async def connect(self) -> ServerConnection:

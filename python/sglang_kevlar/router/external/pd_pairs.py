@@ -19,7 +19,6 @@ import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.router.external.http import WorkerHttp, message_of
 from sglang_kevlar.router.external.server_info import ServerFacts
@@ -60,6 +59,18 @@ class PrefillLostError(PrefillFailedError):
     """The prefill worker crashed during the prefill."""
 
 
+class PrefillRequest(msgspec.Struct, frozen=True):
+    """A request, as a prefill worker gets it and as routing sees it."""
+
+    path: str
+    body: Mapping[str, Any]
+    prompt_tokens: int
+    #: The prompt's block hashes (`core.prefix_index`).
+    blocks: Sequence[int]
+    #: Additional header lines.
+    headers: bytes = b""
+
+
 class Prompt(msgspec.Struct, frozen=True):
     """A prefill that runs on another worker. Empty without PD disaggregation."""
 
@@ -80,7 +91,7 @@ class Prompt(msgspec.Struct, frozen=True):
 
 
 class PdChannel(Protocol):
-    """What `PdPairs` needs from the channel to a prefill or decode worker (`channel.ExternalWorkerChannel`)."""
+    """What `PdPairs` needs from the channel to a prefill or decode worker (`worker_channel.WorkerChannel`)."""
 
     lifecycle: GroupLifecycle
     server: ServerFacts
@@ -89,9 +100,9 @@ class PdChannel(Protocol):
     @property
     def closed(self) -> bool: ...
 
-    def choose_rank(self, prompt: Sequence[int]) -> int | None: ...
+    def choose_rank(self, prompt_tokens: int, blocks: Callable[[], Sequence[int]]) -> int | None: ...
 
-    async def compute(self, path: str, body: Mapping[str, Any]) -> Any: ...
+    async def compute(self, path: str, body: Mapping[str, Any], prompt_tokens: int, headers: bytes) -> Any: ...
 
 
 class PdPairs:
@@ -156,16 +167,15 @@ class PdPairs:
 
     @asynccontextmanager
     async def prompt(
-        self, decode: GroupLifecycle, body: Mapping[str, Any], waits: Callable[[], bool], path: str = "/generate"
+        self, decode: GroupLifecycle, prefill: PrefillRequest, waits: Callable[[], bool]
     ) -> AsyncIterator[Prompt]:
         """Run the prefill of a request whose decode worker is ``decode``.
 
         ``waits``: whether the response has no output yet. Until it has, the body of this context is interrupted if the
         prefill fails. Raises BusyError, KVTransferUnreachableError, PrefillRefusedError, PrefillFailedError.
         """
-        tokens = list(body.get("input_ids") or ())
-        blocks = block_hashes(tokens)
-        group = self._router.choose(blocks, len(tokens), weights=decode.weights, among=decode.partners)
+        body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
+        group = self._router.choose(blocks, tokens, weights=decode.weights, among=decode.partners)
         if group is None:
             others = [
                 channel.lifecycle.partners for channel in self._channels.values() if channel.lifecycle is not decode
@@ -177,16 +187,16 @@ class PdPairs:
         # A DP rank that the client chose applies to the decode worker.
         request = {name: value for name, value in body.items() if name not in _DECODE_ONLY_FIELDS}
         if (rank := body.get("disagg_prefill_dp_rank")) is None:
-            rank = worker.choose_rank(tokens)
+            rank = worker.choose_rank(tokens, lambda: blocks)
         if rank is not None:
             request[worker.server.dp_rank_field] = bootstrap["disagg_prefill_dp_rank"] = rank
-        self._router.started(group, len(tokens), blocks)
+        self._router.started(group, tokens, blocks)
         request = {"rid": f"kevlar-{uuid.uuid4().hex}", **request, **bootstrap, "stream": False}
-        prefilling = asyncio.ensure_future(worker.compute(path, request))
+        prefilling = asyncio.ensure_future(worker.compute(prefill.path, request, tokens, prefill.headers))
         inside = True
 
         def ended(task: asyncio.Future[Any]) -> None:
-            self._router.finished(group, worker.lifecycle.epoch, len(tokens))
+            self._router.finished(group, worker.lifecycle.epoch, tokens)
             if (task.cancelled() or task.exception() is not None) and inside and waits():
                 limit.reschedule(0.0)
 

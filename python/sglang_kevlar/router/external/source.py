@@ -18,7 +18,6 @@ from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 import msgspec
-from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice
@@ -27,11 +26,8 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
-from sglang_kevlar.router.external.channel import ExternalWorkerChannel
-from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.external.kv_events import follow, publishers_of
-from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.pd_pairs import PdPairs
 from sglang_kevlar.router.external.probe import (
     PROBE_INTERVAL_S,
@@ -55,6 +51,7 @@ from sglang_kevlar.router.external.table import (
     WorkerPoll,
     WorkerSilence,
 )
+from sglang_kevlar.router.external.worker_channel import WorkerChannel, WorkerEpoch
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +76,7 @@ class _EpochState:
     silence: WorkerSilence
     #: Chooses each request's DP rank; None leaves that to the worker.
     ranks: DpRankChoice | None
-    channel: ExternalWorkerChannel | None = None
+    channel: WorkerChannel | None = None
     #: Why the worker should get no new requests; empty if it should.
     unready: str = ""
     #: Monotonic time since which generation is paused; None if it is not.
@@ -93,25 +90,23 @@ class ExternalWorkers(GroupSource):
         first: int,
         named: Sequence[WorkerAddress],
         on_event: Callable[[Event], None],
-        model: Callable[[], Model],
-        original: Callable[[str], ClientRequest],
+        open_channel: Callable[[WorkerEpoch], WorkerChannel] = WorkerChannel,
     ) -> None:
         """``first``: the group id of the first worker. ``named``: the initial workers. ``on_event``: receives
-        membership changes. ``model``: called once the first worker is ready. ``original``: see `ExternalWorkerChannel`.
+        membership changes. ``open_channel``: constructs the channel to a worker that has become ready.
         """
         self.table: ExternalWorkerTable
         super().__init__(ExternalWorkerTable(args, first), on_event)
         for each in named:
             self.table.add(each)
         self._states: dict[int, _EpochState] = {}
-        self._args, self._make_model, self._original = args, model, original
-        self._model: Model | None = None
+        self._args, self._open_channel = args, open_channel
         self.pairs = PdPairs(args, lambda lifecycle: self.act([GroupChanged(lifecycle.group, lifecycle.epoch)]))
         self._tasks: dict[ExternalWorker, asyncio.Task[None]] = {}
         #: The model of the frontend's own worker groups, in the format of ``/server_info``; None if there are none.
         self.own_model: ServerInfo | None = None
         #: The facts of the worker that joined last.
-        self._last_joined: ServerFacts | None = None
+        self.last_joined: ServerFacts | None = None
         #: Awaited before a worker that differs from its predecessors becomes the only ready one. Receives the reason
         #: why that worker cannot resume their responses, or an empty string if it can.
         self.on_other_model: Callable[[WorkerAddress, str], Awaitable[object]] = _ignore
@@ -150,36 +145,17 @@ class ExternalWorkers(GroupSource):
         self._states.pop(g.id, None)
         self.act(events)
 
-    def renew_model(self) -> None:
-        """Rebuild the `Model` after the router's settings changed, which may change the tokens that end reasoning."""
-        self._model = self._make_model()
-        for state in self._states.values():
-            if state.channel is not None:
-                state.channel.model = self._model
-
-    def open(self, ready: GroupReady) -> ExternalWorkerChannel:
+    def open(self, ready: GroupReady) -> WorkerChannel:
         g, state = ready.lifecycle.known, self._states[ready.group]
         assert isinstance(g, ExternalWorker)
-        if self._model is None:
-            self._model = self._make_model()
         host = urlsplit(g.url).hostname or ""
         place = Place(g.url, host=host, local=False, version=f"sglang {state.facts.version}")
-
-        pd_role, pairs = state.facts.half, self.pairs
-        state.channel = ExternalWorkerChannel(
-            ready.lifecycle,
-            place,
-            state.facts,
-            state.http,
-            self._model,
-            self._original,
-            partial(_is_still_alive, ready.lifecycle, state.http),
-            self._args.moved_answers == "exact",
-            pairs if pd_role == "decode" else None,
-            state.ranks,
-        )
-        if pd_role:
-            pairs.add(state.channel)
+        is_alive = partial(_is_still_alive, ready.lifecycle, state.http)
+        pairs = self.pairs if state.facts.half == "decode" else None
+        epoch = WorkerEpoch(ready.lifecycle, place, state.facts, state.http, is_alive, pairs, state.ranks)
+        state.channel = self._open_channel(epoch)
+        if state.facts.half:
+            self.pairs.add(state.channel)
         return state.channel
 
     def end(self, order: KillGroupMessage) -> None:
@@ -247,7 +223,7 @@ class ExternalWorkers(GroupSource):
                 g, f"the worker serves {facts.model_path}, but this frontend's groups serve {own['model_path']}"
             )
             return None
-        if not self._other_ready_workers(g) and (before := self._last_joined) is not None:
+        if not self._other_ready_workers(g) and (before := self.last_joined) is not None:
             difference = facts.difference(before)
             if difference or facts.model_path != before.model_path:
                 logger.warning(
@@ -258,7 +234,7 @@ class ExternalWorkers(GroupSource):
         if difference := first_difference(facts, self._other_ready_workers(g)):
             self._exclude(g, f"other workers could not resume its responses: {difference}")
             return None
-        self._last_joined = facts
+        self.last_joined = facts
         return facts
 
     def act(self, events: list[Event]) -> None:
@@ -335,8 +311,9 @@ class ExternalWorkers(GroupSource):
             if silent_for >= self._args.lease:
                 return Loss("hang", silent, now - silent_for)
             if not silent and (loss := state.silence.look(poll, now)) is not None:
-                # With PD disaggregation, a silent worker may just be waiting for its counterpart.
-                if not state.facts.half or not await _generates_tokens(state.http):
+                # A silent worker may be waiting for its PD counterpart, or working on requests that are not streamed.
+                may_be_silent = state.facts.half or (state.channel is not None and state.channel.unstreamed)
+                if not may_be_silent or not await _generates_tokens(state.http):
                     return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since)
                 state.silence = WorkerSilence(self._args)
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
@@ -349,10 +326,10 @@ class ExternalWorkers(GroupSource):
         if responds:
             try:
                 _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_INTERVAL_S)
-                channel.loads = msgspec.convert(content["loads"], list[LoadSnapshot], strict=False)
+                channel.set_loads(content["loads"])
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
-                channel.loads = []  # older releases lack this route, or ask the scheduler
-        requests = sum(load.num_running_reqs + load.num_waiting_reqs for load in channel.loads)
+                channel.set_loads([])  # older releases lack this route, or ask the scheduler
+        requests = sum(load.requests for load in channel.loads)
         g.lifecycle.elsewhere = max(0, requests - max(mine, channel.running))
         waiting = sum(load.num_waiting_uncached_tokens for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
@@ -361,7 +338,7 @@ class ExternalWorkers(GroupSource):
         if g.lifecycle.elsewhere:
             longest = channel.server.info.get("max_req_input_len") or waiting
         prompts = min(max(waiting, sum(channel.prompts)), longest + PREFILL_BATCH_TOKENS)
-        return WorkerPoll(channel.running, channel.tokens, prompts, repr(channel.loads))
+        return WorkerPoll(channel.running - len(channel.paused), channel.tokens, prompts, repr(channel.loads))
 
 
 async def _ignore(*_: object) -> None: ...

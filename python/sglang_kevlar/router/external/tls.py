@@ -28,3 +28,13 @@ def context() -> ssl.SSLContext:
     if _args.client_cert_path is not None:
         ssl_context.load_cert_chain(_args.client_cert_path, _args.client_key_path)
     return ssl_context
+
+
+def problem(args: KevlarArgs) -> str | None:
+    """Why the certificates of these flags, which were given to `use`, are unusable; None if they are usable."""
+    if args.client_cert_path or args.ca_cert_paths:
+        try:
+            context()
+        except OSError as error:
+            return f"--client-cert-path or --ca-cert-paths cannot be used: {error}"
+    return None

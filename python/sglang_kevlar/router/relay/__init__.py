@@ -1,6 +1,6 @@
-"""Relay mode: forwards a request unchanged to an external worker if the frontend cannot parse it or lacks its route.
+"""Relay mode: the worker parses the request and writes the response, and the router forwards their bytes.
 
-`route_table` decides which requests are relayed, from what `compatibility` knows about the workers. `middleware`
-applies the decision, `targets` chooses the worker, and `proxy` forwards the request. The frontend cannot resume a
-relayed response on another worker, because it does not parse what the client has received.
+Nothing here imports SGLang. `middleware` takes a request, and `service` enters it into the journal as a
+`request.RelayedRequest`, so that routing, admission, drains and poison detection are the core's. Each `attempt` runs on
+one worker, and writes to the `client_response`. After a crash, `router.resume` continues a stream that has begun.
 """

@@ -32,11 +32,8 @@ class RouterPreparation(PreparationPlugin):
         if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
             raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
         tls.use(kevlar)
-        if kevlar.client_cert_path or kevlar.ca_cert_paths:
-            try:
-                tls.context()
-            except OSError as error:
-                raise LaunchRefusedError(f"--client-cert-path or --ca-cert-paths cannot be used: {error}") from error
+        if problem := tls.problem(kevlar):
+            raise LaunchRefusedError(problem)
         if kevlar.service_discovery and (problem := why_not_in_cluster()):
             raise LaunchRefusedError(problem)
         if kevlar.only_routes:

@@ -39,7 +39,7 @@ CLOSE_GRACE_S = 0.2
 
 class Waiting(WorkerRegistry):
     def __init__(self, args: KevlarArgs, paths: Paths, key: str | None) -> None:
-        super().__init__(ExternalWorkers(args, 0, [], self._on_event, _never, _never), paths.servers, key)
+        super().__init__(ExternalWorkers(args, 0, [], self._on_event), paths.servers, key)
         #: the server info of the first worker that responds, by its URL
         self.first: asyncio.Future[Mapping[str, ServerInfo]] = asyncio.get_running_loop().create_future()
 
@@ -47,16 +47,12 @@ class Waiting(WorkerRegistry):
         if isinstance(event, GroupReady) and not self.first.done():
             known = event.lifecycle.known
             assert isinstance(known, ExternalWorker)
-            self.first.set_result({known.url: self.plain.facts(known).info})
-
-
-def _never(*_: Any) -> Any:
-    raise AssertionError("no request is sent before the model is known")
+            self.first.set_result({known.url: self.source.facts(known).info})
 
 
 def application(servers: WorkerRegistry, key: str | None, admin_key: str | None) -> FastAPI:
     app = FastAPI()
-    routes.install(app, servers)
+    routes.install(app, servers, http_api.add_admin_route)
 
     async def alive() -> Response:
         return Response()
@@ -91,7 +87,7 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
         listening = [socket.socket(fileno=each) for each in sockets]
         port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **tls_of(server_args))
         found = pod_watches(args, servers)
-        servers.plain.start()
+        servers.source.start()
         port.start()
         for each in found:
             each.start()
@@ -103,7 +99,7 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
             await port.close()
             for each in found:
                 await each.close()
-            servers.plain.close()
+            servers.source.close()
             await asyncio.sleep(0)
 
     return asyncio.run(wait())

@@ -35,7 +35,7 @@ from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal
 from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
-from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, passing
+from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, log
 from sglang_kevlar.runtime.launcher.standby_frontend import StandbyFrontend, Started
 from sglang_kevlar.runtime.launcher.startup_progress import StartupProgress
 from sglang_kevlar.runtime.processes import full_disks, persistent_memory
@@ -449,11 +449,6 @@ class Launcher:
     def _notify_owner(self, **message: object) -> None:
         if self._owner is not None:
             self._owner.send(message)
-
-
-def log(text: str) -> None:
-    """Write a log line. Never blocks or fails, even if the log is not being read or its disk is full."""
-    passing(2).write(f"[{time.strftime('%Y-%m-%d %H:%M:%S')} kevlar] {text}\n".encode())
 
 
 def launch(

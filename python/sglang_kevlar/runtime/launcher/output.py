@@ -119,3 +119,8 @@ def copied(directory: str | None) -> Iterator[None]:
         for program in copying:
             with suppress(subprocess.TimeoutExpired):
                 program.wait(_FLUSH_TIMEOUT_S)
+
+
+def log(text: str) -> None:
+    """Write a log line. Never blocks or fails, even if the log is not being read or its disk is full."""
+    passing(2).write(f"[{time.strftime('%Y-%m-%d %H:%M:%S')} kevlar] {text}\n".encode())

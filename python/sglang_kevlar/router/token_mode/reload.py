@@ -6,6 +6,7 @@ import asyncio
 import copy
 import inspect
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from sglang.srt.entrypoints import http_server
@@ -13,40 +14,44 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.parser.template_manager import TemplateManager
 from sglang.srt.runtime_context import get_context, get_serving
 
-from sglang_kevlar.router.external.source import ExternalWorkers
+from sglang_kevlar.router.external.channel import TokenModeChannels
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.upstream.adapter import flags_api
 
 _SOURCE = "sglang_kevlar.workers"
+#: how long one reload waits for the responses in flight
+WAIT_TIMEOUT_S = 60.0
 
 
 async def reload_settings(
-    manager: Any, calls: ActiveCalls, app: Any, workers: ExternalWorkers, values: Mapping[str, Any]
+    manager: Any, calls: ActiveCalls, app: Any, channels: TokenModeChannels, values: Mapping[str, Any]
 ) -> None:
     """Parse requests with these settings from now on, and read the chat template again.
 
     The caller relays every new request that depends on the settings until this function returns. If it raises, the
-    previous settings stay in force.
+    previous settings stay in force. TimeoutError means that earlier responses are still in flight.
     """
-    await calls.wait_for_current()  # a response must not change its parser halfway
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
+        await calls.wait_for_current()  # a response must not change its parser halfway
     own_template = await asyncio.to_thread(_template_of_model, manager)
-    context, tokenizer, templates = get_context(), manager.tokenizer, TemplateManager()
+    context, templates = get_context(), TemplateManager()
     values = {name: flags_api.current_value(name, value) for name, value in values.items()}
-    previous, previous_template = {name: context.config_leaf(name) for name in values}, tokenizer.chat_template
-    context.override(_SOURCE, **values)
-    try:
-        tokenizer.chat_template = own_template
+    # The tokenizer manager caches some settings in attributes of the same name.
+    cached = {name: value for name, value in values.items() if name in vars(manager)}
+    with ExitStack() as rollback:
+        rollback.callback(context.override, _SOURCE, **{name: context.config_leaf(name) for name in values})
+        rollback.callback(setattr, manager.tokenizer, "chat_template", manager.tokenizer.chat_template)
+        rollback.callback(vars(manager).update, {name: vars(manager)[name] for name in cached})
+        context.override(_SOURCE, **values)
+        manager.tokenizer.chat_template = own_template
+        vars(manager).update(cached)
         serving = get_serving()
         templates.initialize_templates(manager, manager.model_path, serving.chat_template, serving.completion_template)
-    except Exception:
-        context.override(_SOURCE, **previous)
-        tokenizer.chat_template = previous_template
-        raise
-    # The tokenizer manager caches some settings in attributes of the same name.
-    vars(manager).update({name: value for name, value in values.items() if name in vars(manager)})
+        handlers = _new_handlers(app.state._state, templates)
+        channels.renew_model()
+        rollback.pop_all()
     http_server.get_global_state().template_manager = templates
-    _rebuild_handlers(app.state._state, templates)
-    workers.renew_model()
+    app.state._state.update(handlers)
 
 
 def _template_of_model(manager: Any) -> Any:
@@ -59,15 +64,16 @@ def _template_of_model(manager: Any) -> Any:
     return scratch.tokenizer.chat_template
 
 
-def _rebuild_handlers(state: dict[str, Any], templates: TemplateManager) -> None:
+def _new_handlers(state: Mapping[str, Any], templates: TemplateManager) -> dict[str, Any]:
     """Construct SGLang's API handlers again, in their original order, because their constructors cache settings."""
-    for name in [name for name in state if "serving" in name]:
-        old = state[name]
-        chat = state["openai_serving_chat"]
+    handlers = {name: handler for name, handler in state.items() if "serving" in name}
+    for name, old in handlers.items():
+        chat = handlers["openai_serving_chat"]
         known = vars(old) | {"template_manager": templates, "openai_serving_chat": chat, "chat_serving": chat}
         new = type(old)(**{each: known[each] for each in inspect.signature(type(old)).parameters if each in known})
         # Stored responses (--enable-response-store) outlive the reload.
         vars(new).update(
             {each: value for each, value in vars(old).items() if isinstance(value, dict) and "store" in each}
         )
-        state[name] = new
+        handlers[name] = new
+    return handlers

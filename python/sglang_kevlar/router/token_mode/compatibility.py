@@ -17,11 +17,11 @@ from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.router.external import release, settings
 from sglang_kevlar.router.external.probe import ServerInfo
-from sglang_kevlar.router.external.table import WorkerAddress
-from sglang_kevlar.router.relay import tokenizer_probe
-from sglang_kevlar.router.relay.proxy import Relay
-from sglang_kevlar.router.relay.route_table import RouteTable
-from sglang_kevlar.router.relay.targets import RelayTarget
+from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
+from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress
+from sglang_kevlar.router.relay.mode_report import Mode, ModeReport
+from sglang_kevlar.router.token_mode import tokenizer_probe
+from sglang_kevlar.router.token_mode.mode_rules import ModeRules
 
 logger = logging.getLogger(__name__)
 
@@ -37,19 +37,31 @@ class _Worker(msgspec.Struct, frozen=True):
 
 
 class WorkerCompatibility:
-    """The interface between relay mode and the rest of the frontend."""
-
-    def __init__(self, route_table: RouteTable, relay: Relay, used_settings: Mapping[str, Any]) -> None:
-        """``route_table`` is updated with the results of the comparisons. ``used_settings``: the settings that the
-        frontend has adopted from its first worker."""
-        self._route_table = route_table
-        self._at_start = route_table.unread
-        self.relay = relay
+    def __init__(
+        self,
+        rules: ModeRules,
+        known: Mapping[int, ExternalWorker],
+        used_settings: Mapping[str, Any],
+        only_routes: bool,
+    ) -> None:
+        """
+        Args:
+            rules: is updated with the results of the comparisons.
+            known: the current workers.
+            used_settings: the settings that the frontend has adopted from its first worker.
+            only_routes: whether all worker groups are external workers.
+        """
+        self.rules = rules
+        self._at_start = rules.unread
+        self._known = known
+        self._only_routes = only_routes
         self._used_settings = used_settings
         self._release = version("sglang")
         #: by URL, as of each worker's last start
         self._workers: dict[str, _Worker] = {}
         self._mismatch = ""
+        #: of a serving worker that runs another release; None if there is none
+        self.other_release_facts: ServerFacts | None = None
         #: the application, once it can tokenize
         self._app: Any = None
         #: of the workers' model; None if the frontend cannot load the model's files
@@ -65,13 +77,13 @@ class WorkerCompatibility:
     @property
     def unread(self) -> Unparsed:
         """The request types that the frontend cannot parse."""
-        return self._route_table.unread
+        return self.rules.unread
 
     async def compare(self, app: Any) -> None:
         """Find the request types that the frontend parses differently from the workers, and relay them. Call before
         serving."""
-        for server in self.relay.servers.all:
-            if await self.compare_with(app, server.server.named):
+        for worker in list(self._known.values()):
+            if await self.compare_with(app, worker.named):
                 break
         self._app = app
 
@@ -90,28 +102,31 @@ class WorkerCompatibility:
         mismatch = "" if self.unread.all else release.mismatch(self._release, info)
         if mismatch and (unknown := settings.unknown(info, ServerArgs.__struct_fields__)):
             mismatch += f". The router does not know these settings of the workers: {', '.join(unknown)}"
-        known = {each.url for each in self.relay.servers.all}
+        known = {each.url for each in self._known.values()}
         self._workers = {url: worker for url, worker in self._workers.items() if url in known}
         self._workers[server.url] = _Worker(server, info, outdated, mismatch)
 
     def follow_workers(self) -> None:
         """Call this when a worker has started or stopped serving."""
-        serving = (each.url for each in self.relay.servers.all if each.server.lifecycle.is_ready)
+        serving = (each.url for each in self._known.values() if each.lifecycle.is_ready)
         if not (workers := [self._workers[url] for url in serving if url in self._workers]):
             return
         if self._reloading is not None:
             return  # the affected requests stay relayed, whichever workers come and go
         outdated = settings.outdated_for_any([worker.outdated for worker in workers])
-        if outdated != self._route_table.outdated:
-            self._route_table.outdated = outdated
+        if outdated != self.rules.outdated:
+            self.rules.outdated = outdated
             for what, why in self._reasons(outdated).items():
-                logger.warning("Requests (%s) for workers with other settings have no failover: %s.", what, why)
-        mismatch = next((worker.mismatch for worker in workers if worker.mismatch), "")
+                logger.warning("Requests (%s) for workers with other settings use relay mode: %s.", what, why)
+        other = next((worker for worker in workers if worker.mismatch), None)
+        mismatch, self.other_release_facts = ("", None) if other is None else (other.mismatch, facts_of(other.info))
+        self.rules.is_other_release = other is not None
         if mismatch != self._mismatch:
             self._mismatch = mismatch
             self.response_headers = [(release.HEADER.encode(), self._release.encode())] if mismatch else []
             if mismatch:
-                logger.warning("Responses may differ from the workers' own: %s.", mismatch)
+                which = "Streams that relay mode cannot resume reliably" if self.rules.prefers_relay else "Requests"
+                logger.warning("%s use token mode, and may differ from the workers' own: %s.", which, mismatch)
         if self._may_reload and all(self._reasons(worker.outdated) for worker in workers):
             self._reload_if_agreed(workers)
 
@@ -137,14 +152,17 @@ class WorkerCompatibility:
                 worker = self._workers[pending.pop()]
                 compared_again.add(worker.server.url)
                 await self._compare_worker(worker.server, worker.info)
+        except TimeoutError:
+            logger.warning("The router takes the workers' new settings once the responses that use the old ones end.")
+            self._may_reload = True
         except Exception as error:
             logger.warning("The router cannot take the workers' new settings, and relays the requests: %s", error)
         self._reloading = None
         self.follow_workers()
 
-    def has_same_settings(self, worker: RelayTarget) -> bool:
-        """Whether ``worker`` parses every request as the router does."""
-        known = self._workers.get(worker.url)
+    def has_same_settings(self, url: str) -> bool:
+        """Whether this worker parses every request as the router does."""
+        known = self._workers.get(url)
         return self._reloading is None and known is not None and not self._reasons(known.outdated)
 
     async def compare_with(self, app: Any, server: WorkerAddress) -> bool:
@@ -155,28 +173,31 @@ class WorkerCompatibility:
             logger.warning("The tokenizer probe of %s failed: %s", server.url, error or type(error).__name__)
             return False
         for what, why in self._reasons(unread).items():
-            if why not in self._reasons(self._route_table.unread).values():
+            if why not in self._reasons(self.rules.unread).values():
                 logger.error("Worker %s parses requests differently (%s): %s.", server.url, what, why)
-        if self._route_table.only_routes:  # otherwise this launch's own groups parse them as this frontend does
-            self._route_table.unread, self._route_table.new_fields = unread, newer
+        if self._only_routes:  # otherwise this launch's own groups parse them as this frontend does
+            self.rules.unread, self.rules.new_fields = unread, newer
         return True
 
     @staticmethod
     def _reasons(unread: Unparsed) -> dict[str, str]:
         return {what: why for what, why in msgspec.structs.asdict(unread).items() if why}
 
-    def status(self) -> dict[str, Any]:
-        """Which request types are relayed without failover, and how many requests have been."""
-        because = self._reasons(self._route_table.unread)
-        if self._route_table.new_fields:
-            newer = sorted(frozenset().union(*self._route_table.new_fields.values()))
+    def relay_reasons(self) -> dict[str, str]:
+        """Which request types are relayed because the router cannot parse them, and why."""
+        because = self._reasons(self.rules.unread)
+        if self.rules.new_fields:
+            newer = sorted(frozenset().union(*self.rules.new_fields.values()))
             because["fields"] = f"only the workers know {', '.join(newer)}"
-        for why in self._reasons(self._route_table.outdated).values():
+        for why in self._reasons(self.rules.outdated).values():
             because["settings"] = why
-        other_release = {"other_release": self._mismatch} if self._mismatch else {}
-        return {"because": because, "requests": self.relay.relayed.total(), **other_release}
+        return because
 
-    async def close(self) -> None:
+    def status(self, modes: ModeReport) -> dict[str, Any]:
+        """A router's part of /kevlar/status."""
+        default: Mode = "relay" if self.rules.unread.all or self.rules.prefers_relay else "token"
+        return modes.status(default, self.relay_reasons(), self._mismatch)
+
+    def close(self) -> None:
         if self._reloading is not None:
             self._reloading.cancel()
-        await self.relay.close()

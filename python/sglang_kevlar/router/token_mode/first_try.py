@@ -5,7 +5,7 @@ A worker may accept what the router refuses: the router knows neither its enviro
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -20,8 +20,8 @@ class FirstTry:
 
     __slots__ = ("_chunks", "_has_read_all", "_headers", "_outcome", "_receive", "_send", "refusal")
 
-    def __init__(self, receive: Receive, send: Send, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
-        """``headers`` are added to the response."""
+    def __init__(self, receive: Receive, send: Send, headers: Callable[[], Sequence[tuple[bytes, bytes]]]) -> None:
+        """``headers`` is called when a response is sent, and returns headers to add."""
         self._receive, self._send, self._headers = receive, send, headers
         self._outcome = RequestOutcome()
         self._chunks: list[bytes] = []
@@ -43,7 +43,12 @@ class FirstTry:
         """Send what was held back."""
         held, self.refusal = self.refusal, []
         for message in held:
-            await self._send(message)
+            await self.send_with_headers(message)
+
+    async def send_with_headers(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": [*message.get("headers", ()), *self._headers()]}
+        await self._send(message)
 
     async def _receive_and_keep(self) -> Message:
         message = await self._receive()
@@ -57,7 +62,6 @@ class FirstTry:
         # ``outcome.failure`` marks Kevlar's own refusals, such as that of a request that would crash a worker.
         is_final = outcome.submitted or outcome.first_token or outcome.is_unsafe or outcome.failure is not None
         if message["type"] == "http.response.start":
-            message = {**message, "headers": [*message.get("headers", ()), *self._headers]}
             # SGLang refuses a streamed request with status 200 and an error event.
             if not is_final and (message["status"] in _REFUSALS or is_stream(message)):
                 self.refusal.append(message)
@@ -68,4 +72,4 @@ class FirstTry:
             if is_final:
                 await self.release()
             return
-        await self._send(message)
+        await self.send_with_headers(message)

@@ -1,0 +1,261 @@
+"""The channel to one epoch of an external worker, as both router modes use it. Each request runs as one asyncio task.
+
+The channel tracks what the worker has to do, for hang detection, poison requests and PD disaggregation. Relay mode
+sends it a `ChannelTask`. Token mode's subclass (`external.channel`) also takes SGLang's messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
+from sglang_kevlar.core.finish_reasons import Reason
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import Place, QueuedChannel
+from sglang_kevlar.core.interfaces import Abort
+from sglang_kevlar.router.external.http import WorkerHttp, message_of
+from sglang_kevlar.router.external.pd_pairs import (
+    BusyError,
+    PdPairs,
+    PrefillFailedError,
+    PrefillLostError,
+    PrefillRefusedError,
+)
+from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
+from sglang_kevlar.router.external.server_info import ServerFacts
+
+#: How often a response is resumed on the same worker after its connection broke.
+MAX_RECONNECTS = 3
+#: A request fails once this many prefill workers have crashed on its prompt.
+MAX_PREFILL_CRASHES = 3
+#: The statuses by which a worker reports a full queue, the retry interval, and how long to keep retrying.
+QUEUE_FULL_STATUSES, BUSY_RETRY_INTERVAL_S, BUSY_TIMEOUT_S = (429, 503), 0.5, 60.0
+#: How many prompts a worker is assumed to prefill at once.
+MAX_CONCURRENT_PREFILLS = 8
+#: Timeout of a control request.
+CONTROL_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class WorkerEpoch:
+    """What `source.ExternalWorkers` knows of a worker that has become ready."""
+
+    lifecycle: GroupLifecycle
+    place: Place
+    facts: ServerFacts
+    http: WorkerHttp
+    #: After a connection broke: waits until the worker responds (True) or its epoch ends (False).
+    is_alive: Callable[[], Awaitable[bool]]
+    #: Provides prefill workers; None unless this is a decode worker.
+    pairs: PdPairs | None = None
+    #: Chooses each request's DP rank; None leaves that to the worker.
+    ranks: DpRankChoice | None = None
+
+
+class RankLoad(msgspec.Struct):
+    """The fields of one DP rank in ``/v1/loads`` that the router reads."""
+
+    timestamp: float = 0.0
+    dp_rank: int = 0
+    num_running_reqs: int = 0
+    num_waiting_reqs: int = 0
+    num_waiting_uncached_tokens: int = 0
+    num_used_tokens: int = 0
+    num_total_tokens: int = 0
+
+    @property
+    def requests(self) -> int:
+        return self.num_running_reqs + self.num_waiting_reqs
+
+
+class ChannelTask(ABC):
+    """An attempt that talks to the worker by itself. An abort or the fence cancels it."""
+
+    #: the attempt's wire id
+    rid: str
+
+    @abstractmethod
+    async def run(self, channel: WorkerChannel) -> None: ...
+
+
+@dataclass
+class AbortTask:
+    """The `core.interfaces.Abort` of a router without SGLang."""
+
+    rid: str | None = None
+    abort_all: bool = False
+    finished_reason: Reason = None
+    abort_message: str | None = None
+
+
+class WorkerChannel(QueuedChannel):
+    remote = True
+    reports_progress = False
+
+    def __init__(self, epoch: WorkerEpoch) -> None:
+        super().__init__(epoch.lifecycle, epoch.place)
+        self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
+        self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
+        self._runs: dict[str, asyncio.Task[None]] = {}
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        #: Tokens to prefill for each request that has produced no output yet.
+        self.prompt_tokens: dict[str, int] = {}
+        #: Requests that the worker has accepted and that have no output yet, with the callback that reports each as
+        #: started. None once it was called.
+        self._accepted: dict[str, Callable[[], object] | None] = {}
+        self._throttle = PrefillThrottle()
+        #: Migrated requests in prefill on this worker: token count and monotonic start time.
+        self._prefilling: dict[str, tuple[int, float]] = {}
+        #: Requests that show no output before their end, so that their silence is no sign of a hang.
+        self.unstreamed: set[str] = set()
+        #: Requests whose output is not being read, because their clients are slow.
+        self.paused: set[str] = set()
+        #: Tokens received from the worker so far. In relay mode, each event counts as one.
+        self.tokens = 0
+        #: The last load report of each of the worker's schedulers, as the worker sent it and parsed.
+        self.load_report: list[Any] = []
+        self.loads: list[RankLoad] = []
+
+    def assigns_shadow(self) -> bool:
+        return False
+
+    @property
+    def running(self) -> int:
+        return len(self._runs)
+
+    @property
+    def prompts(self) -> Collection[int]:
+        """Tokens to prefill for each request that has produced no output yet."""
+        return self.prompt_tokens.values()
+
+    def set_loads(self, report: Any) -> None:
+        """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
+        self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
+
+    def choose_rank(self, prompt_tokens: int, blocks: Callable[[], Sequence[int]]) -> int | None:
+        """The DP rank for a request, or None if the worker decides. ``blocks`` returns the prompt's block hashes."""
+        if self._ranks is None:
+            return None
+        self._ranks.observe(DpRankLoad(r.dp_rank, r.timestamp, r.requests, r.num_total_tokens) for r in self.loads)
+        return self._ranks.choose(prompt_tokens, blocks=blocks())
+
+    # ---- requests ------------------------------------------------------------------------------------------------
+
+    def send(self, message: Any) -> None:
+        if self.closed:
+            return
+        if isinstance(message, ChannelTask):
+            self._start(message.rid, message.run(self))
+        elif isinstance(message, AbortTask):
+            self._cancel(message)
+
+    def _start(self, rid: str, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._runs[rid] = asyncio.get_running_loop().create_task(coroutine)
+        task.add_done_callback(lambda _: self._forget(rid))
+
+    def _cancel(self, abort: Abort) -> list[str]:
+        """Cancel the requests that an abort names. Returns their ids."""
+        if abort.rid in self._runs and not abort.abort_all:
+            rids = [abort.rid]
+        else:  # the worker's other clients keep their requests, even when all of ours are aborted
+            rids = [rid for rid in self._runs if abort.abort_all or rid.startswith(abort.rid or "\0")]
+        for rid in rids:
+            self._runs.pop(rid).cancel()
+        return rids
+
+    def _forget(self, rid: str) -> None:
+        self._runs.pop(rid, None)
+        self.prompt_tokens.pop(rid, None)
+        self._accepted.pop(rid, None)
+        self.unstreamed.discard(rid)
+        self.paused.discard(rid)
+        self._end_prefill(rid)
+
+    async def admit_migrated(self, rid: str, tokens: int) -> None:
+        """Wait until the worker may prefill a migrated request, see `prefill_throttle`."""
+        await self._throttle.begin(tokens)
+        self._prefilling[rid] = tokens, time.monotonic()
+
+    def accepted(self, rid: str, on_started: Callable[[], object]) -> None:
+        """The worker has the request. ``on_started`` is called once the worker may be prefilling it."""
+        self._accepted.setdefault(rid, on_started)
+        self._report_started()
+
+    def prefilled(self, rid: str) -> None:
+        """The request's prefill is done."""
+        self._accepted.pop(rid, None)
+        self._report_started()
+        self._end_prefill(rid, pause=True)
+
+    def _report_started(self) -> None:
+        """Report the requests that the worker may be prefilling, so that a crash can be attributed to one of them.
+
+        The worker reports nothing before a request's first token, but it starts requests in order, and only a few at a
+        time.
+        """
+        for rid, on_started in list(islice(self._accepted.items(), MAX_CONCURRENT_PREFILLS)):
+            if on_started is not None:
+                self._accepted[rid] = None
+                on_started()
+
+    def _end_prefill(self, rid: str, pause: bool = False) -> None:
+        """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
+        tokens, since = self._prefilling.pop(rid, (0, 0.0))
+        if tokens:
+            self._throttle.end(tokens, DECODE_TIME_RATIO * (time.monotonic() - since) if pause else 0.0)
+
+    async def compute(self, path: str, body: Mapping[str, Any], prompt_tokens: int, headers: bytes = b"") -> Any:
+        """Prefill a request that another worker decodes. Returns this worker's response.
+
+        Raises BusyError, PrefillRefusedError, PrefillFailedError.
+        """
+        key, task = f"prefill {body['bootstrap_room']}", asyncio.current_task()
+        assert task is not None
+        self._runs[key], self.prompt_tokens[key] = task, prompt_tokens
+        try:
+            status, content = await self.http.ask(path, body=body, headers=headers)
+        except asyncio.CancelledError:
+            if isinstance(body["rid"], str):
+                self.abort_at_worker(body["rid"])
+            raise
+        except OSError as error:
+            kind = PrefillFailedError if await self.is_alive() else PrefillLostError
+            raise kind(f"prefill worker {self.http.url}: {error}") from error
+        finally:
+            self._forget(key)
+        self.tokens += 1
+        if status == 200:
+            return content
+        message = message_of(content, status)
+        if status in QUEUE_FULL_STATUSES:
+            raise BusyError(message)
+        raise PrefillRefusedError(status, message) if status < 500 else PrefillFailedError(message)
+
+    def abort_at_worker(self, rid: str) -> None:
+        """``rid``: the id under which the worker knows the request."""
+
+        async def abort() -> None:
+            with suppress(OSError):  # the worker also aborts a request whose connection closes
+                await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
+
+        self._spawn(abort())
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
+
+    def close(self) -> None:
+        super().close()
+        for task in self._runs.values():
+            task.cancel()
+        self._runs.clear()

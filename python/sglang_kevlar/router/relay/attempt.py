@@ -1,0 +1,316 @@
+"""One attempt of a relayed request: forwards the request to a worker, or resumes its stream there."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.journal import Attempt
+from sglang_kevlar.observability.events import FailoverEvents
+from sglang_kevlar.observability.latency import RollingLatency
+from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
+from sglang_kevlar.router.external.http import ServerConnection
+from sglang_kevlar.router.external.pd_pairs import (
+    BusyError,
+    KVTransferUnreachableError,
+    PrefillLostError,
+    PrefillRefusedError,
+)
+from sglang_kevlar.router.external.worker_channel import (
+    MAX_PREFILL_CRASHES,
+    MAX_RECONNECTS,
+    QUEUE_FULL_STATUSES,
+    ChannelTask,
+    WorkerChannel,
+)
+from sglang_kevlar.router.relay.http_request import response_headers
+from sglang_kevlar.router.relay.mode_report import ModeReport
+from sglang_kevlar.router.relay.request import RelayedRequest
+from sglang_kevlar.router.relay.worker_client import WorkerClient
+from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, WholeEvents
+from sglang_kevlar.router.resume import routes
+from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
+from sglang_kevlar.router.resume.transcript import TranscriptLostError
+from sglang_kevlar.server.midstream_errors import is_stream
+
+logger = logging.getLogger(__name__)
+
+#: A request that is not streamed shows no first token. After this time it counts as prefilled, and so is no longer
+#: suspected of a crash.
+PRESUMED_PREFILL_S = 2.0
+#: A response that is not streamed is buffered up to this size, so that it can be requested again until it is complete.
+MAX_BUFFERED_BYTES = 16 << 20
+
+
+@dataclass(frozen=True)
+class RelayContext:
+    """What all attempts of a router share."""
+
+    failover: Failover[Any]
+    events: FailoverEvents
+    latency: RollingLatency
+    stalls: StallDetector
+    modes: ModeReport
+    settings: ResumeSettings
+    #: --max-redirects
+    max_redirects: int
+
+
+class RelayAttempt(ChannelTask):
+    """It is also the `resume.stream.Client` of its stream."""
+
+    def __init__(self, context: RelayContext, request: RelayedRequest, attempt: Attempt) -> None:
+        self.rid = attempt.wire_rid
+        self._context, self._request, self._attempt = context, request, attempt
+        self._entry, self._response = request.entry, request.response
+        self._channel: WorkerChannel
+        self._worker: WorkerClient
+
+    def _is_current(self) -> bool:
+        """False once the attempt is fenced, or the request has ended."""
+        return self._entry.attempt is self._attempt
+
+    async def run(self, channel: WorkerChannel) -> None:
+        request = self._request
+        self._channel = channel
+        worker = WorkerClient(channel, self.rid, request.job.http, request.prompt, self._on_sending, self._is_current)
+        self._worker = worker
+        previous, request.task = request.task, asyncio.current_task()
+        try:
+            if previous is not None:
+                await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
+            self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
+            self._response.on_congestion()
+            if self._entry.redirects and request.job.http.is_streamed:
+                await channel.admit_migrated(self.rid, request.prompt.tokens + request.events)
+            await self._run_with_reconnects()
+        except (CannotResumeError, TranscriptLostError) as why:
+            self._refuse(Failure(502, f"its worker was lost, and it cannot be resumed: {why}", "not_continuable"))
+        except PrefillRefusedError as refused:
+            self._refuse(Failure(refused.status, str(refused), "invalid"))
+        except (BusyError, KVTransferUnreachableError) as why:
+            if not self._try_other_worker():
+                self._refuse(Failure(503, f"no worker can take it now: {why}", "queue_full", RETRY_AFTER))
+        except Exception as error:  # otherwise the client would wait forever
+            if self._is_current():
+                self._context.failover.dispatcher.fail(self._entry.rid, error)
+        finally:
+            self._response.on_congestion = lambda: None
+            del self._worker  # break the reference cycle, which would keep the body until the next garbage collection
+
+    async def _run_with_reconnects(self) -> None:
+        """Returns when the request has ended, or has left this worker."""
+        disconnects = prefill_crashes = 0
+        while True:
+            try:
+                return await (self._resume() if self._response.has_started else self._forward())
+            except OSError as error:
+                disconnects += 1
+                prefill_crashes += isinstance(error, PrefillLostError)
+                broke = f"the connection to {self._channel.http.url} broke ({type(error).__name__}: {error})"
+            stream = self._request.stream
+            if not self._is_current():
+                return
+            if self._response.has_started and stream is not None and stream.is_complete:
+                return self._finish()
+            if (why := self._entry.non_resumable_reason) is not None:
+                return self._refuse(Failure(502, f"{broke}, and {why}", "not_continuable"))
+            if prefill_crashes >= MAX_PREFILL_CRASHES:
+                return self._refuse(Failure(503, f"{prefill_crashes} prefill workers crashed on its prompt", "poison"))
+            if not await self._channel.is_alive():
+                return  # the core migrates the request
+            if disconnects > min(MAX_RECONNECTS, self._context.max_redirects):
+                if not (self._context.max_redirects and self._try_other_worker()):
+                    self._refuse(Failure(502, f"{broke} {disconnects} times", "redirect_limit", RETRY_AFTER))
+                return
+
+    def _on_sending(self) -> None:
+        if not self._is_current():
+            return
+        journal, entry, job = self._context.failover.journal, self._entry, self._request.job
+        if not job.is_idempotent:
+            journal.forbid_resume(entry, "a request to a route that the router does not know is not sent twice")
+        if job.reason is not None:
+            self._channel.accepted(self.rid, self._on_started)
+
+    def _on_started(self) -> None:
+        if self._is_current():
+            self._context.failover.journal.mark_started(self._entry, recomputed_tokens=0)
+
+    # ---- the client has nothing yet ------------------------------------------------------------------------------
+
+    async def _forward(self) -> None:
+        request, http, facts = self._request, self._request.job.http, self._channel.server
+        if request.stream is not None:
+            request.stream.close()
+        request.stream, request.first_facts = None, facts
+        presumed_prefill = None
+        if http.is_streamed and http.method == b"POST":
+            request.stream = routes.open_stream(http.path, http.body, http.fields, facts, self._context.settings)
+        else:
+            self._channel.unstreamed.add(self.rid)
+            presumed_prefill = asyncio.get_running_loop().call_later(PRESUMED_PREFILL_S, self._presume_prefilled)
+        body = http.body if request.stream is None else request.stream.first_body
+        try:
+            exchange = self._worker.forward(body, request.job.is_idempotent, lambda: self._response.has_started)
+            async with exchange as (status, connection):
+                # Only one worker has a stored response.
+                is_missing = status == 404 and http.path.startswith("/v1/responses")
+                if (is_missing or status in QUEUE_FULL_STATUSES) and self._try_other_worker():
+                    return
+                streams = is_stream({"headers": connection.headers})
+                if http.method == b"HEAD":
+                    self._start(status, connection, b"")
+                    connection.close()  # the parser would wait for a body
+                elif streams and status == 200 and request.stream is not None:
+                    await self._forward_stream(connection, request.stream)
+                else:
+                    await self._forward_opaque(status, connection, streams)
+        finally:
+            if presumed_prefill is not None:
+                presumed_prefill.cancel()
+        self._finish()
+
+    async def _forward_stream(self, connection: ServerConnection, stream: RelayedStream) -> None:
+        channel, entry, attempt, response = self._channel, self._entry, self._attempt, self._response
+        forward, write = stream.forward, self._write
+
+        def take(events: bytes) -> None:
+            """This runs for every token."""
+            channel.tokens += 1
+            if entry.attempt is not attempt:
+                return
+            if response.has_started:
+                if events := forward(events):
+                    write(events)
+            else:
+                self._check_first_events(events)
+                if events := forward(events):
+                    self._start(200, connection, events)
+                    write(events)
+
+        await connection.give(WholeEvents(stream.event_end, take).feed)
+        if not (stream.is_complete or stream.transcript.last.startswith(ERROR_EVENT)):
+            raise ConnectionError("the stream ended before its last event")
+
+    def _check_first_events(self, events: bytes) -> None:
+        try:
+            self._worker.check_first_events(events)
+        except BusyError:
+            if self._has_other_worker():
+                raise  # otherwise the client gets the worker's own refusal
+
+    async def _forward_opaque(self, status: int, connection: ServerConnection, streams: bool) -> None:
+        """Forward a response that cannot be resumed. Unless it is a stream, it is held back until it is complete."""
+        buffered = bytearray()
+
+        def take(chunk: bytes) -> None:
+            self._channel.tokens += 1
+            if not self._is_current():
+                return
+            if not self._response.has_started:
+                buffered.extend(chunk)
+                if not streams and len(buffered) <= MAX_BUFFERED_BYTES:
+                    return
+                why = "relay mode cannot resume a response of this route"
+                self._context.failover.journal.forbid_resume(self._entry, why)
+                self._start(status, connection, chunk := bytes(buffered))
+                buffered.clear()
+            self._write(chunk)
+
+        self._request.stream = None
+        await connection.give(take)
+        if self._is_current() and not self._response.has_started:
+            self._start(status, connection, b"")
+            self._response.finish(bytes(buffered))
+            self._note_progress()
+
+    def _start(self, status: int, connection: ServerConnection, first_chunk: bytes) -> None:
+        headers = [*response_headers(connection.headers, self._channel.http.url)]
+        if (reason := self._request.job.reason) is not None:
+            is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)
+            if not (reason == "refused" and is_refusal):  # then both modes agree
+                headers += self._context.modes.relayed(reason, self._entry.non_resumable_reason is None)
+        self._response.start(status, headers)
+
+    def _presume_prefilled(self) -> None:
+        if self._is_current():
+            self._channel.prefilled(self.rid)
+            self._context.failover.journal.mark_progress(self._entry)
+
+    # ---- the client has part of a stream -------------------------------------------------------------------------
+
+    async def _resume(self) -> None:
+        stream, first_facts = self._request.stream, self._request.first_facts
+        assert stream is not None and first_facts is not None, "other responses that have started are not resumed"
+        if not stream.is_complete:
+            if difference := self._channel.server.difference(first_facts):
+                raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
+            self._worker.event_end = stream.event_end
+            await stream.resume(self._worker, self)
+        self._finish()
+
+    def write(self, events: bytes) -> None:
+        if events and self._is_current():
+            self._write(events)
+
+    def mark_approximate(self, why: str) -> None:
+        if self._context.settings.exact_only:
+            raise CannotResumeError(f"{why} (--moved-answers exact)")
+        if why != self._entry.approximate:
+            self._context.events.approximate(self._entry.rid, why, first=not self._entry.approximate)
+            self._context.failover.journal.mark_approximate(self._entry, why)
+
+    # ---- output and end ------------------------------------------------------------------------------------------
+
+    def _write(self, events: bytes) -> None:
+        """This runs for every token."""
+        request, entry, now = self._request, self._entry, time.monotonic()
+        self._response.write(events, now)
+        if (since := request.waits_since) is None:
+            return
+        if entry.had_token:
+            if now - since > STALL_MIN_S:
+                self._context.stalls.went_on(self._channel.lifecycle, entry.rid, since, now, 1, False)
+        elif request.stream is None or request.stream.has_tokens:
+            self._note_progress()
+        else:
+            return
+        self._context.latency.tokens(now, now - since, 1, not request.events)
+        request.waits_since = now
+        request.events += 1
+
+    def _note_progress(self) -> None:
+        self._worker.on_first_output()
+        self._context.failover.journal.mark_progress(self._entry)
+        if self._entry.redirects:
+            # The relay does not learn how much of the context the worker had cached.
+            self._context.events.resumed(self._entry.rid, recomputed_tokens=0, restored_tokens=0)
+            self._context.failover.dispatcher.pump()  # suspects wait until the migrated streams have resumed
+
+    def _finish(self) -> None:
+        if self._is_current():
+            self._response.finish()
+            self._context.failover.dispatcher.close(self._entry)
+            self._context.failover.dispatcher.pump()
+
+    def _refuse(self, failure: Failure) -> None:
+        if self._is_current():
+            named = replace(failure, message=f"request {self._entry.rid}: {failure.message}")
+            self._context.failover.dispatcher.refuse(self._request, named)
+
+    def _has_other_worker(self) -> bool:
+        return bool(self._context.failover.retries.untried_groups(self._request, self._channel.group))
+
+    def _try_other_worker(self) -> bool:
+        """Migrate the request to a worker that has not refused it yet. Returns whether the request has left."""
+        if self._is_current():
+            self._context.failover.retries.avoid_full_group(self._request, self._channel.group)
+            self._context.failover.dispatcher.pump()
+        return not self._is_current()

@@ -1,0 +1,103 @@
+"""A relayed request in flight, as the core sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from array import array
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.journal import Attempt, Entry
+from sglang_kevlar.observability.metrics import RelayReason
+from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.relay.client_response import ClientResponse
+from sglang_kevlar.router.relay.http_request import HttpRequest
+from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
+from sglang_kevlar.router.resume.stream import RelayedStream
+
+
+@dataclass(frozen=True, slots=True)
+class RelayJob:
+    """What to relay, and how."""
+
+    http: HttpRequest
+    #: why the request is in relay mode; None if it only asks about a worker, so that no mode applies
+    reason: RelayReason | None
+    #: False for a route that the router does not know, which may change a worker's state
+    is_idempotent: bool = True
+    #: the worker that should get the request, if the caller has chosen one
+    group: int | None = None
+
+
+class RelayedRequest(InFlight):
+    """It is its own `Outcome`, because the worker splits a batch into sub-requests, and the router does not."""
+
+    is_relayed = True
+
+    def __init__(
+        self,
+        entry: Entry,
+        job: RelayJob,
+        prompt: PromptEstimate,
+        response: ClientResponse,
+        make_attempt: Callable[[RelayedRequest, Attempt], object],
+    ) -> None:
+        super().__init__(entry, self)
+        self.rids: dict[str, None] = {}
+        self.job = job
+        self.prompt = prompt
+        self.response = response
+        self._make_attempt = make_attempt
+        #: records the response and resumes it; None unless the response is a stream of a route that can be resumed
+        self.stream: RelayedStream | None = None
+        #: of the worker that began the response
+        self.first_facts: ServerFacts | None = None
+        #: runs the last attempt
+        self.task: asyncio.Task[Any] | None = None
+        #: how many events the client has received, which is about its number of tokens
+        self.events = 0
+
+    @property
+    def blocks(self) -> array[int]:
+        return self.prompt.blocks
+
+    @property
+    def fingerprint(self) -> frozenset[Hashable]:
+        return frozenset([self.digest()])
+
+    @property
+    def migrates_without_loss(self) -> bool:
+        if self.response.has_started:
+            return self.stream is not None and self.stream.resumes_exactly_at_once
+        return self.job.is_idempotent and not self.entry.had_token
+
+    def digest(self) -> bytes:
+        return hashlib.sha256(self.job.http.target + b"\n" + self.job.http.body).digest()
+
+    def for_attempt(self, attempt: Attempt, other_host: bool = False) -> object:
+        return self._make_attempt(self, attempt)
+
+    def avoid_cached_kv(self) -> None:
+        """The router does not see a relayed request's NaN logits, so it never asks for this."""
+
+    def fail(self, failure: Failure) -> bool:
+        if failure.kind == "not_continuable":  # a new request would succeed
+            failure = replace(failure, status=502, retry_after=RETRY_AFTER if self.job.is_idempotent else None)
+        self.response.fail(failure)
+        return False  # there are no sub-requests to abort
+
+    def close(self) -> None:
+        if self.stream is not None:
+            self.stream.close()
+        # `Dispatcher.refuse` reports its failure right after this call.
+        asyncio.get_running_loop().call_soon(self._after_close)
+
+    def _after_close(self) -> None:
+        self.outcome = self.task = None  # reference cycles would keep the body until the next garbage collection
+        if not self.response.has_ended:
+            self.response.fail(Failure(500, f"request {self.entry.rid} was aborted by /abort_request", "invalid"))

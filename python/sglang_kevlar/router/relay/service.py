@@ -1,0 +1,175 @@
+"""Enters relayed requests into the failover core, and sends admin requests to all workers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from starlette.types import Receive, Scope, Send
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.observability.events import FailoverEvents
+from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.observability.stall_reports import StallReports
+from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.external.table import ExternalWorker
+from sglang_kevlar.router.external.worker_channel import WorkerChannel
+from sglang_kevlar.router.relay import prompt_estimate
+from sglang_kevlar.router.relay.attempt import RelayAttempt, RelayContext
+from sglang_kevlar.router.relay.client_response import ClientResponse
+from sglang_kevlar.router.relay.http_request import HttpRequest
+from sglang_kevlar.router.relay.mode_report import ModeReport
+from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
+from sglang_kevlar.router.relay.worker_client import WorkerClient
+from sglang_kevlar.router.resume import reasoning_probe
+from sglang_kevlar.router.resume.stream import ResumeSettings
+from sglang_kevlar.router.resume.transcript import TranscriptBudget
+from sglang_kevlar.server import fast_path, request_ids
+from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
+from sglang_kevlar.server.routing_hints import routing_key
+
+logger = logging.getLogger(__name__)
+
+#: each worker's timeout for a request that is broadcast to all
+BROADCAST_TIMEOUT_S = 30.0
+#: how much of a client's ``x-request-id`` goes into the id under which the log names the request
+MAX_REQUEST_ID_BYTES = 64
+
+
+class Relay(RequestHooks):
+    def __init__(
+        self,
+        args: KevlarArgs,
+        failover: Failover[Any],
+        workers: Mapping[int, ExternalWorker],
+        events: FailoverEvents,
+        stalls: StallReports,
+        metrics: NoMetrics,
+    ) -> None:
+        """``workers``: the current external workers, by group id. ``events``, ``stalls``: those of ``failover``."""
+        self._args = args
+        self._failover = failover
+        self.workers = workers
+        self.modes = ModeReport(metrics)
+        budget = TranscriptBudget(args.relay_memory << 20)
+        self.settings = ResumeSettings(budget, args.moved_answers == "exact", args.hold_tool_calls)
+        context = RelayContext(
+            failover, events, stalls.latency, stalls.detector, self.modes, self.settings, args.max_redirects
+        )
+        self._make_attempt = partial(RelayAttempt, context)
+        #: for a graceful shutdown
+        self.responses = RelayedResponses()
+        self._probe: asyncio.Task[None] | None = None
+        failover.hooks.append(self)
+
+    # ---- workers -------------------------------------------------------------------------------------------------
+
+    def serving(self) -> list[WorkerChannel]:
+        """The channels of the external workers that get requests now, the least busy first."""
+        groups = self._failover.groups
+        loads = groups.router.groups
+        channels = (groups.channels[group] for group in sorted(loads, key=lambda group: loads[group].all_requests))
+        return [channel for channel in channels if isinstance(channel, WorkerChannel)]
+
+    def choose(self) -> WorkerChannel | None:
+        """The worker for the current request, by --policy but without a look at the prompt; None if none serves."""
+        chosen, serving = self._failover.groups.router.for_unparsed(routing_key.get()), self.serving()
+        return next((channel for channel in serving if channel.group == chosen), serving[0] if serving else None)
+
+    def load(self, worker: ExternalWorker) -> int:
+        """The number of this router's requests in flight on the worker, in both modes."""
+        return self._failover.groups.router.requests_on(worker.id)
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        if isinstance(channel, WorkerChannel) and self._args.only_routes and (not self._probe or self._probe.done()):
+            nothing = HttpRequest(b"POST", "", b"", (), b"", {})
+            worker = WorkerClient(channel, "probe", nothing, prompt_estimate.estimate({}))
+            self._probe = asyncio.get_running_loop().create_task(reasoning_probe.probe(worker, self.settings))
+
+    # ---- requests ------------------------------------------------------------------------------------------------
+
+    async def to_one(self, job: RelayJob, scope: Scope, receive: Receive, send: Send) -> None:
+        """Relay a request to one worker, and to the next if that one is lost."""
+        await self.responses.run(scope, receive, send, partial(self._relay, job, scope, receive))
+
+    async def _relay(self, job: RelayJob, scope: Scope, receive: Receive, downstream: StartedResponse) -> None:
+        if not self.workers:
+            why = "no worker is registered yet: add one by POST /workers"
+            return await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER))
+        bound_to = None
+        # A question about the workers is not held. Beside groups of its own, a frontend has to pick an external worker.
+        if job.reason is None or not self._args.only_routes:
+            await self._failover.first_group()
+            if not (serving := self.serving()):
+                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", RETRY_AFTER))
+            bound_to = None if self._args.only_routes else serving[0].group
+        response = ClientResponse(downstream, scope.get(fast_path.SCOPE_KEY))
+        request = self._submit(job, response, bound_to)
+        try:
+            await response.deliver(receive, partial(self._abandon, request))
+        finally:
+            self._abandon(request)
+
+    def _submit(self, job: RelayJob, response: ClientResponse, bound_to: int | None) -> RelayedRequest:
+        dispatcher, prompt = self._failover.dispatcher, prompt_estimate.estimate(job.http.fields)
+        entry = dispatcher.open_entry(
+            _new_rid(job.http),
+            prompt_tokens=prompt.tokens,
+            max_new_tokens=prompt.max_new_tokens,
+            non_resumable_reason=None,
+            bound_to=bound_to,
+            pinned_group=None,
+            call=None,
+        )
+        request = RelayedRequest(entry, job, prompt, response, self._make_attempt)
+        request.preferred_group = job.group
+        if job.group is None:
+            request.preferred_group = self._failover.groups.router.of_key(routing_key.get())
+        dispatcher.add(request, is_probe=False)
+        dispatcher.place(request)
+        return request
+
+    def _abandon(self, request: RelayedRequest) -> None:
+        """End a request whose client is gone. Closing the connection to its worker aborts it there."""
+        dispatcher = self._failover.dispatcher
+        if dispatcher.in_flight.get(request.entry.rid) is request:
+            if request.entry.attempt is not None:
+                dispatcher.abort_attempt(request)
+            dispatcher.close(request.entry)
+            dispatcher.pump()
+
+    async def to_all(self, request: HttpRequest) -> Mapping[str, str]:
+        """Broadcast a request to all workers. Returns the errors, by URL."""
+        workers = [*self.workers.values()]
+        problems = await asyncio.gather(*(_problem_at(worker, request) for worker in workers))
+        return {worker.url: problem for worker, problem in zip(workers, problems, strict=True) if problem}
+
+
+def _new_rid(request: HttpRequest) -> str:
+    """Unique, and searchable by the request's ``x-request-id``."""
+    given = next((value for name, value in request.headers if name == request_ids.HEADER), b"relayed")
+    return f"{given[:MAX_REQUEST_ID_BYTES].decode('latin-1')}.{os.urandom(6).hex()}"
+
+
+async def _problem_at(worker: ExternalWorker, request: HttpRequest) -> str:
+    """Send an admin request to a worker. Returns why it failed; empty if it did not."""
+    http = WorkerHttp(worker.url, worker.named.key)
+    exchange = http.exchange(request.method, request.target, request.header_lines(http.key is not None), request.body)
+    try:
+        async with asyncio.timeout(BROADCAST_TIMEOUT_S), exchange as (status, connection):
+            text = (await connection.read()).decode(errors="replace")
+    except OSError as error:
+        return str(error) or type(error).__name__
+    finally:
+        http.close()
+    return "" if status < 400 else f"status {status}: {text[:200].strip()}"

@@ -1,0 +1,93 @@
+"""Decides which requests a router with SGLang relays, from what it knows about its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from sglang_kevlar.config.plan import Unparsed
+from sglang_kevlar.observability.metrics import RelayReason
+from sglang_kevlar.router.external.server_info import Fields, ServerFacts
+from sglang_kevlar.router.relay.http_request import HttpRequest
+from sglang_kevlar.router.resume import routes
+from sglang_kevlar.router.resume.stream import ResumeSettings
+from sglang_kevlar.upstream.adapter import http_api
+
+CHAT_ENDPOINTS = (
+    "openai_v1_chat_completions",
+    "v1_responses_request",
+    "anthropic_v1_messages",
+    "anthropic_v1_count_tokens",
+    "ollama_chat",
+    "v1_decisions_request",
+    "systemone_decisions",
+    "openai_v1_tokenize",
+    http_api.SAGEMAKER_ENDPOINT,
+)
+#: The frontend knows these fields, but cannot include them in the requests that it builds for a worker.
+_NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
+
+
+@dataclass
+class ModeRules:
+    #: the request types that the router cannot parse
+    unread: Unparsed
+    #: whether the operator has given the router limits of its own, which only token mode can enforce
+    has_own_limits: bool = False
+    #: --router-mode token: stay in token mode in front of workers of another release
+    is_token_forced: bool = False
+    #: the request types that the router parses with different settings than some worker
+    outdated: Unparsed = field(default_factory=Unparsed)
+    #: the request fields that only the workers know, by path
+    new_fields: Fields = field(default_factory=dict)
+    #: whether some worker runs another SGLang release than the router, or the Rust server
+    is_other_release: bool = False
+
+    @property
+    def prefers_relay(self) -> bool:
+        """Whether requests are relayed although the router could parse them, see `is_better_relayed`."""
+        return self.is_other_release and not (self.is_token_forced or self.has_own_limits)
+
+    def route_reason(self, endpoint: str) -> RelayReason | None:
+        """Why every request to this endpoint is relayed; None if that depends on the request."""
+        if self.unread.all:
+            return "files"
+        if self.unread.chat and endpoint in CHAT_ENDPOINTS:
+            return "chat"
+        if self.outdated.all or (self.outdated.chat and endpoint in CHAT_ENDPOINTS):
+            return "settings"
+        return None
+
+    def relay_fields(self, endpoint: str, path: str) -> Mapping[str, RelayReason]:
+        """The body fields that the router cannot parse, each with its reason. See `field_reason`."""
+        fields: dict[str, RelayReason] = dict.fromkeys(self.new_fields.get(path, ()), "field")
+        if path in ("/generate", "/encode"):
+            fields |= dict.fromkeys(_NOT_SENT, "field")
+        if (self.unread.tools or self.outdated.tools) and endpoint in CHAT_ENDPOINTS:
+            fields["tools"] = "tools" if self.unread.tools else "settings"
+        return fields
+
+
+def may_have_field(body: bytes, relay_fields: Mapping[str, RelayReason]) -> bool:
+    """A cheap test that spares most requests the parsing for `field_reason`."""
+    return any(f'"{name}"'.encode() in body for name in relay_fields)
+
+
+def field_reason(request: Mapping[str, Any], relay_fields: Mapping[str, RelayReason]) -> RelayReason | None:
+    """Why the router cannot parse this request; None if it can."""
+    used = {name for name in relay_fields if request.get(name) not in (None, [])}
+    used -= {name for name in _NOT_SENT if not request.get(name)}
+    return next((why for name, why in relay_fields.items() if name in used), None)
+
+
+def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: ResumeSettings) -> bool:
+    """Whether a request to a worker of another release is relayed, which gives its client that release's API.
+
+    The request stays in token mode if relay mode might not resume it, or if it needs the router's own state: a
+    resumable stream or a stored response.
+    """
+    needs_state = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
+    if needs_state or any(name == b"idempotency-key" for name, _ in request.headers):
+        return False
+    return not request.is_streamed or routes.is_reliable(request.path, request.fields, facts, settings)

@@ -1,0 +1,78 @@
+"""Reports the status of the worker groups, and drains or restarts them. Nothing here imports SGLang."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from fastapi import HTTPException
+
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.observability.events import FailoverEvents, StallRecord
+from sglang_kevlar.version import __version__
+
+
+class GroupAdmin:
+    """Methods that take a group's id raise HTTPException if there is no such group."""
+
+    def __init__(self, failover: Failover[Any], events: FailoverEvents, stalls: StallRecord) -> None:
+        self._failover, self._events, self._stalls = failover, events, stalls
+        self._groups = failover.worker_groups
+        self._started_at = time.monotonic()
+
+    def status(self) -> dict[str, Any]:
+        """The JSON of GET /kevlar/status. Its empty fields belong to SGLang or to features, and exist without them."""
+        failover, groups = self._failover, self._groups.snapshot()
+        running = failover.dispatcher.running()
+        for group in groups:
+            known = self.known(group["id"])
+            group["weight_version"], group["running"], group["queued"] = None, running[known.id], 0
+            group["work"] = failover.groups.router.roles.get(known.id) or known.half or None
+            group["grace_left_s"] = known.moves_in(time.monotonic())
+            group["moves_in_s"] = group["grace_left_s"]  # the former name
+            outage = failover.outages.last.get(known.id)
+            group["last_outage"] = None if outage is None else outage.rounded()
+        return {
+            "version": __version__,
+            "upstream": None,
+            "uptime_s": round(time.monotonic() - self._started_at, 3),
+            "held": len(failover.dispatcher.hold),
+            "groups": groups,
+            "full_disks": [],
+            "weights": None,
+            "published": None,
+            "kept": None,
+            "frontends": [],
+            "failovers": self._events.history(),
+            "standstills": self._stalls.status(),
+            "mode": None,
+            "unprotected": None,
+            "hand_overs": None,
+        }
+
+    def drain(self, group: int, grace: float | None) -> None:
+        """Stop routing requests to this group, and migrate its running requests after ``grace`` seconds.
+
+        The drain persists across restarts of the group. A later call replaces the deadline, and None ends the drain.
+        """
+        self.known(group).moves_at = None if grace is None else time.monotonic() + grace
+        self._failover.route()
+
+    def epoch_to_restart(self, group: int) -> int:
+        """The current epoch of a group. Raises HTTPException if the group is already restarting."""
+        lifecycle = self.known(group).lifecycle
+        if lifecycle.is_over:
+            raise HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")
+        return lifecycle.epoch
+
+    def restart(self, group: int, epoch: int) -> None:
+        """Migrate the group's requests and restart it, even if it hangs during startup."""
+        self.known(group).moves_at = None
+        self._groups.kill(group, epoch, "restart asked for by an operator", planned=True)
+
+    def known(self, group: int) -> KnownGroup:
+        if (known := self._groups.known(group)) is None:
+            there = ", ".join(map(str, self._groups.ids())) or "none"
+            raise HTTPException(404, f"there is no worker group {group}; there are {there}")
+        return known
