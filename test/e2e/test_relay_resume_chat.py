@@ -58,6 +58,7 @@ FROM_TEXT: dict[str, dict[str, Any]] = {
     "reasoning": {},
     "content": NO_THINKING,
     "content after reasoning": BRIEF_REASONING,
+    "empty reasoning": {"logit_bias": {END_OF_REASONING: WORD_BIAS + 9}, "frequency_penalty": 2, "max_tokens": 3},
     "reasoning not separated": BRIEF_REASONING | {"separate_reasoning": False},
     "reasoning in one event": BRIEF_REASONING | {"stream_reasoning": False},
     "n = 2": {"n": 2, "max_tokens": 5},
@@ -235,7 +236,7 @@ def test_sampled_tool_calls_resume_with_the_routers_seed(worker: LiveWorker, set
 def test_a_tool_call_that_differs_ends_with_an_error(worker: LiveWorker, settings: ResumeSettings) -> None:
     events = [event.replace(b'"name":"f"', b'"name":"g"') for event in worker.record(PATH, chat(worker, ONE_CALL))]
     with pytest.raises(CannotResumeError, match="differed"):
-        cut_and_resume(worker, PATH, chat(worker, ONE_CALL), events[:4], settings)
+        cut_and_resume(worker, PATH, chat(worker, ONE_CALL), events[:2], settings)
 
 
 def test_a_held_tool_call_survives_although_it_would_differ(worker: LiveWorker, settings: ResumeSettings) -> None:

@@ -274,9 +274,22 @@ def test_a_tool_call_without_a_seed_is_sampled_a_bounded_number_of_times(again: 
 
 
 def test_content_that_the_worker_parses_as_reasoning_is_not_sent() -> None:
-    worker = ScriptedWorker(*[ROLE + event({REASONING: "b"}) + END] * UNSEEDED_TRIES)
+    worker = ScriptedWorker(*[ROLE + event({REASONING: "b"}) + END] * (1 + UNSEEDED_TRIES))
     with pytest.raises(CannotResumeError, match="reasoning parser"):
         resume(worker, [ROLE, event({CONTENT: "a"})])
+
+
+def test_content_after_empty_reasoning_resumes_with_both_markers() -> None:
+    worker = ScriptedWorker(ROLE + event({REASONING: "wrong"}) + END, ROLE + event({CONTENT: "b"}) + END)
+    client = resume(worker, [ROLE, event({CONTENT: "a"})])
+    assert (worker.prompts, b"wrong" in client.received) == (["Q:a", "Q:<think></think>a"], False)
+
+
+def test_a_second_block_of_reasoning_starts_the_parser_in_reasoning() -> None:
+    worker = ScriptedWorker(ROLE + END)
+    resume(worker, [ROLE, event({REASONING: "a"}), event({CONTENT: "b"}), event({REASONING: "c"})])
+    assert worker.prompts == ["Q:<think>a</think>b<think>c"]
+    assert worker.bodies[0]["messages"][-1]["content"] == "<think>"
 
 
 def test_an_error_event_of_the_new_worker_fails_the_resume() -> None:

@@ -13,8 +13,8 @@ from typing import Any
 
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.resume import chat_prompt, chat_request, sampling, sse
-from sglang_kevlar.router.resume.chat_attempt import Attempt, Event, ResumedChoice, total_usage
-from sglang_kevlar.router.resume.chat_history import ChatHistory, DeliveredChoice, read_history
+from sglang_kevlar.router.resume.chat_attempt import Attempt, Event, ResumedChoice, StillReasoningError, total_usage
+from sglang_kevlar.router.resume.chat_history import REASONING, ChatHistory, DeliveredChoice, Piece, read_history
 from sglang_kevlar.router.resume.chat_hold import ToolCallHold
 from sglang_kevlar.router.resume.chat_prompt import Continuation
 from sglang_kevlar.router.resume.replay import ReplayDivergedError
@@ -150,10 +150,12 @@ class ChatStream(RelayedStream):
     async def _resume_choice(self, worker: Worker, client: Client, choice: DeliveredChoice) -> Attempt:
         request = self._request_of(choice, worker.facts)
         starts = self._starts(choice, worker.facts)
+        #: the reasoning that left no event, because it was empty
+        unseen: list[Piece] = []
         while True:
             kept, attempt = starts.pop(0), None
             try:
-                prefix, stop = await self._prefix(worker, request, choice, kept)
+                prefix, stop = await self._prefix(worker, request, unseen + choice.pieces[:kept] if kept else [])
                 attempt = self._attempt(client, prefix, [choice], kept)
                 await self._run(worker, attempt)
             except CannotResumeError as error:
@@ -163,6 +165,9 @@ class ChatStream(RelayedStream):
                     counted = max(attempt.usage["completion_tokens"], len(choice.pieces))
                     attempt.usage["completion_tokens"] = counted
                     return attempt
+                if isinstance(error, StillReasoningError) and not (unseen or choice.reasoning_pieces):
+                    unseen.append(Piece(REASONING, ""))
+                    starts.insert(0, kept)
                 is_busy = isinstance(error, WorkerRefusedError) and error.status in _BUSY_STATUSES
                 if is_busy or not starts or (attempt and attempt.has_written):
                     raise
@@ -184,13 +189,13 @@ class ChatStream(RelayedStream):
         return request | {"stream_options": {"include_usage": True, "continuous_usage_stats": True}}
 
     async def _prefix(
-        self, worker: Worker, request: dict[str, Any], choice: DeliveredChoice, kept: int
+        self, worker: Worker, request: dict[str, Any], pieces: Sequence[Piece]
     ) -> tuple[Continuation, str | None]:
-        """The continuation after ``kept`` pieces, and the stop string or pattern that has ended them, if any."""
-        if not kept:
+        """The continuation after ``pieces``, and the stop string or pattern that has ended them, if any."""
+        if not pieces:
             return Continuation(request), None
-        prefix = await chat_prompt.continuation(worker, request, choice.pieces[:kept], self.settings.reasoning_markers)
-        stop = sampling.Stops(request).match(prefix.text, len(prefix.text) - len(choice.pieces[kept - 1].text))
+        prefix = await chat_prompt.continuation(worker, request, pieces, self.settings.reasoning_markers)
+        stop = sampling.Stops(request).match(prefix.text, len(prefix.text) - len(pieces[-1].text))
         if stop is not None or prefix.body.get("max_completion_tokens") == 0:
             # The request then only counts the prompt. SGLang 0.5 takes a ``max_completion_tokens`` of 0 for no limit.
             prefix.body.update(max_tokens=0, max_completion_tokens=None, min_tokens=0)

@@ -24,6 +24,11 @@ from sglang_kevlar.router.resume.stream import CannotResumeError
 Event = dict[str, Any]
 
 
+class StillReasoningError(CannotResumeError):
+    def __init__(self) -> None:
+        super().__init__("the worker's reasoning parser takes the continued content for reasoning")
+
+
 class ResumedChoice:
     """One choice, of which the first ``kept`` pieces are in the prompt. The later pieces must be generated again."""
 
@@ -109,7 +114,8 @@ class ResumedChoice:
     def _finish(self, choice: Event) -> None:
         if not self.has_caught_up and choice["finish_reason"] != "abort":
             raise ReplayDivergedError
-        self.finish = choice | {"delta": {REASONING: None}, "logprobs": None}
+        # After a tool call the Rust server may send a second finish reason.
+        self.finish = self.finish or choice | {"delta": {REASONING: None}, "logprobs": None}
 
 
 class Attempt:
@@ -183,7 +189,7 @@ class Attempt:
         """Check that the worker's parser and grammar are in the state in which the delivered text has left them."""
         self._is_checked = True
         if first.kind == REASONING and self.prefix.last_kind == CONTENT:
-            raise CannotResumeError("the worker's reasoning parser takes the continued content for reasoning")
+            raise StillReasoningError
         # A worker counts reasoning tokens exactly while its grammar waits for the end marker. The Rust server has no
         # continuous usage for requests with tools.
         waits = bool(usage.get("reasoning_tokens")) if usage else None

@@ -129,7 +129,13 @@ async def continuation(
     text = "".join(texts)
     body = with_final_message(request, text)
     closed = next((at + 1 for at, one in enumerate(texts) if markers and markers.end in one), 0)
-    if await _takes_input_ids(worker, request):
+    takes_input_ids = await _takes_input_ids(worker, request)
+    if markers and closed and pieces[-1].kind == REASONING:
+        # The model has begun to reason again, but any end marker in the message starts the parser in the content.
+        if not takes_input_ids:
+            raise CannotResumeError("it was cut in a second block of reasoning")
+        body = with_final_message(request, markers.start)
+    if takes_input_ids:
         reasoning = await tokens_by_piece(worker, texts[:closed])
         tokens = reasoning + await tokens_by_piece(worker, texts[closed:])
         body["input_ids"], count = prompt + tokens, len(tokens)
