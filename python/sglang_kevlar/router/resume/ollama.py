@@ -40,7 +40,7 @@ _KNOWN_FIELDS = frozenset(
 #: the options that SGLang passes on as sampling parameters of the same name
 _SAMPLING_OPTIONS = ("temperature", "top_p", "top_k", "stop", "presence_penalty", "frequency_penalty")
 _DEFAULT_NUM_PREDICT = 2048
-_WHY_APPROXIMATE = "it was resumed from its text, whose tokens may be split differently"
+_WHY_APPROXIMATE = "it resumed from its text, whose tokens may be split differently"
 
 
 class DeliveredLines(Delivered):
