@@ -101,7 +101,7 @@ class FakeGroups:
                     "seconds": 2.5,
                     "streams": 1,
                     "of": 3,
-                    "meanwhile": "it computed prompts for 2.4 s, up to 8192 tokens at a time",
+                    "meanwhile": "the replica ran prefills for 2.4 s, up to 8192 tokens at a time",
                 }
             ],
         }

@@ -16,7 +16,7 @@ MAX_OBSERVATIONS = 600
 MAX_DECODE_TOKENS = 16
 
 
-UNKNOWN = "this frontend does not see its processes"
+UNKNOWN = "the replica's processes are not visible to this frontend"
 
 
 class ActivityLog:
@@ -37,7 +37,7 @@ class ActivityLog:
         # Nothing was observed, so the event loop, which observes and also delivers tokens, was blocked.
         unseen = max(b - a for a, b in pairwise([since, *(at for at, _ in observations), until]))
         if unseen > half:
-            return f"this frontend itself stood still for {unseen:.1f} s"
+            return f"the frontend's event loop was blocked for {unseen:.1f} s"
         spent: defaultdict[str, float] = defaultdict(float)
         most, longest, pass_tokens = 0, 0.0, 0
         for (at, seen), (end, _) in pairwise([*observations, (until, observations[-1][1])]):
@@ -50,14 +50,14 @@ class ActivityLog:
         if doing == _PREFILL:
             return f"{doing} for {seconds:.1f} s, up to {most} tokens at a time"
         if doing == _DECODE and longest > half:
-            return f"one pass over {pass_tokens} tokens took {longest:.1f} s"
+            return f"one forward pass over {pass_tokens} tokens took {longest:.1f} s"
         return f"{doing} for {seconds:.1f} s"
 
 
-_PREFILL = "it computed prompts"
+_PREFILL = "the replica ran prefills"
 
 
-_DECODE = "it went on with other answers"
+_DECODE = "the replica decoded other requests"
 
 
 def _passes(seen: Observation) -> list[Heartbeat]:
@@ -69,8 +69,8 @@ def _doing(seen: Observation, requests: int) -> str:
         return f"{stopped[0]} was stopped"
     phases = {beat.phase for beat in seen.beats.values()}
     if Phase.CONTROL in phases:
-        return "it carried out a request to the server"
+        return "the replica executed an admin call"
     if Phase.FORWARD in phases:
         most = max(beat.tokens for beat in _passes(seen))
         return _PREFILL if most > MAX_DECODE_TOKENS * max(requests, 1) else _DECODE
-    return "it made text of tokens" if Phase.DETOKENIZE in phases else "it had nothing to compute"
+    return "the replica detokenized" if Phase.DETOKENIZE in phases else "the replica was idle"

@@ -63,7 +63,7 @@ _NOT_RESUMABLE: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]],
         "hidden states of the delivered tokens were in the lost group",
         lambda r, _: r.return_hidden_states is True,
     ),
-    ("a diffusion model does not go on behind delivered tokens", lambda _, model: model.is_diffusion),
+    ("a diffusion model cannot resume after delivered tokens", lambda _, model: model.is_diffusion),
     (
         "its encoder's state was in the lost group",
         lambda r, model: model.has_encoder and r.mm_inputs is not None,

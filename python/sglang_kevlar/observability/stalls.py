@@ -30,7 +30,7 @@ class Stall:
 
     def meanwhile(self, requests: int) -> str:
         did = self.lifecycle.watch.activity.between(self.since, self.until, requests)
-        return f"it had no room for their KV; {did}" if self.retracted else did
+        return f"the KV cache was full; {did}" if self.retracted else did
 
 
 class StallDetector:

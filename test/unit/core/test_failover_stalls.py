@@ -55,7 +55,7 @@ def test_retraction_is_named_as_the_cause_of_a_stall():
         await asyncio.sleep(3)
         w.actor.groups.channels[0].put(str_batch((w.wire(), [2], "y", None), retractions=1))
         await asyncio.sleep(2)
-        assert w.actor.outputs.stalls.record.status()[0]["meanwhile"].startswith("it had no room for their KV; ")
+        assert w.actor.outputs.stalls.record.status()[0]["meanwhile"].startswith("the KV cache was full; ")
 
     play(script)
 

@@ -28,14 +28,17 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
 @pytest.mark.parametrize(
     ("what", "told"),
     [
-        (lambda at: seen(Phase.FORWARD, 8192, at - 0.02), "it computed prompts for 2.0 s, up to 8192 tokens at a time"),
-        (lambda at: seen(Phase.FORWARD, 5, at - 0.02), "it went on with other answers for 2.0 s"),
-        (lambda at: seen(Phase.FORWARD, 5, 100.1), "one pass over 5 tokens took 1.9 s"),
-        (lambda at: seen(Phase.CONTROL), "it carried out a request to the server for 2.0 s"),
+        (
+            lambda at: seen(Phase.FORWARD, 8192, at - 0.02),
+            "the replica ran prefills for 2.0 s, up to 8192 tokens at a time",
+        ),
+        (lambda at: seen(Phase.FORWARD, 5, at - 0.02), "the replica decoded other requests for 2.0 s"),
+        (lambda at: seen(Phase.FORWARD, 5, 100.1), "one forward pass over 5 tokens took 1.9 s"),
+        (lambda at: seen(Phase.CONTROL), "the replica executed an admin call for 2.0 s"),
         (lambda at: seen(Phase.IDLE, stopped=frozenset({"rank0"})), "rank0 was stopped for 2.0 s"),
         (lambda at: seen(Phase.IDLE, traced=frozenset({"rank0"})), "rank0 was stopped for 2.0 s"),
-        (lambda at: Observation({"detokenizer": beat(Phase.DETOKENIZE)}), "it made text of tokens for 2.0 s"),
-        (lambda at: seen(Phase.IDLE), "it had nothing to compute for 2.0 s"),
+        (lambda at: Observation({"detokenizer": beat(Phase.DETOKENIZE)}), "the replica detokenized for 2.0 s"),
+        (lambda at: seen(Phase.IDLE), "the replica was idle for 2.0 s"),
     ],
 )
 def test_outage_names_its_slow_phases(what, told):
@@ -44,13 +47,13 @@ def test_outage_names_its_slow_phases(what, told):
 
 def test_stall_is_explained_by_the_longest_activity():
     doings = watched(lambda at: seen(Phase.FORWARD, 4096 if at < 101.5 else 3, at))
-    assert doings.between(100.0, 102.0, 3) == "it computed prompts for 1.5 s, up to 4096 tokens at a time"
+    assert doings.between(100.0, 102.0, 3) == "the replica ran prefills for 1.5 s, up to 4096 tokens at a time"
 
 
 def test_gap_in_the_observations_blames_the_frontend():
     doings = watched(lambda at: seen(Phase.FORWARD, 3, at), end=100.3)
     doings.record(102.0, seen(Phase.FORWARD, 3, 102.0))
-    assert doings.between(100.0, 102.0, 3) == "this frontend itself stood still for 1.7 s"
+    assert doings.between(100.0, 102.0, 3) == "the frontend's event loop was blocked for 1.7 s"
 
 
 def test_stall_of_an_unobserved_group_has_no_explanation():

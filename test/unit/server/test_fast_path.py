@@ -208,4 +208,4 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     assert line.write(" c", [3], offset=2) and line.write(" d", [4], offset=3)
     assert entry.delivered.tolist() == [1, 2, 3, 4] and written == [" c", " d"]
     request.waits_since -= 2 * STALL_MIN_S
-    assert not line.write(" e", [5], offset=4), "what stood still comes as a message"
+    assert not line.write(" e", [5], offset=4), "a stalled token comes as a message"
