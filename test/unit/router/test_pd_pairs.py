@@ -213,14 +213,16 @@ def test_prompt_that_crashes_prefill_workers_is_refused(tmp_path) -> None:
     play(script, tmp_path, how=[deadly] * 4 + [DECODE])
 
 
+def relay_of(world: PlainWorld) -> RelayMiddleware:
+    workers, stalls = world.groups.plain.table.groups, world.actor.outputs.stalls
+    relay = Relay(world.args, world.actor, workers, world.events, stalls, NoMetrics())
+    return RelayMiddleware(None, world.args, relay, find_endpoint)
+
+
 def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
-        plain = world.groups.plain
-        relay = Relay(
-            world.args, world.actor, plain.table.groups, world.events, world.actor.outputs.stalls, NoMetrics()
-        )
-        app = RelayMiddleware(None, world.args, relay, find_endpoint)
+        app = relay_of(world)
         body = json.dumps({"rid": "a", "input_ids": PROMPT, "sampling_params": {"max_new_tokens": 5}}).encode()
 
         several = json.dumps({"text": "a", "sampling_params": {"n": 2}}).encode()
@@ -238,6 +240,22 @@ def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
         assert [server for server in servers if not server.lives] == [dies]
 
     play(script, tmp_path, how=[PREFILL, PREFILL, DECODE])
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_relayed_response_has_the_prompt_logprobs_of_the_prefill_worker(tmp_path, stream) -> None:
+    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+        await world.serving(1)
+        app = relay_of(world)
+        request = {"input_ids": PROMPT, "sampling_params": {"max_new_tokens": 5}, "stream": stream}
+        body = json.dumps(request | {"rid": "a", "return_logprob": True, "logprob_start_len": 0}).encode()
+        response = await Exchange(app, "POST", "/generate", body, {}).end()
+        last = json.loads(response.events[-2][6:]) if stream else response.json()
+        assert [token for _, token, _ in last["meta_info"]["input_token_logprobs"]] == PROMPT
+        echo = json.dumps({"prompt": "a", "echo": True, "logprobs": 0}).encode()
+        assert (await Exchange(app, "POST", "/v1/completions", echo, {}).end()).status == 400
+
+    play(script, tmp_path, how=[PREFILL, DECODE], count=2)
 
 
 def test_responses_survive_repeated_prefill_and_decode_crashes(tmp_path) -> None:

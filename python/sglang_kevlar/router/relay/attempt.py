@@ -29,6 +29,7 @@ from sglang_kevlar.router.external.worker_channel import (
     ChannelTask,
     WorkerChannel,
 )
+from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
@@ -165,11 +166,17 @@ class RelayAttempt(ChannelTask):
                 if (is_missing or status in QUEUE_FULL_STATUSES) and self._try_other_worker():
                     return
                 streams = is_stream({"headers": connection.headers})
+                needs_prefill = status == 200 and pd_requests.wants_prompt_logprobs(http.path, http.fields)
+                prefilled = await self._worker.prefill.computed() if needs_prefill else None
                 if http.method == b"HEAD":
                     self._start(status, connection, b"")
                     connection.close()  # the parser would wait for a body
                 elif streams and status == 200 and request.stream is not None:
-                    await self._forward_stream(connection, request.stream)
+                    await self._forward_stream(connection, request.stream, prefilled)
+                elif prefilled is not None:
+                    whole = pd_requests.response_with_prompt_logprobs(await connection.read(), prefilled)
+                    connection.headers[:] = [(b"content-type", b"application/json")]  # the length has changed
+                    self._respond(status, connection, whole)
                 else:
                     await self._forward_opaque(status, connection, streams)
         finally:
@@ -177,7 +184,8 @@ class RelayAttempt(ChannelTask):
                 presumed_prefill.cancel()
         self._finish()
 
-    async def _forward_stream(self, connection: ServerConnection, stream: RelayedStream) -> None:
+    async def _forward_stream(self, connection: ServerConnection, stream: RelayedStream, prefilled: Any) -> None:
+        """``prefilled``: the prefill worker's response, if the events lack its log-probs."""
         channel, entry, attempt, response = self._channel, self._entry, self._attempt, self._response
         forward, write = stream.forward, self._write
 
@@ -195,7 +203,10 @@ class RelayAttempt(ChannelTask):
                     self._start(200, connection, events)
                     write(events)
 
-        await connection.give(WholeEvents(stream.event_end, take).feed)
+        def complete_and_take(events: bytes) -> None:
+            take(pd_requests.events_with_prompt_logprobs(events, prefilled))
+
+        await connection.give(WholeEvents(stream.event_end, take if prefilled is None else complete_and_take).feed)
         if not (stream.is_complete or stream.transcript.last.startswith(ERROR_EVENT)):
             raise ConnectionError("the stream ended before its last event")
 
@@ -226,9 +237,13 @@ class RelayAttempt(ChannelTask):
 
         self._request.stream = None
         await connection.give(take)
-        if self._is_current() and not self._response.has_started:
+        if not self._response.has_started:
+            self._respond(status, connection, bytes(buffered))
+
+    def _respond(self, status: int, connection: ServerConnection, body: bytes) -> None:
+        if self._is_current():
             self._start(status, connection, b"")
-            self._response.finish(bytes(buffered))
+            self._response.finish(body)
             self._note_progress()
 
     def _start(self, status: int, connection: ServerConnection, first_chunk: bytes) -> None:

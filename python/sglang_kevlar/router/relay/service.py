@@ -23,7 +23,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
 from sglang_kevlar.router.external.http import WorkerHttp
 from sglang_kevlar.router.external.table import ExternalWorker
-from sglang_kevlar.router.external.worker_channel import WorkerChannel
+from sglang_kevlar.router.external.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.router.relay import prompt_estimate
 from sglang_kevlar.router.relay.attempt import RelayAttempt, RelayContext
 from sglang_kevlar.router.relay.client_response import ClientResponse
@@ -44,6 +44,22 @@ logger = logging.getLogger(__name__)
 BROADCAST_TIMEOUT_S = 30.0
 #: how much of a client's ``x-request-id`` goes into the id under which the log names the request
 MAX_REQUEST_ID_BYTES = 64
+
+
+class _ReasoningProbe(ChannelTask):
+    """A task of the worker's channel, so that the fence cancels it if the worker crashes or hangs."""
+
+    rid = "reasoning probe"
+
+    def __init__(self, settings: ResumeSettings, lock: asyncio.Lock) -> None:
+        self._settings, self._lock = settings, lock
+
+    async def run(self, channel: WorkerChannel) -> None:
+        no_client = HttpRequest(b"POST", "", b"", (), b"", {})
+        worker = WorkerClient(channel, self.rid, no_client, prompt_estimate.estimate({}))
+        channel.unstreamed.add(self.rid)
+        async with self._lock:
+            await reasoning_probe.probe(worker, self._settings)
 
 
 class Relay(RequestHooks):
@@ -69,7 +85,8 @@ class Relay(RequestHooks):
         self._make_attempt = partial(RelayAttempt, context)
         #: for a graceful shutdown
         self.responses = RelayedResponses()
-        self._probe: asyncio.Task[None] | None = None
+        #: one probe runs at a time, because each does nothing once another one has succeeded
+        self._probe_lock = asyncio.Lock()
         failover.hooks.append(self)
 
     # ---- workers -------------------------------------------------------------------------------------------------
@@ -91,10 +108,8 @@ class Relay(RequestHooks):
         return self._failover.groups.router.requests_on(worker.id)
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        if isinstance(channel, WorkerChannel) and self._args.only_routes and (not self._probe or self._probe.done()):
-            nothing = HttpRequest(b"POST", "", b"", (), b"", {})
-            worker = WorkerClient(channel, "probe", nothing, prompt_estimate.estimate({}))
-            self._probe = asyncio.get_running_loop().create_task(reasoning_probe.probe(worker, self.settings))
+        if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.half != "prefill":
+            channel.send(_ReasoningProbe(self.settings, self._probe_lock))
 
     # ---- requests ------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ import msgspec
 
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.http import BAD_GATEWAY, JSON_HEADER, ServerConnection, message_of, parsed
-from sglang_kevlar.router.external.pd_pairs import BusyError, PrefillRefusedError, PrefillRequest
+from sglang_kevlar.router.external.pd_pairs import BusyError, PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.worker_channel import (
     BUSY_RETRY_INTERVAL_S,
@@ -21,6 +21,7 @@ from sglang_kevlar.router.external.worker_channel import (
     QUEUE_FULL_STATUSES,
     WorkerChannel,
 )
+from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.worker_events import WholeEvents, refusal_in
@@ -61,6 +62,8 @@ class WorkerClient:
         self._connections: set[ServerConnection] = set()
         self._reads = True
         self.event_end = b"\n\n"
+        #: the prefill of the last request; empty unless this is a decode worker
+        self.prefill = Prompt()
 
     @property
     def facts(self) -> ServerFacts:
@@ -168,10 +171,12 @@ class WorkerClient:
                 if rank is not None and fields.get(channel.server.dp_rank_field) is None:
                     fields[channel.server.dp_rank_field] = rank
                 if pairs is not None:
-                    _refuse_parallel_samples(fields)
+                    if (why := pd_requests.why_refused(fields)) is not None:
+                        raise PrefillRefusedError(400, why)
                     prefill = PrefillRequest(path, fields, prompt.tokens, prompt.blocks, self._own_headers())
                     paired = pairs.prompt(channel.lifecycle, prefill, lambda: not has_output())
-                    fields = {**fields, **(await stack.enter_async_context(paired)).meeting}
+                    self.prefill = await stack.enter_async_context(paired)
+                    fields = {**fields, **self.prefill.meeting}
                 body = msgspec.json.encode(fields)
             exchange = channel.http.exchange(method, target, headers, body, self._on_sending, is_idempotent)
             status, connection = await stack.enter_async_context(exchange)
@@ -192,11 +197,3 @@ def _raise_for_status(status: int, content: Any) -> None:
         raise ConnectionError(f"a proxy returned status {status}")
     if status != 200:
         raise WorkerRefusedError(status, message_of(content, status))
-
-
-def _refuse_parallel_samples(request: Mapping[str, Any]) -> None:
-    sampling = request.get("sampling_params")
-    given = [request, *(sampling if isinstance(sampling, list) else [sampling])]
-    if any(isinstance(each, dict) and isinstance(each.get("n"), int) and each["n"] > 1 for each in given):
-        why = "n: must be 1 in relay mode, or the prefill and decode workers wait for each other"
-        raise PrefillRefusedError(400, why)

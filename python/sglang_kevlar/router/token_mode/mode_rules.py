@@ -9,6 +9,7 @@ from typing import Any
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.external.server_info import Fields, ServerFacts
+from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.resume import routes
 from sglang_kevlar.router.resume.stream import ResumeSettings
@@ -84,10 +85,12 @@ def field_reason(request: Mapping[str, Any], relay_fields: Mapping[str, RelayRea
 def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: ResumeSettings) -> bool:
     """Whether a request to a worker of another release is relayed, which gives its client that release's API.
 
-    The request stays in token mode if relay mode might not resume it, or if it needs the router's own state: a
+    The request stays in token mode if relay mode might not serve or resume it, or if it needs the router's own state: a
     resumable stream or a stored response.
     """
     needs_state = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
     if needs_state or any(name == b"idempotency-key" for name, _ in request.headers):
+        return False
+    if facts.half and pd_requests.why_refused(request.fields) is not None:
         return False
     return not request.is_streamed or routes.is_reliable(request.path, request.fields, facts, settings)
