@@ -58,7 +58,6 @@ FROM_TEXT: dict[str, dict[str, Any]] = {
     "reasoning": {},
     "content": NO_THINKING,
     "content after reasoning": BRIEF_REASONING,
-    "empty reasoning": {"logit_bias": {END_OF_REASONING: WORD_BIAS + 9}, "frequency_penalty": 2, "max_tokens": 3},
     "reasoning not separated": BRIEF_REASONING | {"separate_reasoning": False},
     "reasoning in one event": BRIEF_REASONING | {"stream_reasoning": False},
     "n = 2": {"n": 2, "max_tokens": 5},
@@ -195,6 +194,13 @@ def test_delivered_text_is_prefilled_and_marked_approximate(worker: LiveWorker, 
     (remaining,) = generated_tokens(worker)
     assert remaining < CHAT["max_tokens"] / 2
     assert len(client.approximate) == 1
+
+
+def test_content_after_empty_reasoning_stays_content(worker: LiveWorker, settings: ResumeSettings) -> None:
+    request = chat(worker, {"logit_bias": {END_OF_REASONING: WORD_BIAS + 9}, "frequency_penalty": 2, "max_tokens": 4})
+    events = worker.record(PATH, request)
+    (choice,) = merged(cut_and_resume(worker, PATH, request, events[:2], settings).received)["choices"]
+    assert (choice["reasoning_content"], bool(choice["content"])) == ("", True)
 
 
 def test_an_invalid_byte_counts_as_one_token(worker: LiveWorker, settings: ResumeSettings) -> None:
