@@ -21,6 +21,7 @@ FAKES = {
     # In place of the real package, which would start a server.
     "sglang_kevlar/__init__.py": "",
     "sglang_kevlar/launch_server.py": "import sys; print('ours', sys.argv[1:])",
+    "sglang_kevlar/launch_router.py": "import sys; print('our router', sys.argv[1:])",
     "sglang_kevlar/upstream/__init__.py": "",
 }
 
@@ -32,6 +33,8 @@ FAKES = {
         (["-m", "-m"], ["python3", "-u", "-X", "dev", "-m", "sglang.launch_server", "-m"], ["-m"]),
         (["-m", "a"], ["python3", "-msglang.launch_server", "a"], ["a"]),
         (["-m"], ["python3", "-m", "sglang.launch_server"], []),
+        (["-m", "a"], ["python3", "-m", "sglang_router.launch_router", "a"], ["a"]),
+        (["-m", "a"], ["python3", "-m", "sglang_router.launch_server", "a"], None),
         (["-m", "sglang.launch_server"], ["python3", "-m", "pytest", "sglang.launch_server"], None),
         (["-m", "--help"], ["python3", "-m", "sglang_kevlar.launch_server", "--help"], None),
         (["/bin/sglang", "serve", "--port", "1"], ["python3", "/bin/sglang", "serve", "--port", "1"], ["--port", "1"]),
@@ -82,6 +85,12 @@ def test_sglangs_command_starts_sglangs_server_by_default(run, replace: str | No
 def test_sglangs_command_starts_kevlar_if_the_variable_is_set(run) -> None:
     assert run("-u", "-m", "sglang.launch_server", "--tp", "2", replace="1").stdout == "ours ['--tp', '2']\n"
     assert run("-c", IMPORT_ONLY, replace="1").stdout == "upstream []\n", "a process of --stock"
+
+
+def test_the_variable_starts_our_router_where_sglang_router_is_not_installed(run) -> None:
+    command = ("-m", "sglang_router.launch_router", "--port", "1")
+    assert run(*command, replace="1").stdout == "our router ['--port', '1']\n"
+    assert "No module named 'sglang_router'" in run(*command, replace=None).stderr
 
 
 def test_an_invalid_value_of_the_variable_starts_nothing(run) -> None:
