@@ -18,6 +18,8 @@ from sglang_kevlar.core.settings import Policy
 
 #: Environment variable that holds the cluster key. Defined here because `config.keys` imports ZMQ.
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
+#: Environment variable that holds the admin key, if no flag gives one. `ctl` reads it too.
+ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Default of --drain-timeout, in seconds.
 DRAIN_TIMEOUT = 60.0
 
@@ -457,6 +459,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             metavar="KEY",
         ),
     ] = None
+    model_id: Annotated[
+        str | None,
+        Flag(
+            "Route only to external workers that serve the model under this name: their --served-model-name, or "
+            "their --model-path if they have none.",
+            _not_empty,
+            metavar="NAME",
+        ),
+    ] = None
     # See `router.discovery.pod_watch`.
     service_discovery: Annotated[
         bool,
@@ -489,7 +500,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Routing policy. cache_aware: the worker group that has the request's prefix cached, unless the load is "
             "imbalanced. manual: the group that served earlier requests with the same X-SMG-Routing-Key. "
-            "power_of_two: the less loaded of two randomly chosen groups."
+            "power_of_two: the less loaded of two randomly chosen groups. session_aware: the group that served earlier "
+            "requests with the same x-session-id, otherwise as power_of_two."
         ),
     ] = "cache_aware"
     prefill_policy: Annotated[

@@ -66,6 +66,8 @@ class RequestRouter:
         all other groups."""
         self._args = args
         self._policy = (args.prefill_policy if for_prompts else args.decode_policy) or args.policy
+        if for_prompts and self._policy == "session_aware":
+            self._policy = "cache_aware"  # no routing key comes here, but a session's prompts share their prefix
         self._for_prompts = for_prompts
         self._draw = draw or Random()
         self._loads: dict[int, GroupLoad] = {}
@@ -174,9 +176,12 @@ class RequestRouter:
             return self._last
         if self._policy == "random":
             return self._draw.choice([*groups])
-        if self._policy == "power_of_two":
-            return min(self._draw.sample([*groups], min(2, len(groups))), key=self._busy)
+        if self._policy in ("power_of_two", "session_aware"):
+            return self._less_busy_of_two(groups)
         return None
+
+    def _less_busy_of_two(self, groups: Collection[int]) -> int:
+        return min(self._draw.sample([*groups], min(2, len(groups))), key=self._busy)
 
     def for_unparsed(self, key: str | None) -> int | None:
         """The group for a request of which only the routing key is known; None: any that is little busy."""
@@ -185,11 +190,13 @@ class RequestRouter:
         return self._without_prefix(groups) if (groups := self.groups) else None
 
     def of_key(self, key: str | None) -> int | None:
-        """The group to which all requests with this routing key go (--policy manual), while it serves."""
-        if key is None or self._policy != "manual" or not (groups := self.groups):
+        """The group to which all requests with this routing key go (manual, session_aware), while it serves."""
+        if key is None or self._policy not in ("manual", "session_aware") or not (groups := self.groups):
             return None
-        group = self._keys.pop(key, None)
-        self._keys[key] = group = group if group in groups else self._draw.choice([*groups])
+        group = self._keys.pop(key, -1)
+        if group not in groups:
+            group = self._draw.choice([*groups]) if self._policy == "manual" else self._less_busy_of_two(groups)
+        self._keys[key] = group
         if len(self._keys) > MAX_ROUTING_KEYS:
             self._keys.popitem(last=False)
         return group

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, Protocol
 
-Policy = Literal["cache_aware", "manual", "power_of_two", "random", "round_robin"]
+Policy = Literal["cache_aware", "manual", "power_of_two", "random", "round_robin", "session_aware"]
 
 
 class FailoverSettings(Protocol):

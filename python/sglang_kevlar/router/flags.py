@@ -286,4 +286,7 @@ FLAGS: tuple[RouterFlag, ...] = (
     ),
     RouterFlag("--enable-wasm", "without effect", remark="WASM modules are not supported", default=False),
     RouterFlag("--json-log", "without effect", remark="logs are plain text", default=False),
+    # Flags that sgl-router needs for --policy session_aware
+    RouterFlag("--chat-routing", "without effect", remark="all policies are always available"),
+    RouterFlag("--no-tokenizer", "without effect", remark="--router-mode relay loads no tokenizer", default=False),
 )

@@ -276,8 +276,19 @@ def test_thresholds_of_cache_aware():
     assert r.choose(prompt(2)) == 0
 
 
-def test_a_routing_key_stays_with_its_group(monkeypatch):
-    r = router(4, policy="manual")
+def test_session_aware_sends_new_sessions_and_requests_without_one_to_the_less_busy_group():
+    r = router(2, policy="session_aware")
+    first = r.of_key("old")
+    r.started(first, 1, prompt(1))
+    assert r.of_key("old") == first
+    assert (
+        {r.of_key(f"new {number}") for number in range(20)} == {r.choose(prompt(1)) for _ in range(20)} == {1 - first}
+    )
+
+
+@pytest.mark.parametrize("policy", ["manual", "session_aware"])
+def test_a_routing_key_stays_with_its_group(monkeypatch, policy):
+    r = router(4, policy=policy)
     first = {key: r.of_key(key) for key in "abcdefghijkl"}
     assert len({*first.values()}) > 2
     assert {key: r.of_key(key) for key in first} == first and {key: r.for_unparsed(key) for key in first} == first

@@ -215,6 +215,9 @@ class ExternalWorkers(GroupSource):
         except UnusableWorkerError as why:
             self._exclude(g, f"the worker {why}")
             return None
+        if (model_id := self._args.model_id) not in (None, facts.served_name):
+            self._exclude(g, f"the worker serves {facts.served_name}, but --model-id is {model_id}")
+            return None
         if g.needs_token_check and not await _generates_tokens(http):
             self._exclude(g, f"the worker responds, but generates no token: {g.lifecycle.cause}")
             return None

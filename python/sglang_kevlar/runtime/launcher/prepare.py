@@ -34,6 +34,7 @@ from sglang_kevlar.config import (
 )
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
     PROTOCOL_VERSION,
@@ -57,8 +58,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: the environment variable with the admin key, if no flag gives one; `ctl` reads it too
-ADMIN_API_KEY = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Paths that are polled every few seconds, and would flood the access log.
 PROBES = ("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history")
 
@@ -288,7 +287,7 @@ def _parse(argv: list[str]) -> ServerArgs:
         raise LaunchRefusedError(f"the flags could not be read: {describe_error(error)}") from error
     for note in notes:
         logger.warning("%s.", note)
-    server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_API_KEY) or None
+    server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_KEY_ENVIRONMENT) or None
     if "--uvicorn-access-log-exclude-prefixes" not in given_flags.given(argv):
         server_args.uvicorn_access_log_exclude_prefixes = [*PROBES]
     return server_args
