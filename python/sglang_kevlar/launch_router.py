@@ -33,6 +33,8 @@ runs in token mode, and takes the model's files and settings from the servers.
   --port PORT              Default: 30000.
   --api-key KEY            required from clients, and sent to the servers
   --worker-api-key KEY     sent to the servers instead
+  --model-id NAME          route only to servers with this served model name
+  --policy POLICY          cache_aware (default), session_aware, manual, power_of_two, round_robin or random
   --router-mode MODE       token or relay, instead of the automatic choice
   --hold-tool-calls        relay mode: send a tool call only when it is complete, so that it survives every crash
   --tokenizer-path FOLDER  token mode: a copy of the model without weights, where the servers' folder is not on this
@@ -45,7 +47,7 @@ Flags of sglang-router apply, and those of `python -m sglang_kevlar.launch_serve
 """
 
 #: Flags that would make this launch a server rather than a router.
-_SERVER_FLAGS = ("--worker-groups", "--stock", "--listen")
+_SERVER_FLAGS = ("--worker-groups", "--stock", "--listen", "--peers", "--frontend-name")
 
 
 def run(argv: Sequence[str]) -> int:
@@ -58,7 +60,7 @@ def run(argv: Sequence[str]) -> int:
         print(report())
         return 0
     theirs, others = split([token for token in argv if token != "--check"])
-    given = {token.partition("=")[0] for token in others}
+    given = given_flags.given(others)
     for flag in _SERVER_FLAGS:
         if flag in given:
             cli.refuse(f"{flag}: a router has none; python -m sglang_kevlar.launch_server takes --worker-urls, too")
@@ -70,11 +72,11 @@ def run(argv: Sequence[str]) -> int:
         cli.refuse(translation.problem)
     flags = [*ALWAYS, *translation.argv, *others]
     why_relayed = why_standalone(cli.split_args(flags, given_flags.in_file(flags))[0].router_mode)
+    if not why_relayed and "--version" not in given:
+        engine_required.exit_without_engine()
     if "--check" in argv:
         _check(flags, why_relayed)
         return 0
-    if not why_relayed and "--version" not in given:
-        engine_required.exit_without_engine()
     for line in surprises(translation):
         output.log(line)
     if why_relayed and "--version" not in given:
@@ -89,7 +91,8 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
     if why_relayed:
         from sglang_kevlar.router.standalone import flags as standalone_flags
 
-        standalone_flags.parse(flags)
+        if (settings := standalone_flags.parse(flags)).ignored:
+            print(settings.ignored_note)
         return
     from sglang_kevlar.router.external import release
 
@@ -102,9 +105,10 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
 
 def _run_standalone(flags: Sequence[str], why_relayed: str) -> int:
     from sglang_kevlar.router.standalone import flags as standalone_flags
-    from sglang_kevlar.router.standalone import main
 
     settings = standalone_flags.parse(flags)
+    from sglang_kevlar.router.standalone import main  # after the flags, so that a mistake is reported at once
+
     with output.copied(settings.kevlar.log_dir):
         try:
             main.serve(settings, why_relayed)

@@ -13,7 +13,7 @@ from sglang_kevlar.router.arguments import RouterArgs, parsed
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import Translation, translate
 from sglang_kevlar.runtime import engine_required
-from sglang_kevlar.runtime.launcher.output import log
+from sglang_kevlar.runtime.launcher.output import copied, log
 
 #: The processes of a router have no use for a GPU.
 ALWAYS = ("--worker-groups", "0", "--device", "cpu")
@@ -50,7 +50,11 @@ def launch_router(args: Any) -> None:
     from sglang_kevlar.router.standalone import flags, main
 
     try:
-        main.serve(flags.parse(argv), why)
+        settings = flags.parse(argv)
+        with copied(settings.kevlar.log_dir):
+            main.serve(settings, why)
+    except SystemExit as error:
+        raise embedded.ServerFailed("a setting is invalid; standard error names it") from error
     except main.StartError as error:
         raise embedded.ServerFailed(str(error)) from error
 
@@ -78,7 +82,8 @@ def split(argv: Sequence[str]) -> tuple[list[str], list[str]]:
             break
         if _OPTION.match(token) and " " not in token:  # argparse takes a token with a space for a value
             side = theirs if _is_theirs(token.partition("=")[0]) else others
-        side.append(token)
+        # Whatever reads the file looks for the flag as a word of its own.
+        side += token.split("=", 1) if token.startswith("--config=") else [token]
     return theirs, others
 
 

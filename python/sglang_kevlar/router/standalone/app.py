@@ -19,6 +19,7 @@ from sglang_kevlar.router.discovery import routes
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.standalone import sglang_routes
 from sglang_kevlar.router.standalone.flags import Settings
+from sglang_kevlar.router.standalone.idempotency import RESUMABLE_HEADER, NoResumableStreams
 from sglang_kevlar.router.standalone.keys import KeyCheck
 from sglang_kevlar.router.standalone.router import StandaloneRouter
 from sglang_kevlar.server import admin_routes, probe_paths
@@ -33,7 +34,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
     """The layers are listed from the innermost to the outermost."""
     args, http = settings.kevlar, settings.http
     app: ASGIApp = _own_routes(router, metrics)
-    app = RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint)
+    app = NoResumableStreams(RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint))
     if http.api_key or http.admin_api_key:
         app = KeyCheck(app, http.api_key, http.admin_api_key)
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
@@ -45,7 +46,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
         allow_credentials=True,
         allow_methods=["*"],
         allow_headers=["*"],
-        expose_headers=EXPOSED_HEADERS,
+        expose_headers=[*EXPOSED_HEADERS, RESUMABLE_HEADER.decode()],
     )
     app = RequestIds(app, args.request_id_headers)
     app = ClientConnections(app, args.stream_keep_alive)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import difflib
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 
@@ -10,11 +12,12 @@ import msgspec
 
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.address_flags import usable_key
-from sglang_kevlar.config.flag_table import port
+from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, KevlarArgs
+from sglang_kevlar.router.flags import FLAGS
 
-#: SGLang's flags that only describe how to parse requests, which the workers do. Each has its number of values.
+#: SGLang's flags for parsing, timing and tracing requests, which the workers do. Each has its number of values.
 _WITHOUT_EFFECT: dict[str, str | int] = {
     "--model-path": 1,
     "--model": 1,
@@ -26,7 +29,22 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
     "--trust-remote-code": 0,
     "--bucket-time-to-first-token": "+",
     "--bucket-e2e-request-latency": "+",
+    "--enable-trace": 0,
+    "--otlp-traces-endpoint": 1,
 }
+#: The fields of `KevlarArgs` that this router reads. The others concern worker groups or token mode.
+_EFFECTIVE = """
+    admin_host admin_port balance_abs_threshold balance_rel_threshold ca_cert_paths cache_threshold client_cert_path
+    client_key_path cors_allowed_origins decode_policy decode_selector dp_aware drain_timeout error_budget error_window
+    hang_per_ktoken hang_timeout hold_queue hold_timeout hold_tool_calls lease log_dir max_concurrent_requests
+    max_payload_size max_redirects model_id moved_answers poison_deaths policy prefill_policy prefill_selector
+    prometheus_host prometheus_port queue_size queue_timeout_secs relay_memory request_id_headers request_timeout_secs
+    restart_backoff restart_backoff_max router_mode selector service_discovery service_discovery_namespace
+    service_discovery_port stream_keep_alive worker_api_key worker_groups worker_urls
+"""
+EFFECTIVE_FLAGS = frozenset(map(cli.option, _EFFECTIVE.split()))
+#: A shorter word is more likely one of SGLang's flags, such as --tp, than the beginning of one of ours.
+_MIN_PREFIX_CHARS = 6
 _LOG_LEVELS = ("critical", "error", "warning", "info", "debug")
 
 
@@ -55,6 +73,10 @@ class Settings:
     #: the given flags that have no effect in relay mode
     ignored: Sequence[str] = ()
 
+    @property
+    def ignored_note(self) -> str:
+        return f"These flags have no effect in relay mode: {', '.join(self.ignored)}"
+
 
 def parse(argv: Sequence[str]) -> Settings:
     """``argv``: flags of `launch_server`. Exits with 2 and a message if one is invalid or needs token mode."""
@@ -65,16 +87,33 @@ def parse(argv: Sequence[str]) -> Settings:
     _, others_in_file = cli.separate(in_file, cli.options(KevlarArgs.__struct_fields__))
     parsed, unknown = _parser().parse_known_args([*others_in_file, *others])
     if unknown:
-        cli.refuse(
-            f"{unknown[0].partition('=')[0]}: a router in relay mode has no such flag. If it is a flag of SGLang, "
-            f"give it to the workers, or use token mode, which needs SGLang here: {INSTALL_COMMAND}"
-        )
+        cli.refuse(_unknown(unknown[0]))
     given = vars(parsed)
     given["enable_metrics"] = given.get("enable_metrics", False) or bool(kevlar.prometheus_port)
+    given["admin_api_key"] = given.get("admin_api_key") or os.environ.get(ADMIN_KEY_ENVIRONMENT) or None
     http = HttpArgs(**{each.name: given[each.name] for each in fields(HttpArgs) if each.name in given})
     if problem := _problem(kevlar, http):
         cli.refuse(problem)
-    return Settings(kevlar, http, [flag for flag in _WITHOUT_EFFECT if flag in given])
+    ignored = (given_flags.given(argv) & given_flags.ours()) - EFFECTIVE_FLAGS | (given.keys() & _WITHOUT_EFFECT)
+    return Settings(kevlar, http, sorted(ignored))
+
+
+def _unknown(word: str) -> str:
+    """The error message for a word of the command line that no parser takes."""
+    if not word.startswith("-"):
+        return "an argument belongs to no flag; the workers' URLs follow --worker-urls"  # it could be a key
+    name = word.partition("=")[0]
+    if name in (of_router := {flag.name for flag in FLAGS}):
+        return f"--config: {name} of sglang-router can be given only on the command line"
+    known = sorted({*EFFECTIVE_FLAGS, *of_router, *(cli.option(each.name) for each in fields(HttpArgs))}, key=len)
+    wanted = "--" + name.lstrip("-").replace("_", "-").lower()
+    similar = [flag for flag in known if flag.startswith(wanted) and len(wanted) > _MIN_PREFIX_CHARS][:1]
+    if similar := similar or difflib.get_close_matches(wanted, known, n=2, cutoff=0.85):
+        return f"unknown flag {name}; did you mean {' or '.join(similar)}?"
+    return (
+        f"unknown flag {name}. A router in relay mode does not take SGLang's flags: give those to the workers, or use "
+        f"token mode, which needs SGLang here ({INSTALL_COMMAND})"
+    )
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -104,4 +143,10 @@ def _problem(kevlar: KevlarArgs, http: HttpArgs) -> str | None:
         return f"--api-key, which is sent to the workers, {problem}"
     if bool(http.ssl_keyfile) != bool(http.ssl_certfile):
         return "argument --ssl-certfile (--tls-cert-path): must be used together with --ssl-keyfile (--tls-key-path)"
+    files = {"--ssl-certfile (--tls-cert-path)": http.ssl_certfile, "--ssl-keyfile (--tls-key-path)": http.ssl_keyfile}
+    for flag, path in files.items():
+        if path and not os.access(path, os.R_OK):
+            return f"argument {flag}: cannot read {path!r}"
+    if kevlar.admin_port and kevlar.admin_port == kevlar.prometheus_port:
+        return "argument --prometheus-port: must differ from --admin-port, which serves /metrics too"
     return None

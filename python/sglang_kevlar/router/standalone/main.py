@@ -8,30 +8,28 @@ import logging
 import resource
 import signal
 import threading
-from contextlib import suppress
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import uvloop
-from starlette.types import ASGIApp
 
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.discovery.kubernetes_api import why_not_in_cluster
 from sglang_kevlar.router.external import tls
 from sglang_kevlar.router.standalone.app import application
 from sglang_kevlar.router.standalone.flags import Settings
+from sglang_kevlar.router.standalone.ports import open_ports
 from sglang_kevlar.router.standalone.router import StandaloneRouter
 from sglang_kevlar.runtime.launcher.output import passing
-from sglang_kevlar.server import admin_port, connections
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
-from sglang_kevlar.server.plugin import Service
+from sglang_kevlar.runtime.launcher.signals import is_ignored
+from sglang_kevlar.server.graceful_shutdown import RETRY_AFTER_S, GracefulShutdown
 
 logger = logging.getLogger(__name__)
 
 #: A collection stalls all streams, and relayed requests leave little cyclic garbage.
 GC_THRESHOLD = (50_000, 10, 100)
-#: as in SGLang (``SGLANG_TIMEOUT_KEEP_ALIVE``)
-KEEP_ALIVE_TIMEOUT_S = 5
-_TERMINATING = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+_HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class StartError(Exception):
@@ -55,7 +53,7 @@ def serve(settings: Settings, why_relayed: str) -> None:
         handlers=[_NonBlockingLog()],
     )
     if settings.ignored:
-        logger.warning("No effect in relay mode, where the workers parse requests: %s", ", ".join(settings.ignored))
+        logger.warning("%s", settings.ignored_note)
     if args.service_discovery and (problem := why_not_in_cluster()):
         raise StartError(problem)
     tls.use(args)
@@ -76,62 +74,52 @@ async def _serve(settings: Settings, why_relayed: str) -> None:
     args, http = settings.kevlar, settings.http
     metrics = PrometheusMetrics((), is_shared=False) if http.enable_metrics else NoMetrics()
     router = StandaloneRouter(args, http.api_key, metrics, why_relayed)
-    services = _ports(application(router, settings, metrics), settings)
+    try:
+        url, services = open_ports(application(router, settings, metrics), settings)
+    except OSError as error:
+        raise StartError(str(error)) from error
     if args.service_discovery:
         from sglang_kevlar.router.discovery.pod_watch import pod_watches  # aiohttp takes 0.2 s and 10 MiB
 
         services += pod_watches(args, router.registry)
-    signals = _signals()
-    running = asyncio.create_task(router.run())
-    for service in services:
-        service.start()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLD)
-    scheme, host = "https" if http.ssl_certfile else "http", f"[{http.host}]" if ":" in http.host else http.host
-    logger.info("The router serves at %s://%s:%d in relay mode, because %s.", scheme, host, http.port, why_relayed)
-    stopping = asyncio.create_task(_drain_on_signal(router, signals, args.drain_timeout))
+    with _signals() as signals:
+        running = asyncio.create_task(router.run())
+        stopping = asyncio.create_task(_drain_on_signal(router, signals, args.drain_timeout))
+        for service in services:
+            service.start()
+        logger.info("The router serves at %s in relay mode, because %s.", url, why_relayed)
+        try:
+            await asyncio.wait([running, stopping], return_when=asyncio.FIRST_COMPLETED)
+            if running.done():
+                running.result()
+        finally:
+            running.cancel()
+            stopping.cancel()
+            await asyncio.gather(*(service.close() for service in services))
+
+
+@contextmanager
+def _signals() -> Iterator[asyncio.Queue[int]]:
+    """The signals that stop the router, as they arrive. Only the main thread can get any."""
+    loop, received = asyncio.get_running_loop(), asyncio.Queue[int]()
+
+    def on_signal(number: int) -> None:
+        if not is_ignored(number):
+            received.put_nowait(number)
+
+    numbers = _HANDLED_SIGNALS if threading.current_thread() is threading.main_thread() else ()
+    # Under nohup, SIGHUP is ignored and stays so.
+    before = {number: handler for number in numbers if (handler := signal.getsignal(number)) is not signal.SIG_IGN}
+    for number in before:
+        loop.add_signal_handler(number, on_signal, number)
     try:
-        await asyncio.wait([running, stopping], return_when=asyncio.FIRST_COMPLETED)
-        if running.done():
-            running.result()
+        yield received
     finally:
-        running.cancel()
-        stopping.cancel()
-        await asyncio.gather(*(service.close() for service in services))
-
-
-def _ports(app: ASGIApp, settings: Settings) -> list[Service]:
-    args, http = settings.kevlar, settings.http
-    options: dict[str, Any] = {"timeout_keep_alive": KEEP_ALIVE_TIMEOUT_S, "log_config": None, "ws": "none"}
-    try:
-        ports: list[Service] = [
-            admin_port.ExtraPort(
-                app,
-                [],
-                [admin_port.bind("--port", http.host, http.port)],
-                http=connections.PacedConnection,
-                root_path=http.fastapi_root_path,
-                log_level=http.log_level_http or "warning",  # a line for each request would cost as much as the request
-                access_log=http.log_level_http in ("info", "debug"),
-                **admin_port.tls_of(http),
-                **options,
-            )
-        ]
-        if args.admin_port:
-            ports.append(admin_port.admin_server(app, args, http, log_level="warning", **options))
-        if args.prometheus_port:
-            ports.append(admin_port.metrics_server(app, args, log_level="warning", **options))
-    except OSError as error:
-        raise StartError(str(error)) from error
-    return ports
-
-
-def _signals() -> asyncio.Queue[int]:
-    """The terminating signals that this process gets. Only the main thread can get any."""
-    received: asyncio.Queue[int] = asyncio.Queue()
-    for number in _TERMINATING if threading.current_thread() is threading.main_thread() else ():
-        asyncio.get_running_loop().add_signal_handler(number, received.put_nowait, number)
-    return received
+        for number, handler in before.items():  # the program that has called `launch_router` continues
+            loop.remove_signal_handler(number)
+            signal.signal(number, handler or signal.SIG_DFL)
 
 
 async def _drain_on_signal(router: StandaloneRouter, signals: asyncio.Queue[int], timeout_s: float) -> None:
@@ -144,3 +132,5 @@ async def _drain_on_signal(router: StandaloneRouter, signals: asyncio.Queue[int]
     _, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     for task in pending:
         task.cancel()
+    # Clients get an error event instead of a broken connection.
+    router.relay.responses.cut(Failure(503, "the router was shut down: ask again", "shutdown", RETRY_AFTER_S))
