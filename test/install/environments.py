@@ -1,6 +1,6 @@
 """Virtual environments with the wheel, as a stranger has them: nothing in them comes from the working tree.
 
-Only the slow test downloads what the wheel needs. PyTorch alone is 200 MB, so the other tests take the packages of the
+Only slow tests download the engine. PyTorch alone is 200 MB, so most other tests take the packages of the
 environment that they run in: they install the wheel with ``--no-deps``, and links or a ``.pth`` file lead to the rest.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from importlib.metadata import distribution
+from importlib.metadata import distribution, distributions
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -58,12 +58,21 @@ def build_wheel(folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def install_alone(environment: Environment, *packages: str) -> None:
-    """Install these without what they need, by the pip that runs the tests."""
+def _pip_install(environment: Environment, *arguments: str) -> None:
+    """By the pip that runs the tests."""
     command = [sys.executable, "-m", "pip", "--python", str(environment.bin / "python"), "install", "--quiet"]
+    subprocess.run([*command, *arguments], env=environment.variables, check=True, timeout=600)
+
+
+def install_alone(environment: Environment, *packages: str) -> None:
+    """Install these without what they need."""
     # Of thousands of modules a test imports some. Python compiles those when it does.
-    command += ["--no-compile", "--no-deps"]
-    subprocess.run([*command, *packages], env=environment.variables, check=True, timeout=600)
+    _pip_install(environment, "--no-compile", "--no-deps", *packages)
+
+
+def install_with_dependencies(environment: Environment, wheel: Path, constraints: Path) -> None:
+    """As a user's `pip install` does, with downloads and compiled modules."""
+    _pip_install(environment, "--compile", "--constraint", str(constraints), str(wheel))
 
 
 def install_wheel(environment: Environment, wheel: Path) -> None:
@@ -86,7 +95,8 @@ def lend_declared(environment: Environment) -> None:
         if name in done:
             continue
         done.add(name)
-        found = distribution(name)
+        # The tests' own environment may have been installed with other dependencies.
+        found = next(distributions(name=name, path=[str(environment.packages), *sys.path]))
         for requirement in map(Requirement, found.requires or []):
             if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
                 wanted.append(requirement.name)

@@ -32,7 +32,7 @@ def bare(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environment:
         "python -m sglang_kevlar.launch_server --model-path some/model",
         "python -m sglang_kevlar.launch_server --help",
         "python -m sglang_kevlar.launch_server --stock --model-path some/model",
-        "python -m sglang_kevlar.launch_router --worker-u http://127.0.0.1:1",
+        "python -m sglang_kevlar.launch_router --router-mode token --worker-u http://127.0.0.1:1",
         "python -m sglang_kevlar.launch_worker_group --join 127.0.0.1:31000",
     ],
 )
@@ -43,7 +43,7 @@ def test_commands_that_need_sglang_print_one_line_on_how_to_install_it(bare: Env
     assert "SGLang is not installed" in line and line.endswith(INSTALL)
 
 
-@pytest.mark.parametrize("program", ["call_launch_server.py", "call_launch_router.py", "import_engine.py"])
+@pytest.mark.parametrize("program", ["call_launch_server.py", "import_engine.py"])
 def test_the_python_api_raises_the_same_message(bare: Environment, program: str) -> None:
     last = bare.run("python", str(PROGRAMS / program)).stderr.splitlines()[-1]
     assert last.startswith("ImportError: SGLang is not installed") and last.endswith(INSTALL)
@@ -63,12 +63,29 @@ def test_the_python_api_raises_the_same_message(bare: Environment, program: str)
         ("python -m sglang_kevlar.ctl --help", "drain"),
         ("python -m sglang_kevlar.launch_router --check --worker-urls http://a --policy random", "obeyed"),
         ("python -m sglang_kevlar.chaos --help", "SCENARIO"),
+        ("sglang-kevlar router --help", "--worker-urls"),
+        ("sglang-kevlar router --version", "(sglang not installed)"),
+        ("sglang-kevlar router --check --worker-u http://a --model m", "no effect in relay mode: --model"),
     ],
 )
 def test_other_commands_work_without_sglang(bare: Environment, command: str, shown: str) -> None:
     done = bare.run(*command.split())
     assert done.returncode == 0, done.stderr
     assert shown in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--worker-urls http://a --polcy random", "unknown flag --polcy; did you mean --policy?"),
+        ("--worker-urls http://a --tp-size 2", "unknown flag --tp-size. A router in relay mode"),
+        ("--health-ch 3", "ambiguous option"),
+    ],
+)
+def test_the_router_names_a_wrong_flag_without_sglang(bare: Environment, flags: str, message: str) -> None:
+    done = bare.run("sglang-kevlar", "router", *flags.split())
+    (line,) = done.stderr.splitlines()
+    assert done.returncode == 2 and message in line
 
 
 def test_the_wheel_has_the_version_of_the_source_and_type_markers(wheel: Path) -> None:
