@@ -10,38 +10,9 @@
 #   BUILDER=...         docker, podman or buildah
 set -eu
 
-root=$(cd "$(dirname "$0")/.." && pwd)
-version=$(sed -n 's/^__version__ = "\(.*\)"$/\1/p' "$root/python/sglang_kevlar/version.py")
-name=sglang-kevlar:${version:?not found in python/sglang_kevlar/version.py}
-default=$(sed -n 's/^ARG UPSTREAM=//p' "$root/docker/Dockerfile.cpu")
+here=$(dirname "$0")
+default=$(sed -n 's/^ARG UPSTREAM=//p' "$here/Dockerfile.cpu")
 sglang=${SGLANG_VERSION:-$default}
-if [ "$sglang" = "$default" ]; then set -- --tag "$name-cpu" "$@"; fi
-set -- --tag "$name-sglang${sglang%.*}-cpu" --build-arg "UPSTREAM=$sglang" "$@"
-for candidate in ${BUILDER:-docker podman buildah}; do
-    # A client of Docker without a server builds nothing.
-    if command -v "$candidate" >/dev/null && { [ "$candidate" != docker ] || docker info >/dev/null 2>&1; }; then
-        builder=$candidate
-        break
-    fi
-done
-if [ -z "${builder:-}" ]; then
-    echo "error: none of ${BUILDER:-docker, podman, buildah} is there (Debian: apt-get install buildah)" >&2
-    exit 1
-fi
-
-if [ -n "${DEBOOTSTRAP:-}" ]; then
-    base=localhost/debian:bookworm-minbase
-    scratch=$(mktemp -d)
-    trap 'rm -rf "$scratch"' EXIT
-    debootstrap --variant=minbase --include=ca-certificates bookworm "$scratch/root" "$DEBOOTSTRAP"
-    rm -rf "$scratch"/root/var/cache/apt/*.bin "$scratch"/root/var/cache/apt/archives/*.deb "$scratch"/root/var/lib/apt/lists/*
-    container=$(buildah from scratch)
-    buildah add --quiet "$container" "$scratch/root" / >/dev/null
-    buildah commit --quiet --rm "$container" "$base" >/dev/null
-    rm -rf "$scratch"
-    set -- --build-arg "BASE=$base" "$@"
-fi
-if [ -n "${PIP_CONF:-}" ]; then set -- --secret "id=pip,src=$PIP_CONF" "$@"; fi
-# Images in OCI's format have no health check.
-if [ "$builder" != docker ]; then set -- --format docker "$@"; fi
-"$builder" build --file "$root/docker/Dockerfile.cpu" --build-arg "KEVLAR_VERSION=$version" "$@" "$root"
+suffixes=sglang${sglang%.*}-cpu
+if [ "$sglang" = "$default" ]; then suffixes="cpu $suffixes"; fi
+exec "$here/build_image.sh" Dockerfile.cpu "$suffixes" --build-arg "UPSTREAM=$sglang" "$@"

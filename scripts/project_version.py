@@ -19,6 +19,7 @@ MANIFESTS = (
     "docker/kubernetes/frontends.yaml",
     "docker/kubernetes/groups.yaml",
     "docker/kubernetes/router/router.yaml",
+    "docker/kubernetes/router-token-mode/kustomization.yaml",
     "docker/kubernetes/several-nodes/leader-worker-set.yaml",
     "docker/kustomize/kustomization.yaml",
     "tools/cluster/manifests/router/servers.yaml",

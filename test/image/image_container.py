@@ -1,4 +1,4 @@
-"""Processes in a container of the CPU image, made by buildah without a daemon (as root, `--isolation chroot`).
+"""Processes in a container of one of our images, made by buildah without a daemon (as root, `--isolation chroot`).
 
 Such a container has the image's files, user and environment, and the network and process ids of this host.
 """
@@ -15,6 +15,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -22,8 +23,22 @@ from typing import Any
 from sglang_kevlar import __version__
 
 ROOT = Path(__file__).parents[2]
-IMAGE = os.environ.get("KEVLAR_IMAGE", f"localhost/sglang-kevlar:{__version__}-cpu")
 ENVIRONMENT = {**os.environ, "BUILDAH_ISOLATION": "chroot"}
+
+
+@dataclass(frozen=True)
+class Image:
+    #: the suffix of its tag, of its Dockerfile and of its build script
+    kind: str
+    #: the environment variable that names an image to test instead of building one
+    variable: str
+
+    @property
+    def name(self) -> str:
+        return os.environ.get(self.variable, f"localhost/sglang-kevlar:{__version__}-{self.kind}")
+
+
+CPU, ROUTER = Image("cpu", "KEVLAR_IMAGE"), Image("router", "KEVLAR_ROUTER_IMAGE")
 
 
 def buildah(*arguments: str, timeout: float = 600) -> str:
@@ -33,26 +48,26 @@ def buildah(*arguments: str, timeout: float = 600) -> str:
     return done.stdout.strip()
 
 
-def provide() -> str | None:
-    """Build the image unless it is newer than its sources, or ``KEVLAR_IMAGE`` names one. Returns why it is missing."""
+def provide(image: Image = CPU) -> str | None:
+    """Build the image unless it is newer than its sources, or its variable names one. Returns why it is missing."""
     if os.geteuid() != 0 or shutil.which("buildah") is None:
         return "needs root and buildah (Debian: apt-get install buildah)"
-    if "KEVLAR_IMAGE" in os.environ or _is_up_to_date():
+    if image.variable in os.environ or _is_up_to_date(image):
         return None
     if "DEBOOTSTRAP" not in os.environ:
-        (base,) = re.findall(r"^ARG BASE=(\S+)$", (ROOT / "docker/Dockerfile.cpu").read_text(), re.MULTILINE)
+        (base,) = re.findall(r"^ARG BASE=(\S+)$", (ROOT / f"docker/Dockerfile.{image.kind}").read_text(), re.MULTILINE)
         try:
             buildah("pull", base)
         except RuntimeError as error:
             return f"cannot pull the base image; docker/README.md says how to build without a registry ({error})"
-    command = [ROOT / "docker/build_cpu.sh", *shlex.split(os.environ.get("KEVLAR_BUILD_ARGS", ""))]
+    command = [ROOT / f"docker/build_{image.kind}.sh", *shlex.split(os.environ.get("KEVLAR_BUILD_ARGS", ""))]
     subprocess.run(command, env={**ENVIRONMENT, "BUILDER": "buildah"}, stdin=subprocess.DEVNULL, check=True)
     return None
 
 
-def _is_up_to_date() -> bool:
+def _is_up_to_date(image: Image) -> bool:
     try:
-        created = json.loads(buildah("inspect", "--type", "image", IMAGE))["Docker"]["created"]
+        created = json.loads(buildah("inspect", "--type", "image", image.name))["Docker"]["created"]
     except RuntimeError:
         return False
     sources = [path for folder in ("python", "docker") for path in (ROOT / folder).rglob("*") if path.is_file()]
@@ -60,15 +75,15 @@ def _is_up_to_date() -> bool:
     return datetime.fromisoformat(created).timestamp() > changed
 
 
-def configuration() -> dict[str, Any]:
-    return json.loads(buildah("inspect", "--type", "image", IMAGE))["Docker"]["config"]
+def configuration(image: Image = CPU) -> dict[str, Any]:
+    return json.loads(buildah("inspect", "--type", "image", image.name))["Docker"]["config"]
 
 
 class Container:
-    def __init__(self, models: Path, user: str | None) -> None:
+    def __init__(self, models: Path, user: str | None, image: Image = CPU) -> None:
         self._options = ["--volume", f"{models}:/models:ro"] + ([] if user is None else ["--user", user])
         self._mark = f"KEVLAR_TEST_IMAGE={os.getpid()}.{time.monotonic_ns()}"
-        self.name = buildah("from", "--pull-never", IMAGE)
+        self.name = buildah("from", "--pull-never", image.name)
 
     def command(self, command: Sequence[str], **environment: str) -> list[str]:
         variables = [f"{name}={value}" for name, value in environment.items()]

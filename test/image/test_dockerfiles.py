@@ -20,7 +20,7 @@ from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT_S
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 REPOSITORY = Path(__file__).parents[2]
-CUDA, CPU = (REPOSITORY / "docker" / name for name in ("Dockerfile", "Dockerfile.cpu"))
+CUDA, CPU, ROUTER = (REPOSITORY / "docker" / name for name in ("Dockerfile", "Dockerfile.cpu", "Dockerfile.router"))
 COMMON = re.compile(r"^# -- as in Dockerfile(?:\.cpu)? from here on\n(.*)", re.DOTALL | re.MULTILINE)
 
 
@@ -42,8 +42,8 @@ def test_images_contain_a_supported_sglang_release() -> None:
     assert f"ARG UPSTREAM={pinned}\n" in CPU.read_text()
 
 
-def test_images_run_as_any_user_and_drain_on_stop() -> None:
-    text = common(CUDA)
+@pytest.mark.parametrize("text", [common(CUDA), ROUTER.read_text()], ids=["server", "router"])
+def test_images_run_as_any_user_and_drain_on_stop(text: str) -> None:
     users = re.findall(r"^USER (.*)$", text, re.MULTILINE)
     assert users == ["1000:0"], "a number, by which Kubernetes sees that it is not root"
     assert "STOPSIGNAL SIGTERM" in text and "\nHEALTHCHECK " in text
@@ -65,7 +65,7 @@ def tool(name: str) -> str:
     return path or pytest.skip(f"no {name} (scripts/setup --dev installs it)")
 
 
-@pytest.mark.parametrize("script", ["install.sh", "build_cpu.sh"])
+@pytest.mark.parametrize("script", ["install.sh", "build_cpu.sh", "build_image.sh", "build_router.sh"])
 def test_shell_scripts_pass_shellcheck(script: str) -> None:
     path = REPOSITORY / "docker" / script
     assert path.stat().st_mode & 0o111
@@ -73,7 +73,7 @@ def test_shell_scripts_pass_shellcheck(script: str) -> None:
     subprocess.run([tool("shellcheck"), str(path)], check=True, timeout=60)
 
 
-@pytest.mark.parametrize("dockerfile", [CUDA, CPU], ids=lambda path: path.name)
+@pytest.mark.parametrize("dockerfile", [CUDA, CPU, ROUTER], ids=lambda path: path.name)
 def test_dockerfiles_pass_hadolint(dockerfile: Path) -> None:
     done = subprocess.run([tool("hadolint"), str(dockerfile)], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0 and not done.stdout, done.stdout

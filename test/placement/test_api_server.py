@@ -19,10 +19,10 @@ MISSING = [name for name in ("etcd", "kube-apiserver", "kubectl") if not (TOOLS 
 
 @pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: tools/cluster/install.sh api")
 def test_api_server_accepts_the_manifests_and_rejects_mistakes(tmp_path: Path) -> None:
-    for example in ("kustomize", "spot"):
+    for example in ("kustomize", "spot", "kubernetes/router-token-mode"):
         built = [TOOLS / "kubectl", "kustomize", ROOT / "docker" / example]
         done = subprocess.run(built, check=True, capture_output=True, timeout=60)
-        (tmp_path / f"{example}.yaml").write_bytes(done.stdout)
+        (tmp_path / f"{Path(example).name}.yaml").write_bytes(done.stdout)
     *_, policy = yaml.safe_load_all((MANIFESTS / "groups.yaml").read_text())
     policy["metadata"]["name"] = "wrong"
     policy["spec"]["podSelectors"] = {}

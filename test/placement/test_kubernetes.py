@@ -189,3 +189,13 @@ def test_the_router_uses_valid_flags_and_may_watch_pods(capsys: pytest.CaptureFi
     (rule,) = found["Role"]["rules"]
     assert rule["resources"] == ["pods"] and {"list", "watch"} <= {*rule["verbs"]}
     assert found["Service"]["spec"]["selector"] == labels(found["Deployment"])
+
+
+def test_the_router_fits_a_small_pod_and_all_its_flags_apply_in_relay_mode(capsys: pytest.CaptureFixture[str]) -> None:
+    found = {m["kind"]: m for m in yaml.safe_load_all((DIRECTORY / "router/router.yaml").read_text())}
+    router = container(found["Deployment"])
+    assert launch_router.run(["--check", "--router-mode=relay", *router["args"]]) == 0
+    assert "no effect in relay mode" not in capsys.readouterr().out
+    assert router["image"].endswith("-router") and router["securityContext"]["readOnlyRootFilesystem"]
+    assert router["resources"]["requests"] == {"cpu": "1", "memory": "256Mi"}
+    assert found["PodDisruptionBudget"]["spec"]["selector"]["matchLabels"] == labels(found["Deployment"])

@@ -26,6 +26,7 @@ def checkout(tmp_path: Path) -> Path:
         *MANIFESTS,
         "scripts/project_version.py",
         "docker/build_cpu.sh",
+        "docker/build_image.sh",
         "docker/Dockerfile.cpu",
     ):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -79,7 +80,7 @@ def test_build_cpu_tags_and_labels_the_image_with_the_version(checkout: Path) ->
     )
     assert " --build-arg KEVLAR_VERSION=98.7.6 " in build.stdout
     assert f" --tag sglang-kevlar:{read_version(checkout)}-cpu " in build.stdout
-    for name in ("Dockerfile", "Dockerfile.cpu"):
+    for name in ("Dockerfile", "Dockerfile.cpu", "Dockerfile.router"):
         dockerfile = (ROOT / "docker" / name).read_text()
         assert "\nARG KEVLAR_VERSION" in dockerfile and 'image.version="${KEVLAR_VERSION}"' in dockerfile
 
@@ -97,7 +98,8 @@ def test_build_cpu_tags_the_image_with_the_release_line(checkout: Path, release:
 
 @pytest.mark.parametrize("name", MANIFESTS)
 def test_image_tag_names_the_default_release_line(name: str) -> None:
-    assert f"{__version__}{line_suffix(pins.default_version())}" in (ROOT / name).read_text()
+    suffix = "-router" if name.endswith("/router.yaml") else line_suffix(pins.default_version())  # it has no SGLang
+    assert f"{__version__}{suffix}" in (ROOT / name).read_text()
 
 
 def line_suffix(release: str) -> str:

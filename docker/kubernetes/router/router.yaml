@@ -1,5 +1,5 @@
-# Two routers in front of SGLang servers that run already, such as those of a Deployment.
-# docs/guides/router.md says more.
+# Two routers in relay mode, in front of SGLang servers that run already, such as those of a Deployment.
+# docs/guides/kubernetes.md says more, and ../router-token-mode has the changes for token mode.
 # Set --selector to the labels of their pods, and --service-discovery-port to their port.
 apiVersion: v1
 kind: ServiceAccount
@@ -70,12 +70,13 @@ spec:
                   matchLabels: {app: kevlar-router}
       containers:
         - name: router
-          image: sglang-kevlar:0.2.0-sglang1.0
+          image: sglang-kevlar:0.2.0-router
           # So `kubectl describe pod` says why it has ended.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
           command: [python, -m, sglang_kevlar.launch_router]
           args:
             - --host=0.0.0.0
@@ -84,7 +85,7 @@ spec:
             - --selector=app=sglang
             - --service-discovery-port=30000
             - --service-discovery-namespace=$(NAMESPACE)
-            # A connection cannot move to another pod, so answers end here, whatever they take.
+            # A connection cannot move to another pod, so responses finish here, however long they take.
             - --drain-timeout=3600
             - --enable-metrics
           env:
@@ -92,23 +93,25 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
           ports:
             - {name: http, containerPort: 30000}
-          # While it waits for the first server nobody can be served, and clients get 503 either way.
+          # Both probes ignore the workers: while none serves, requests wait in the router.
           readinessProbe:
             httpGet: {path: /liveness, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 3
+          # Nothing else restarts a router in relay mode that hangs.
+          livenessProbe:
+            httpGet: {path: /liveness, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 30
           lifecycle:
             preStop:
-              # Until no Service sends here any more. Then SIGTERM: it ends with its last answer.
+              # Until no Service sends here any more. After SIGTERM the router exits with its last response.
               exec: {command: [sleep, "10"]}
+          # The router uses one core at most. It keeps each request's body until the response ends, so raise the
+          # limit if many requests have large images or long prompts.
           resources:
-            requests: {cpu: "2", memory: 4Gi}
-            limits: {memory: 4Gi}
-          # It reads the tokenizer where the servers have their model. If that is no name on the Hugging Face hub, mount
-          # it at the same path, or add --tokenizer-path. Without it requests are relayed.
-          volumeMounts:
-            - {name: shm, mountPath: /dev/shm}
-      volumes:
-        - name: shm
-          emptyDir: {medium: Memory, sizeLimit: 1Gi}
+            requests: {cpu: "1", memory: 256Mi}
+            limits: {memory: 1Gi}

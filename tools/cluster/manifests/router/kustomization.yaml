@@ -1,5 +1,5 @@
-# docker/kubernetes/router in front of SGLang's own servers.
-resources: [servers.yaml, ../../../../docker/kubernetes/router]
+# docker/kubernetes/router-token-mode in front of SGLang's own servers.
+resources: [servers.yaml, ../../../../docker/kubernetes/router-token-mode]
 patches:
   - target: {kind: Deployment, name: kevlar-router}
     patch: |
