@@ -87,7 +87,7 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
         module.install(app, manager)
     workers.install(app, manager, FastAPI.add_api_route)
     routes = {f"{method} {route.path}" for route in app.routes for method in route.methods}
-    routes |= {f"GET {path}" for path in (dashboard.PATH, *probe_paths._SAME)}  # Middleware serves these.
+    routes |= {f"GET {path}" for path in (dashboard.PATH, *probe_paths.ROUTER_ALIASES)}  # middleware serves these
     assert set(first_column("HTTP routes")) == routes
 
 
