@@ -362,7 +362,9 @@ class Dispatcher(Generic[RequestT]):
         self.trials.begin(entry)
         if entry.redirects:
             self.redirected.add(entry.rid)
-            self._events.redirected(entry.rid, group=group, epoch=channel.epoch, delivered_tokens=len(entry.delivered))
+            self._events.redirected(
+                entry.rid, group=group, epoch=channel.epoch, delivered_tokens=request.delivered_tokens
+            )
         elif not entry.hand_overs:
             self._events.dispatched(entry.rid)
         try:

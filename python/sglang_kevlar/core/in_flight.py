@@ -104,6 +104,10 @@ class InFlight(ABC):
         return self.waits_since is None
 
     @property
+    def delivered_tokens(self) -> int:
+        return len(self.entry.delivered)
+
+    @property
     def migrates_without_loss(self) -> bool:
         """Whether a migration keeps the request's progress. A drain lets other requests finish where they are."""
         # A request that cannot be resumed may report nothing before its end.

@@ -384,8 +384,10 @@ def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
             await respond_json(asked, write)
 
         async with worker(slow) as server, router(server, **flags) as ours:
-            assert (await ours.ask("/generate", {"text": "a"})).body == ODD_JSON
-            assert len(server.asked) == 1 and not ours.core.kevlar_status()["failovers"]
+            with_tools = {"input": "a", "tools": [{}], "stream": True}
+            exchanges = ours.begin("/generate", {"text": "a"}), ours.begin("/v1/responses", with_tools)
+            assert [(await exchange.end()).body for exchange in exchanges] == [ODD_JSON] * 2
+            assert len(server.asked) == 2 and not ours.core.kevlar_status()["failovers"]
 
     asyncio.run(main())
 

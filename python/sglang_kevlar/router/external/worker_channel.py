@@ -115,7 +115,7 @@ class WorkerChannel(QueuedChannel):
         self._throttle = PrefillThrottle()
         #: Migrated requests in prefill on this worker: token count and monotonic start time.
         self._prefilling: dict[str, tuple[int, float]] = {}
-        #: Requests that show no output before their end, so that their silence is no sign of a hang.
+        #: Requests that may show no output before their end, so that their silence is no sign of a hang.
         self.unstreamed: set[str] = set()
         #: Requests whose output is not being read, because their clients are slow.
         self.paused: set[str] = set()

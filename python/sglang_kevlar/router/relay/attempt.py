@@ -86,6 +86,8 @@ class RelayAttempt(ChannelTask):
         try:
             if previous is not None:
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
+            if not request.job.http.is_streamed or request.job.http.fields.get("tools"):
+                channel.unstreamed.add(self.rid)  # a tool-call parser may hold back a whole call, or a whole message
             self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
             self._response.on_congestion()
             if self._entry.redirects and request.job.http.is_streamed:
@@ -155,7 +157,6 @@ class RelayAttempt(ChannelTask):
         if http.is_streamed and http.method == b"POST":
             request.stream = routes.open_stream(http.path, http.body, http.fields, facts, self._context.settings)
         else:
-            self._channel.unstreamed.add(self.rid)
             presumed_prefill = asyncio.get_running_loop().call_later(PRESUMED_PREFILL_S, self._presume_prefilled)
         body = http.body if request.stream is None else request.stream.first_body
         try:

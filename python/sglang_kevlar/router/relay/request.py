@@ -71,6 +71,10 @@ class RelayedRequest(InFlight):
         return frozenset([self.digest()])
 
     @property
+    def delivered_tokens(self) -> int:
+        return self.events
+
+    @property
     def migrates_without_loss(self) -> bool:
         if self.response.has_started:
             return self.stream is not None and self.stream.resumes_exactly_at_once
