@@ -94,6 +94,9 @@ class LiveWorker:
 class RecordingClient:
     """`resume.stream.Client` that keeps what it receives."""
 
+    #: the stream is cut without a router, so a resumed response has no mark and equals the failure-free one
+    redirects = 0
+
     def __init__(self, exact_only: bool = False) -> None:
         self.exact_only = exact_only
         self.received = b""

@@ -10,9 +10,6 @@ The measured time differs between ranks, but all ranks of a group must abort a r
 
 from __future__ import annotations
 
-import math
-import signal
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -22,6 +19,8 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from sglang.srt.constrained.reasoner_grammar_backend import ReasonerGrammarObject
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req
+
+from sglang_kevlar.upstream.cpu_timeout import call_with_timeout
 
 #: Number of decisions that stay in the store for ranks that lag behind.
 _MAX_DECISIONS = 1000
@@ -109,12 +108,6 @@ def grammar_of(req: Req) -> str:
 #: An ordinary expression takes less than a thousandth of this for a long output.
 STOP_REGEX_LIMIT = Limit(per_token_s=0.05, total_s=0.5)
 
-_cpu_deadline = math.inf
-
-
-class _TooSlowError(Exception):
-    """The timer interrupted the call."""
-
 
 def check_stop_regex(original: Callable[[Req, int], bool], req: Req, new_accepted_len: int = 1) -> bool:
     """The hook around ``Req._check_str_based_finish``. Returns whether the request has finished."""
@@ -123,7 +116,7 @@ def check_stop_regex(original: Callable[[Req, int], bool], req: Req, new_accepte
     found = None
     for _ in range(2):  # retry once: something else, such as garbage collection, may have used the time
         began = time.thread_time()
-        found = _call_with_timeout(STOP_REGEX_LIMIT.per_token_s, lambda: original(req, new_accepted_len))
+        found = call_with_timeout(STOP_REGEX_LIMIT.per_token_s, lambda: original(req, new_accepted_len))
         took = time.thread_time() - began
         if found is not None:
             break
@@ -134,33 +127,3 @@ def check_stop_regex(original: Callable[[Req, int], bool], req: Req, new_accepte
         req.finished_len = len(req.output_ids)
         return True
     return original(req, new_accepted_len) if found is None else found
-
-
-def _call_with_timeout(seconds: float, call: Callable[[], bool]) -> bool | None:
-    """Return the result of ``call``, or None if it exceeds ``seconds`` of CPU time.
-
-    Python's ``re`` has no timeout, but it runs signal handlers, and stops if one raises an exception. So a timer
-    signal interrupts it. That costs a few microseconds.
-    """
-    global _cpu_deadline
-    if threading.current_thread() is not threading.main_thread():
-        return call()  # no signal arrives here
-    if signal.getsignal(signal.SIGALRM) is not _interrupt:
-        signal.signal(signal.SIGALRM, _interrupt)
-    try:
-        _cpu_deadline = time.thread_time() + seconds
-        signal.setitimer(signal.ITIMER_REAL, seconds, seconds / 10)
-        found = call()
-        _cpu_deadline = math.inf
-        return found
-    except _TooSlowError:
-        return None
-    finally:
-        _cpu_deadline = math.inf
-        signal.setitimer(signal.ITIMER_REAL, 0)
-
-
-def _interrupt(*_: object) -> None:
-    # The signal may arrive late, and this process may not have been scheduled since the timer started.
-    if time.thread_time() > _cpu_deadline:
-        raise _TooSlowError

@@ -13,7 +13,8 @@ from frontend_fakes import SamplingParams, TokenizedGenerateReqInput
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.external.body import asked
-from sglang_kevlar.router.external.continuation import CannotResumeError, next_segment
+from sglang_kevlar.router.external.continuation import next_segment
+from sglang_kevlar.router.external.errors import CannotResumeError
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
 from sglang_kevlar.worker.messages import as_resumed

@@ -215,6 +215,8 @@ def test_a_stream_resumes_after_each_of_two_failures(then):
                 assert tokens_of(response) == [*range(1, 13)] and response.body.endswith(b"data: [DONE]\n\n")
                 failovers = ours.core.kevlar_status()["failovers"]
                 assert [each["redirected"] for each in failovers] == ([] if then is end_early else [1, 1])
+                mark = json.loads(response.events[-2][6:])["meta_info"].get("kevlar")
+                assert mark == (None if then is end_early else {"redirects": 2})
                 assert all(each["stall_ms"] and not each["pending"] for each in failovers)
                 assert ours.relay.settings.budget.used_bytes == 0
 

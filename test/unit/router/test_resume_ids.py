@@ -78,6 +78,8 @@ class ScriptedWorker:
 
 
 class Client:
+    redirects = 0
+
     def __init__(self) -> None:
         self.received = b""
         self.approximate: list[str] = []

@@ -30,7 +30,8 @@ from sglang_kevlar.core.resume_state import MOVED
 from sglang_kevlar.router.external import batches
 from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.continuation import CannotResumeError, Segment, next_segment
+from sglang_kevlar.router.external.continuation import Segment, next_segment
+from sglang_kevlar.router.external.errors import CannotResumeError
 from sglang_kevlar.router.external.events import BadEventError, Event, EventReader, Failed, Meta
 from sglang_kevlar.router.external.http import BAD_GATEWAY, message_of, parsed
 from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput

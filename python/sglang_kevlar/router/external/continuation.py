@@ -16,6 +16,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
 from sglang_kevlar.router.external import grammar, penalties, reasoning
 from sglang_kevlar.router.external.body import sampling, with_media_placeholders
+from sglang_kevlar.router.external.errors import CannotResumeError
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.server_info import ServerFacts
 
@@ -24,10 +25,6 @@ GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 #: A token with this ``logit_bias`` is sampled only if no other token is allowed. Minus infinity would crash the worker
 #: in that case.
 _LAST_RESORT_BIAS = -1e4
-
-
-class CannotResumeError(Exception):
-    """No external worker can resume the response. The message is a clause that says why."""
 
 
 @dataclass(frozen=True)

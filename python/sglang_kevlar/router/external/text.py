@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from typing import Any
+
+from sglang_kevlar.router.external.stop_patterns import StopPatterns
 
 #: Decoders emit this for invalid bytes and for an incomplete character.
 REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
@@ -53,7 +54,7 @@ class StopRegexes:
     MAX_TOKENS = 256
 
     def __init__(self, params: Any, decode: Decode) -> None:
-        self._patterns = [re.compile(pattern) for pattern in params.stop_regex_strs or ()]
+        self._patterns = StopPatterns(params.stop_regex_strs or ())
         self._length = min(params.stop_regex_max_len, self.MAX_TOKENS)
         self._decode = decode
 
@@ -64,7 +65,7 @@ class StopRegexes:
         """
         for end in range(len(tokens) - new + 1, min(len(tokens), behind + self._length) + 1 if self._patterns else 0):
             tail = self._decode(tokens[max(0, end - self._length - 1) : end])
-            if found := next((each.pattern for each in self._patterns if each.search(tail)), None):
+            if found := self._patterns.first_match(tail):
                 return end, found
         return None
 

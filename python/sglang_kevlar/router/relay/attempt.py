@@ -272,6 +272,10 @@ class RelayAttempt(ChannelTask):
             await stream.resume(self._worker, self)
         self._finish()
 
+    @property
+    def redirects(self) -> int:
+        return self._entry.redirects
+
     def write(self, events: bytes) -> None:
         if events and self._is_current():
             self._write(events)

@@ -79,6 +79,8 @@ class Choice(ABC):
         self.is_finished = False
         #: whether a replay has differed from the delivered tokens
         self.has_diverged = False
+        #: how often the request has migrated
+        self.redirects = 0
         #: why the choice may differ from a failure-free one; empty while it is exact
         self.approximate = ""
 

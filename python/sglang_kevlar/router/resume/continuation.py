@@ -53,6 +53,7 @@ class Continuation:
 
     async def run(self) -> None:
         choice = self._choice
+        choice.redirects = self._client.redirects
         if choice.has_started:
             self._echo_length = await choice.echo_length(self._worker)
         while not choice.is_finished:

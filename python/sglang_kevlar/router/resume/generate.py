@@ -198,8 +198,8 @@ class GenerateChoice(Choice):
             spans = [_shifted(span, offset, count) for span in meta.get("weight_versions") or ()]
             if meta.get("weight_version") is not None:
                 meta["weight_versions"] = joined(earlier_versions, spans) if spans else self._weight_versions
-        if self.approximate:
-            meta["kevlar"] = {"approximate": self.approximate}
+        if marks := {name: mark for name in ("redirects", "approximate") if (mark := getattr(self, name))}:
+            meta["kevlar"] = marks
         return event
 
     def _whole_finish_reason(self, finish: Json, offset: int) -> Json:

@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ from typing import Any
 
 from sglang_kevlar.router.external import penalties
 from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.external.stop_patterns import StopPatterns
 
 #: SGLang samples greedily below this temperature.
 _GREEDY_TEMPERATURE = 1e-6
@@ -97,7 +97,7 @@ class Stops:
         """``trims_patterns``: False for the Rust server; see `trim`."""
         self._trims_patterns = trims_patterns
         self.strings = _as_list(params.get("stop"))
-        self.regexes = _as_list(params.get("stop_regex"))
+        self.regexes = StopPatterns(_as_list(params.get("stop_regex")))
         self.keeps_match = bool(params.get("no_stop_trim"))
 
     def __bool__(self) -> bool:
@@ -112,11 +112,7 @@ class Stops:
         for string in self.strings:
             if string in text[max(0, checked - len(string) + 1) :]:
                 return string
-        start = max(0, checked - self.REGEX_WINDOW_CHARACTERS)
-        for pattern in self.regexes:
-            if any(found.end() > checked for found in re.compile(pattern).finditer(text, start)):
-                return pattern
-        return None
+        return self.regexes.first_match(text, max(0, checked - self.REGEX_WINDOW_CHARACTERS), ends_after=checked)
 
     def trim(self, text: str, matched: str) -> str:
         """The final text. Like SGLang, this looks for a pattern literally, so the match of a regex usually stays."""

@@ -7,12 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from sglang_kevlar.router.external.errors import CannotResumeError as CannotResumeError
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.resume.transcript import Transcript, TranscriptBudget
-
-
-class CannotResumeError(Exception):
-    """The stream cannot be resumed correctly. The message is a clause that says why; it never quotes content."""
 
 
 class WorkerRefusedError(CannotResumeError):
@@ -48,6 +45,10 @@ class Worker(Protocol):
 
 class Client(Protocol):
     """The client's side of a stream that is being resumed."""
+
+    @property
+    def redirects(self) -> int:
+        """How often the request has migrated."""
 
     def write(self, events: bytes) -> None:
         """Send whole events. They are delivered once this returns, so record them first."""

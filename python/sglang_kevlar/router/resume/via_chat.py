@@ -109,6 +109,10 @@ class _ChatClient:
     def mark_approximate(self, why: str) -> None:
         """`continue_as_chat` has marked the response."""
 
+    @property
+    def redirects(self) -> int:
+        return self._client.redirects
+
     def write(self, events: bytes) -> None:
         with known_format():
             for chunk in sse.decode(events):

@@ -1,0 +1,21 @@
+"""A client's ``stop_regex`` cannot block the router after a failover."""
+
+import pytest
+
+from sglang_kevlar.router.external import stop_patterns
+from sglang_kevlar.router.external.errors import CannotResumeError
+from sglang_kevlar.router.resume.sampling import Stops
+
+
+def test_a_pattern_that_backtracks_exponentially_ends_its_request():
+    with pytest.raises(CannotResumeError, match="stop_regex"):
+        Stops({"stop_regex": r"(\w+\s*)+:"}).match("a sentence without a colon " * 5, checked=0)
+
+
+def test_many_searches_that_are_each_fast_enough_are_bounded_together(monkeypatch):
+    monkeypatch.setattr(stop_patterns, "MAX_TOTAL_S", 0.05)
+    patterns = stop_patterns.StopPatterns([r".*END"])
+    assert patterns.first_match("the END") == r".*END"
+    with pytest.raises(CannotResumeError):
+        for _ in range(1_000_000):
+            patterns.first_match("x" * 500)
