@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -16,7 +17,9 @@ from plain_http import Asked, Write, dead_url, head, plain_http
 from server import free_port
 
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
+from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unparsed
+from sglang_kevlar.router.external import probe
 from sglang_kevlar.router.external.http import WorkerHttp
 from sglang_kevlar.router.external.probe import (
     FirstWorkerProbe,
@@ -25,6 +28,7 @@ from sglang_kevlar.router.external.probe import (
     UnusableWorkerError,
     server_info,
 )
+from sglang_kevlar.router.startup.preparation import RouterPreparation
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
@@ -81,6 +85,20 @@ def test_older_servers_answer_under_the_older_name_and_get_their_key() -> None:
         async with plain_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
             assert await ask(server.url, "k") == INFO
             assert [asked.headers["authorization"] for asked in server.asked] == ["Bearer k"] * 2
+
+    asyncio.run(main())
+
+
+def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model_id(monkeypatch) -> None:
+    monkeypatch.setattr(probe, "write_log", lambda: None)  # it would change the log of this process
+
+    async def main() -> None:
+        async with plain_http(answering(json.dumps(INFO).encode())) as server:
+            preparation = RouterPreparation()
+            kevlar = KevlarArgs(worker_groups=0, worker_urls=(server.url,), model_id="other")
+            preparation.check_flags(kevlar, mock.Mock(argv=[]))
+            with pytest.raises(LaunchRefusedError, match="serves m, but --model-id is other"):
+                await asyncio.to_thread(preparation.choose_argv, [], mock.Mock())
 
     asyncio.run(main())
 

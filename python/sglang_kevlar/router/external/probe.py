@@ -53,8 +53,8 @@ class UnusableWorkerError(Exception):
     """The address has no usable SGLang server, and waiting will not help. The message follows the worker's URL."""
 
 
-async def server_info(http: WorkerHttp) -> ServerInfo:
-    """Fetch a worker's ``/server_info``. Raises NotReadyError, UnusableWorkerError."""
+async def server_info(http: WorkerHttp, model_id: str | None = None) -> ServerInfo:
+    """Fetch a worker's ``/server_info``. ``model_id``: --model-id. Raises NotReadyError, UnusableWorkerError."""
     try:
         status, info = await http.ask(*SERVER_INFO_PATHS, seconds=PROBE_TIMEOUT_S)
     except OSError as error:
@@ -66,7 +66,13 @@ async def server_info(http: WorkerHttp) -> ServerInfo:
         raise NotReadyError(f"returned status {status}")
     if status == 404 or not isinstance(info, dict) or not isinstance(info.get("model_path"), str):
         raise UnusableWorkerError(f"responds, but is not an SGLang server (GET {SERVER_INFO_PATHS[0]})")
+    if model_id not in (None, served_name(info)):
+        raise UnusableWorkerError(f"serves {served_name(info)}, but --model-id is {model_id}")
     return info
+
+
+def served_name(info: ServerInfo) -> str:
+    return str(info.get("served_model_name") or info["model_path"])
 
 
 async def connection_error(http: WorkerHttp, error: OSError) -> NotReadyError | UnusableWorkerError:

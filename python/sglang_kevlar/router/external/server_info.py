@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from sglang_kevlar.core.group_lifecycle import Half
-from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError
+from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError, served_name
 
 #: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
 #: them, because hosts may store a model in different directories: an equal served model name then identifies it.
@@ -82,7 +82,7 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         capacity=(capacity if isinstance(capacity, int) else 0) * ranks,
         same={name: "the model's" if info.get(name) == info["model_path"] else info.get(name) for name in _MUST_MATCH},
         model_path=info["model_path"],
-        served_name=str(info.get("served_model_name") or info["model_path"]),
+        served_name=served_name(info),
         obeys_seeds=bool(
             info.get("enable_deterministic_inference") or (is_1_0 and not info.get("speculative_algorithm"))
         ),

@@ -204,7 +204,7 @@ class ExternalWorkers(GroupSource):
     async def _probe(self, g: ExternalWorker, http: WorkerHttp) -> ServerFacts | None:
         """Probe a worker. Returns None if it cannot serve yet, or is incompatible with the other workers."""
         try:
-            info = await server_info(http)
+            info = await server_info(http, self._args.model_id)
             _, schema = await http.ask("/openapi.json", seconds=PROBE_TIMEOUT_S)
             facts = facts_of(info, schema)
         except NotReadyError as why:
@@ -214,9 +214,6 @@ class ExternalWorkers(GroupSource):
             return None  # the worker has just gone away
         except UnusableWorkerError as why:
             self._exclude(g, f"the worker {why}")
-            return None
-        if (model_id := self._args.model_id) not in (None, facts.served_name):
-            self._exclude(g, f"the worker serves {facts.served_name}, but --model-id is {model_id}")
             return None
         if g.needs_token_check and not await _generates_tokens(http):
             self._exclude(g, f"the worker responds, but generates no token: {g.lifecycle.cause}")

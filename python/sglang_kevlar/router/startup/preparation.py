@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 import msgspec
 
@@ -40,7 +41,8 @@ class RouterPreparation(PreparationPlugin):
             probe.write_log()
             self._launch = kevlar, request
             if kevlar.worker_urls:
-                self._probe = probe.FirstWorkerProbe(kevlar.worker_urls, key)
+                ask = partial(probe.server_info, model_id=kevlar.model_id)
+                self._probe = probe.FirstWorkerProbe(kevlar.worker_urls, key, ask)
 
     def choose_argv(self, argv: list[str], parse: Parse) -> list[str]:
         if self._launch is None:
