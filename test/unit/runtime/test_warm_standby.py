@@ -36,6 +36,19 @@ def pids(group: Group) -> list[int]:
     return [int(line.split()[0]) for line in (group.run_dir / "pids").read_text().splitlines()]
 
 
+def read_log_until(group: Group, text: bytes) -> bytes:
+    """The log so far, once it has ``text``. Later reads of `group.errors` do not block."""
+    os.set_blocking(group.errors.fileno(), False)
+    log = bytearray()
+
+    def has_text() -> bool:
+        log.extend(group.errors.read() or b"")
+        return text in log
+
+    eventually(has_text)
+    return bytes(log)
+
+
 def complete(group: Group, epoch: int) -> GroupReportMessage:
     return group.report(lambda r: r.phase == "ready" and r.epoch == epoch and r.next_epoch == "ready")
 
@@ -105,12 +118,13 @@ def test_lack_of_host_memory_is_logged_once_and_the_standby_starts_later(group: 
     group.behave("supervisor", supervisor_behaviors.lack_memory_while_file_exists, str(group.run_dir / "full"))
     group.start()
     group.ready()
+    reason = b"it takes 2.0 GiB, of which 1.0 are free"
+    log = read_log_until(group, reason)
     time.sleep(1)
     assert group.ready().next_epoch == "none" and len(pids(group)) == 3
     (group.run_dir / "full").unlink()
     complete(group, 1)
-    os.set_blocking(group.errors.fileno(), False)
-    assert group.errors.read().count(b"it takes 2.0 GiB, of which 1.0 are free") == 1
+    assert (log + (group.errors.read() or b"")).count(reason) == 1
 
 
 def test_sigquit_is_handled_while_the_standby_lacks_memory(group: Group) -> None:
@@ -132,11 +146,12 @@ def test_lack_of_gpu_memory_is_logged_once_and_retried(group: Group) -> None:
     group.start()
     first = group.ready()
     eventually(lambda: len(pids(group)) > 3)
+    reason = b"no warm standby for now: it may take 9.0 GiB"
+    log = read_log_until(group, reason)
     assert group.ready().members == first.members
     (group.run_dir / "full").unlink()
     assert complete(group, 1).members == first.members
-    os.set_blocking(group.errors.fileno(), False)
-    assert group.errors.read().count(b"no warm standby for now: it may take 9.0 GiB") == 1
+    assert (log + (group.errors.read() or b"")).count(reason) == 1
     eventually(lambda: sum(map(alive, pids(group))) == 2)
 
 
