@@ -367,6 +367,8 @@ def _import_all() -> None:
     importlib.import_module("sglang_kevlar.features.preparation").plugins()  # for the imports
     for module in ("endpoints", "middleware", "admin_port", "engine_launch"):
         importlib.import_module(f"sglang_kevlar.server.{module}")
+    # SGLang refuses a host tier unless 10 GiB stay free beside it, which depends on what else runs on the machine.
+    importlib.import_module("sglang.srt.mem_cache.pool_host.base").HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30
     if reason := template.why_not_forkable():
         raise RuntimeError(reason)
 
