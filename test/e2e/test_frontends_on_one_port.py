@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -156,7 +157,7 @@ def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
     server: TwoFrontends, models: Path, other_weights: Path
 ) -> None:
@@ -181,13 +182,16 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
         load(version)
         expected[version] = [run(case) for case in CASES]
     ends = []
-    for round_ in range(10):
+    # On a busy machine, all delays end before any group is updated. So the last two rounds wait for the update itself.
+    delays = [partial(time.sleep, 0.15 * step) for step in range(10)]
+    updated = [lambda status: "new" in versions(status), lambda status: "old" not in versions(status)]
+    for round_, wait in enumerate([*delays, *(partial(server.wait, each, "the update") for each in updated)]):
         with ThreadPoolExecutor(len(CASES) + 1) as pool, server.at(1) as client:
             running = [pool.submit(run, case) for case in CASES]
             server.wait(lambda status: sum(group["running"] for group in status["groups"]) == len(CASES), "load", 60)
             body = {"model_path": str(other_weights), "weight_version": "new"}
             change = pool.submit(client.post, "/kevlar/weights", json=body)
-            time.sleep(0.15 * round_)
+            wait()
             os.kill(server.frontend(0), signal.SIGKILL)
             answers = [one.result() for one in running]
             print(round_, change.exception() or change.result().text)
