@@ -82,6 +82,8 @@ class ChannelTask(ABC):
 
     #: the attempt's wire id
     rid: str
+    #: False for the router's own work. No abort cancels it; the core aborts all requests of a worker that joins.
+    is_request = True
 
     @abstractmethod
     async def run(self, channel: WorkerChannel) -> None: ...
@@ -106,6 +108,8 @@ class WorkerChannel(QueuedChannel):
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._runs: dict[str, asyncio.Task[None]] = {}
+        #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
+        self._own_runs: set[str] = set()
         self._background_tasks: set[asyncio.Task[None]] = set()
         #: Tokens to prefill for each request that has produced no output yet.
         self.prompt_tokens: dict[str, int] = {}
@@ -154,6 +158,8 @@ class WorkerChannel(QueuedChannel):
         if self.closed:
             return
         if isinstance(message, ChannelTask):
+            if not message.is_request:
+                self._own_runs.add(message.rid)
             self._start(message.rid, message.run(self))
         elif isinstance(message, AbortTask):
             self._cancel(message)
@@ -168,12 +174,14 @@ class WorkerChannel(QueuedChannel):
             rids = [abort.rid]
         else:  # the worker's other clients keep their requests, even when all of ours are aborted
             rids = [rid for rid in self._runs if abort.abort_all or rid.startswith(abort.rid or "\0")]
+        rids = [rid for rid in rids if rid not in self._own_runs]
         for rid in rids:
             self._runs.pop(rid).cancel()
         return rids
 
     def _forget(self, rid: str) -> None:
         self._runs.pop(rid, None)
+        self._own_runs.discard(rid)
         self.prompt_tokens.pop(rid, None)
         self._accepted.pop(rid, None)
         self.unstreamed.discard(rid)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -47,6 +48,8 @@ logger = logging.getLogger(__name__)
 PRESUMED_PREFILL_S = 2.0
 #: A response that is not streamed is buffered up to this size, so that it can be requested again until it is complete.
 MAX_BUFFERED_BYTES = 16 << 20
+#: A resume waits this long for a probe of the reasoning markers that is still running.
+PROBE_WAIT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -61,6 +64,8 @@ class RelayContext:
     settings: ResumeSettings
     #: --max-redirects
     max_redirects: int
+    #: held while a probe searches for the reasoning markers
+    probe_lock: asyncio.Lock
 
 
 class RelayAttempt(ChannelTask):
@@ -269,8 +274,16 @@ class RelayAttempt(ChannelTask):
             if difference := self._channel.server.difference(first_facts):
                 raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
             self._worker.event_end = stream.event_end
+            await self._wait_for_probe()
             await stream.resume(self._worker, self)
         self._finish()
+
+    async def _wait_for_probe(self) -> None:
+        """Without the reasoning markers a chat can only be replayed, which fails if it was sampled."""
+        if self._context.settings.reasoning_markers is None and self._context.probe_lock.locked():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_WAIT_S), self._context.probe_lock:
+                    pass
 
     @property
     def redirects(self) -> int:

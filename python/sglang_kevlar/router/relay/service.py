@@ -50,6 +50,7 @@ class _ReasoningProbe(ChannelTask):
     """A task of the worker's channel, so that the fence cancels it if the worker crashes or hangs."""
 
     rid = "reasoning probe"
+    is_request = False
 
     def __init__(self, settings: ResumeSettings, lock: asyncio.Lock) -> None:
         self._settings, self._lock = settings, lock
@@ -79,14 +80,21 @@ class Relay(RequestHooks):
         self.modes = ModeReport(metrics)
         budget = TranscriptBudget(args.relay_memory << 20)
         self.settings = ResumeSettings(budget, args.moved_answers == "exact", args.hold_tool_calls)
+        #: one probe runs at a time, because each does nothing once another one has succeeded
+        self._probe_lock = asyncio.Lock()
         context = RelayContext(
-            failover, events, stalls.latency, stalls.detector, self.modes, self.settings, args.max_redirects
+            failover,
+            events,
+            stalls.latency,
+            stalls.detector,
+            self.modes,
+            self.settings,
+            args.max_redirects,
+            self._probe_lock,
         )
         self._make_attempt = partial(RelayAttempt, context)
         #: for a graceful shutdown
         self.responses = RelayedResponses()
-        #: one probe runs at a time, because each does nothing once another one has succeeded
-        self._probe_lock = asyncio.Lock()
         failover.hooks.append(self)
 
     # ---- workers -------------------------------------------------------------------------------------------------

@@ -1,0 +1,58 @@
+"""The relay's probe of the reasoning markers, in a router whose workers join and crash."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from relay_world import count_to, counting, eventually, respond_json, router, tokens_of, worker
+
+from sglang_kevlar.router.relay import attempt
+from sglang_kevlar.router.resume import reasoning_probe
+from sglang_kevlar.router.resume.stream import ReasoningMarkers, ResumeSettings, Worker
+
+MARKERS = ReasoningMarkers("<think>", "</think>")
+
+
+@pytest.fixture
+def probe_may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    may_end = asyncio.Event()
+
+    async def probe(_: Worker, settings: ResumeSettings) -> None:
+        await may_end.wait()
+        settings.reasoning_markers = MARKERS
+
+    monkeypatch.setattr(reasoning_probe, "probe", probe)
+    return may_end
+
+
+def test_the_abort_of_all_requests_of_a_joining_worker_spares_the_probe(probe_may_end: asyncio.Event) -> None:
+    async def main() -> None:
+        async with worker(respond_json) as server, router(server) as ours:
+            probe_may_end.set()
+            await eventually(lambda: ours.relay.settings.reasoning_markers == MARKERS)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("probe_ends", [True, False])
+def test_a_resume_waits_for_a_running_probe_but_not_forever(
+    probe_may_end: asyncio.Event, probe_ends: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attempt, "PROBE_WAIT_S", 1000 if probe_ends else 0.01)
+
+    async def main() -> None:
+        async with (
+            worker(counting(stop_after=2)) as first,
+            worker(counting()) as second,
+            router(first, second, policy="round_robin") as ours,
+        ):
+            response = ours.begin("/generate", count_to(5))
+            if probe_ends:
+                await eventually(lambda: len(ours.relay.serving()) == 1)
+                await asyncio.sleep(0.2)
+                assert not second.asked
+                probe_may_end.set()
+            assert tokens_of(await response.end()) == [1, 2, 3, 4, 5]
+
+    asyncio.run(main())
