@@ -54,6 +54,10 @@ class Answer:
     retracted: str = ""
     #: something came after the end
     after_end: str = ""
+    #: why the response may differ from a failure-free one, if SGLang-Kevlar has marked it
+    approximate: str = ""
+    #: the mode in which SGLang-Kevlar's router has served it
+    mode: str = ""
     events: int = 0
     #: time.monotonic()
     started: float = 0.0
@@ -76,16 +80,25 @@ def send_always(header: str) -> None:
     _CLIENT.headers[name.strip()] = value.strip()
 
 
-def ask(url: str, path: str, body: Event, hang: float, on_event: Callable[[int], None] = lambda events: None) -> Answer:
+def ask(
+    url: str,
+    path: str,
+    body: Event,
+    hang: float,
+    on_event: Callable[[int], None] = lambda events: None,
+    into: Answer | None = None,
+) -> Answer:
     """Send a request and read its whole answer.
 
     ``hang``: seconds of silence after which it counts as hung; ten times as long with nothing but noise does too.
     ``on_event`` is told how many events of a stream have arrived, per sequence: about the number of its tokens.
+    ``into``: an empty record to fill, which another thread can watch meanwhile.
     """
-    answer = Answer(started=time.monotonic())
+    answer = into or Answer()
+    answer.started = time.monotonic()
     try:
         with _CLIENT.stream("POST", url + path, json=body, timeout=hang) as response:
-            answer.status = response.status_code
+            answer.status, answer.mode = response.status_code, response.headers.get("x-kevlar-mode", "")
             if response.status_code != 200:
                 answer.error = response.read().decode(errors="replace")[:2000] or f"status {response.status_code}"
             elif body.get("stream"):
@@ -147,6 +160,8 @@ def read_event(answer: Answer, event: Event, path: str, stream: bool) -> None:
         answer.error = answer.error or error
         return
     try:
+        mark = event.get("kevlar") or event.get("meta_info", {}).get("kevlar") or {}
+        answer.approximate = mark.get("approximate") or answer.approximate
         READERS[path](answer, event, stream)
     except (KeyError, TypeError, IndexError, AttributeError) as error:
         answer.error = answer.error or f"not the endpoint's format ({error!r}): {str(event)[:300]}"
@@ -227,6 +242,7 @@ def _messages(answer: Answer, event: Event, stream: bool) -> None:
         choice.finish = event["stop_reason"]
     elif event["type"] == "content_block_delta":
         choice.text += event["delta"].get("text", "")
+        _append_part(choice, "reasoning", event["delta"].get("thinking"))
     elif event["type"] == "message_delta":
         choice.finish = event["delta"]["stop_reason"]
     elif event["type"] == "message_stop":

@@ -94,9 +94,13 @@ def cpu_seconds(pids: list[int]) -> float:
     return total
 
 
+def is_gone(pid: int) -> bool:
+    """A zombie is gone too."""
+    return stat(pid)[:1] in ([], ["Z"])
+
+
 def wait_gone(pid: int) -> None:
-    """Until it is a zombie or gone."""
-    while stat(pid)[:1] not in ([], ["Z"]):
+    while not is_gone(pid):
         time.sleep(0.005)
 
 

@@ -326,7 +326,7 @@ def main() -> int:
             print(f"{row[0]:22}{row[1]:8}{row[2]:44}{row[3]:30}{row[4]}")
     counts = collections.Counter(result["verdict"] for result in results)
     print("\n" + ", ".join(f"{verdict}: {counts[verdict]}" for verdict in Verdict if counts[verdict]))
-    good = (Verdict.EXACT, Verdict.KEPT, Verdict.UNSUPPORTED)
+    good = (Verdict.EXACT, Verdict.KEPT, Verdict.APPROXIMATE, Verdict.UNSUPPORTED)
     return 0 if all(result["verdict"] in good for result in results) else 1
 
 

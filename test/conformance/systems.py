@@ -5,16 +5,16 @@
     python test/conformance/systems.py --routers /tmp/routers --update docs/reference/conformance.md
 
 The same tiny model and flags everywhere: SGLang-Kevlar with two groups; two workers of plain SGLang behind
-SGLang-Kevlar's own router, behind sglang-router, and behind smg; and NVIDIA Dynamo with two of its SGLang workers.
-Workers that die are started again, as a process manager would. Results are kept in ``--out``, one JSON file a system:
-one that is there and not named by ``--run`` goes into the table as it is.
+SGLang-Kevlar's own router in token mode and in relay mode, behind sglang-router, and behind smg; and NVIDIA Dynamo with
+two of its SGLang workers. Workers that crash are restarted, as by a process manager. Results are kept in ``--out``, one
+JSON file for each system. A system without results there keeps its column in the document of ``--update``.
 """
 
 from __future__ import annotations
 
 import argparse
-import collections
 import contextlib
+import functools
 import json
 import os
 import random
@@ -30,19 +30,22 @@ import time
 from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
-from run import table
-from verdict import Verdict
+import results_table
+from kill_busiest import is_gone
+from results_table import Column
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
+sys.path[:0] = [str(ROOT / "test" / "e2e"), str(ROOT / "test")]
+from plain_server import PlainServer  # noqa: E402
+
 #: package: module. Not by their commands: `smg` is one of both packages, and the later installed one's.
 ROUTERS = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
-#: `launch_router` in front of plain workers
-OUR_ROUTER = "launch_router"
+#: `launch_router` in front of unmodified SGLang servers: its ``--router-mode``, by the name of the system
+OUR_ROUTERS = {"launch_router": "token", "relay": "relay"}
 DYNAMO = "dynamo"
-SYSTEMS = ("sglang-kevlar", OUR_ROUTER, *ROUTERS, DYNAMO)
+SYSTEMS = ("sglang-kevlar", *OUR_ROUTERS, *ROUTERS, DYNAMO)
 #: A run is a crash loop. What is lost is started again at once, by us and by our supervisors; with the defaults of the
 #: routers the readmission of a worker that is back would take up to two minutes. Nothing else follows from these.
 OUR_FLAGS = ["--worker-groups", "2", "--restart-backoff-max", "1"]
@@ -53,6 +56,8 @@ DYNAMO_FLAGS = ["--discovery-backend", "file", "--migration-limit", "3", "--enab
 DYNAMO_FLAGS += ["--router-session-affinity-ttl-secs", "600", "--router-session-affinity-mode", "soft"]
 DYNAMO_SESSION = ["--header", "x-dynamo-session-id: conformance"]
 SHARED = Path("/dev/shm")
+#: the file among a system's logs that names the machine and the versions of its run
+SETUP = "setup.txt"
 BEGIN, END = "<!-- generated: conformance -->", "<!-- end of generated -->"
 
 
@@ -129,9 +134,9 @@ class Processes:
 class Workers:
     """Servers behind a router, each started again when it dies. ``file`` says where they are, for the commands."""
 
-    def __init__(self, processes: Processes, file: Path, command: Callable[[int], list[str]], count: int = 2) -> None:
-        """``command``: what starts one that answers at a port."""
-        self._processes, self._command, self.file = processes, command, file
+    def __init__(self, file: Path, start: Callable[[str, int], int], count: int = 2) -> None:
+        """``start`` takes a worker's name and port, and returns the pid of its process, which leads a process group."""
+        self._start_process, self.file = start, file
         self.ports = [free_port() for _ in range(count)]
         self._running = [self._start(index) for index in range(count)]
         self._write()
@@ -145,22 +150,25 @@ class Workers:
     def stop(self) -> None:
         self._ending.set()
         self._thread.join()
+        for pid in self._running:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
 
-    def _start(self, index: int) -> subprocess.Popen[bytes]:
-        return self._processes.start(f"worker{index}", self._command(self.ports[index]))
+    def _start(self, index: int) -> int:
+        return self._start_process(f"worker{index}", self.ports[index])
 
     def _watch(self) -> None:
         while not self._ending.wait(0.2):
-            for index, process in enumerate(self._running):
-                if process.poll() is not None:
+            for index, pid in enumerate(self._running):
+                if is_gone(pid):
                     with contextlib.suppress(ProcessLookupError):
-                        os.killpg(process.pid, signal.SIGKILL)
+                        os.killpg(pid, signal.SIGKILL)
                     self._running[index] = self._start(index)
                     self._write()
 
     def _write(self) -> None:
         pairs = zip(self.urls(), self._running, strict=True)
-        content = json.dumps([{"url": url, "pid": process.pid} for url, process in pairs])
+        content = json.dumps([{"url": url, "pid": pid} for url, pid in pairs])
         partial = self.file.with_suffix(".partial")
         partial.write_text(content)
         partial.rename(self.file)
@@ -175,6 +183,7 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
     url = f"http://127.0.0.1:{port}"
     logs = out / name
     logs.mkdir(parents=True, exist_ok=True)
+    (logs / SETUP).write_text(described({name: others.get(name)}))
     processes, workers = Processes(logs), None
     try:
         target, options = [], ["--lora", "adapter", *options]
@@ -183,11 +192,10 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
         elif name == DYNAMO:
             dynamo = DynamoCommands(others[name], models, logs)
             processes.start("frontend", dynamo.frontend(port))
-            workers = Workers(processes, logs / "workers.json", dynamo.worker)
+            workers = Workers(logs / "workers.json", lambda name, port: processes.start(name, dynamo.worker(port)).pid)
             options = [*DYNAMO_SESSION, *options]
         else:
-            flags = [*adapter(models), "--stock"]
-            workers = Workers(processes, logs / "workers.json", lambda port: server_command(models, port, *flags))
+            workers = Workers(logs / "workers.json", functools.partial(start_worker, models, logs))
             wait_until_served(workers.urls())
             processes.start("router", router_command(name, port, workers.urls(), others.get(name)))
         if workers is not None:
@@ -199,10 +207,16 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
         processes.stop()
 
 
+def start_worker(models: Path, logs: Path, name: str, port: int) -> int:
+    """Start an unmodified SGLang server. It is forked, because most of a run would otherwise be SGLang's imports."""
+    flags = [*EXACT, *ANSWERS, *PARSERS, *adapter(models)]
+    return PlainServer(models / "llama-f32", port, logs / f"{name}.log", *flags, usual=()).process.pid
+
+
 def router_command(name: str, port: int, workers: list[str], routers: Path | None) -> list[str]:
-    if name == OUR_ROUTER:
+    if name in OUR_ROUTERS:
         command = [sys.executable, "-m", "sglang_kevlar.launch_router", "--port", str(port)]
-        return [*command, "--worker-urls", *workers]
+        return [*command, "--router-mode", OUR_ROUTERS[name], "--worker-urls", *workers]
     assert routers is not None
     command = [str(routers / "bin" / "python"), "-m", ROUTERS[name], "launch", "--host", "127.0.0.1"]
     command += ["--port", str(port), "--prometheus-port", str(free_port()), "--worker-urls", *workers]
@@ -261,37 +275,13 @@ def wait_until_served(urls: list[str], timeout: float = 400.0) -> None:
 # ---- the table
 
 
-def report(out: Path, others: Mapping[str, Path | None]) -> str:
-    """All results that are there, side by side: the verdicts, their counts, and why something is not exact."""
-    results = {
-        name: json.loads((out / f"{name}.json").read_text()) for name in SYSTEMS if (out / f"{name}.json").exists()
-    }
-    by_feature: dict[tuple[str, str, str], dict[str, dict[str, Any]]] = {}
-    for name, listed in results.items():
-        for row in listed:
-            key = (row["endpoint"], "stream" if row["stream"] else "whole", row["feature"])
-            by_feature.setdefault(key, {})[name] = row
-    verdicts = [
-        [*key, *(rows[name]["verdict"] if name in rows else "-" for name in results)]
-        for key, rows in by_feature.items()
-    ]
-    counts = {name: collections.Counter(row["verdict"] for row in listed) for name, listed in results.items()}
-    totals = [
-        [str(v), *(str(counts[name][v]) for name in results)] for v in Verdict if any(c[v] for c in counts.values())
-    ]
-    parts = [
-        described({name: others[name] for name in results if name in others}),
-        table(["verdict", *results], totals),
-    ]
-    parts.append(table(["endpoint", "answer", "feature", *results], verdicts))
-    for name, listed in results.items():
-        examples = {row["verdict"]: row for row in reversed(listed) if row["detail"]}
-        lines = [
-            f"* {verdict}, {row['endpoint']}, {row['feature']}: `{row['detail'][:240]}`"
-            for verdict, row in examples.items()
-        ]
-        parts += [f"{name}, one example of each verdict:", "\n".join(lines)] if lines else []
-    return "\n\n".join(parts)
+def columns(out: Path, document: Path | None) -> dict[str, Column]:
+    """The results in ``out``, and for the other systems those in ``document``."""
+    found = results_table.parse(document.read_text().split(BEGIN)[1].split(END)[0]) if document else {}
+    for name in SYSTEMS:
+        if (results := out / f"{name}.json").exists():
+            found[name] = Column.of((out / name / SETUP).read_text(), json.loads(results.read_text()))
+    return {name: found[name] for name in SYSTEMS if name in found}
 
 
 def described(environments: Mapping[str, Path | None] = {}) -> str:
@@ -334,7 +324,7 @@ def main() -> None:
     args.out.mkdir(parents=True, exist_ok=True)
     for name in args.run:
         run_system(name, args.models.resolve(), others, args.out, options)
-    text = report(args.out, others)
+    text = results_table.render(columns(args.out, args.update))
     update(args.update, text) if args.update else print(text)
 
 

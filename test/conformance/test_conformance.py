@@ -1,4 +1,4 @@
-"""The complete conformance run against our server: every feature resumes exactly.
+"""The complete conformance run against our server and the relay mode of our router: every feature resumes.
 
 ./scripts/test test/conformance/test_conformance.py -m slow        (about 5 minutes on two idle cores)
 
@@ -20,10 +20,13 @@ HERE = Path(__file__).resolve().parent
 
 @pytest.mark.slow
 @pytest.mark.timeout(5400)
-def test_every_feature_resumes(models: Path, tmp_path: Path) -> None:
-    command = [sys.executable, str(HERE / "systems.py"), "--run", "sglang-kevlar"]
+@pytest.mark.parametrize(
+    ("system", "also_good"), [("sglang-kevlar", ()), ("relay", (Verdict.APPROXIMATE,))], ids=["server", "relay"]
+)
+def test_every_feature_resumes(models: Path, tmp_path: Path, system: str, also_good: tuple[Verdict, ...]) -> None:
+    command = [sys.executable, str(HERE / "systems.py"), "--run", system]
     subprocess.run([*command, "--models", str(models), "--out", str(tmp_path)], check=True)
-    results = json.loads((tmp_path / "sglang-kevlar.json").read_text())
-    good = (Verdict.EXACT, Verdict.KEPT)
+    results = json.loads((tmp_path / f"{system}.json").read_text())
+    good = (Verdict.EXACT, Verdict.KEPT, *also_good)
     assert [result for result in results if result["verdict"] not in good] == []
     assert len(results) > 40

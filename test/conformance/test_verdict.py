@@ -131,3 +131,21 @@ def test_no_verdict_without_a_baseline_response(undisturbed: Answer) -> None:
 
 def test_timing_and_event_boundaries_are_not_differences() -> None:
     assert first_difference(whole(), whole(events=9, started=1.0, first_event=2.0, ended=3.0)) is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "marked", "unmarked"),
+    [
+        ({}, Verdict.EXACT, Verdict.EXACT),
+        ({"text": "abcxyz"}, Verdict.APPROXIMATE, Verdict.DIFFERENT),
+        ({"text": "abc", "usage": [4, 1]}, Verdict.SILENT, Verdict.SILENT),
+        ({"text": "abcxyz", "finish": None}, Verdict.DIFFERENT, Verdict.DIFFERENT),
+    ],
+)
+def test_a_mark_excuses_other_text_but_no_missing_tokens(
+    changes: dict[str, Any], marked: Verdict, unmarked: Verdict
+) -> None:
+    disturbed = with_choice(**changes)
+    assert judge(whole(), disturbed, exact=True).verdict == unmarked
+    disturbed.approximate = "it resumed from its text"
+    assert judge(whole(), disturbed, exact=True).verdict == marked

@@ -16,6 +16,8 @@ class Verdict(enum.StrEnum):
     EXACT = "continued exactly"
     #: what it should have been cannot be told (sampled without a seed): nothing lost, doubled or taken back
     KEPT = "continued"
+    #: it differs from the baseline and says so; it has the baseline's number of tokens and finish reasons
+    APPROXIMATE = "continued, marked approximate"
     #: the undisturbed answer, with other numbers of tokens
     MISCOUNTED = "continued, usage wrong"
     DIFFERENT = "continued with another answer"
@@ -77,6 +79,8 @@ def _aborted(answer: Answer) -> str:
 def _judge_exact(undisturbed: Answer, disturbed: Answer) -> Judgement:
     if (difference := first_difference(undisturbed, disturbed)) is None:
         return Judgement(Verdict.EXACT)
+    if disturbed.approximate and _judge_kept(undisturbed, disturbed).verdict == Verdict.KEPT:
+        return Judgement(Verdict.APPROXIMATE, f"{disturbed.approximate}: {difference}")
     if _is_shortened(undisturbed, disturbed):
         return Judgement(Verdict.SILENT, difference)
     return Judgement(Verdict.MISCOUNTED if difference.startswith("usage") else Verdict.DIFFERENT, difference)
