@@ -56,7 +56,9 @@ class ChatStream(asyncio.Protocol):
             self._transport.close()  # an error is not chunked, and the server keeps the connection open
         elif data.endswith(b"0\r\n\r\n"):
             self._transport.close()
-            events = re.findall(rb"data: ({.*})", b"".join(self._came))
+            # A router that falls behind may end a chunk within an event. Events contain no carriage return.
+            body = re.sub(rb"\r\n[0-9a-fA-F]+\r\n", b"", b"".join(self._came))
+            events = re.findall(rb"data: ({.*})", body)
             deltas = [choice["delta"] for event in events for choice in json.loads(event)["choices"]]
             self.text.set_result("".join(delta.get("content") or "" for delta in deltas))
 
@@ -74,7 +76,8 @@ class Router(Launch):
         # Token mode has a launcher and a standby frontend beside the process that serves.
         self._serving_process = "sglang_kevlar.entrypoints.frontend" if mode == "token" else ""
         ours = [sys.executable, "-m", "sglang_kevlar.launch_router", "--router-mode", mode]
-        command = ours if mode else [interpreter, "-m", "sglang_router.launch_router"]
+        theirs = [interpreter, "-m", "sglang_router.launch_router", "--prometheus-port", str(port + 10)]
+        command = ours if mode else theirs
         flags = ["--port", str(port), "--log-level", "error", "--worker-urls", f"http://127.0.0.1:{server}"]
         super().__init__([*command, *flags], log)
 
