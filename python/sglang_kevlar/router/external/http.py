@@ -46,6 +46,8 @@ class ServerConnection(asyncio.Protocol):
         self._began: asyncio.Future[int]
         self._ended: asyncio.Future[Any]
         self._consumer: Callable[[bytes], object] | None = None
+        #: Is offered each read of a response's body. If it takes one, which must be whole chunks, the parser skips it.
+        self.bypass: Callable[[bytes], bool] | None = None
         #: The response's headers, with their names in lower case.
         self.headers: list[tuple[bytes, bytes]] = []
         #: Chunks that arrived before `give` set a consumer.
@@ -125,6 +127,8 @@ class ServerConnection(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
+        if self.bypass is not None and self.bypass(data):
+            return
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:

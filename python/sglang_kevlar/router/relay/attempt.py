@@ -31,6 +31,7 @@ from sglang_kevlar.router.external.worker_channel import (
     WorkerChannel,
 )
 from sglang_kevlar.router.relay import pd_requests
+from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
@@ -196,7 +197,6 @@ class RelayAttempt(ChannelTask):
         forward, write = stream.forward, self._write
 
         def take(events: bytes) -> None:
-            """This runs for every token."""
             channel.tokens += 1
             if entry.attempt is not attempt:
                 return
@@ -212,8 +212,15 @@ class RelayAttempt(ChannelTask):
         def complete_and_take(events: bytes) -> None:
             take(pd_requests.events_with_prompt_logprobs(events, prefilled))
 
-        await connection.give(WholeEvents(stream.event_end, take if prefilled is None else complete_and_take).feed)
-        if not (stream.is_complete or stream.transcript.last.startswith(ERROR_EVENT)):
+        direct = DirectPath(self._request, attempt, channel, self._context.latency, forward)
+        connection.bypass = direct.copy if stream.is_verbatim and prefilled is None else None
+        try:
+            await connection.give(WholeEvents(stream.event_end, take if prefilled is None else complete_and_take).feed)
+        finally:
+            connection.bypass = None
+            if self._context.failover.journal.get(entry.rid) is entry:  # otherwise the transcript is freed
+                direct.flush()
+        if not stream.is_complete:
             raise ConnectionError("the stream ended before its last event")
 
     def _check_first_events(self, events: bytes) -> None:
@@ -303,7 +310,6 @@ class RelayAttempt(ChannelTask):
     # ---- output and end ------------------------------------------------------------------------------------------
 
     def _write(self, events: bytes) -> None:
-        """This runs for every token."""
         request, entry, now = self._request, self._entry, time.monotonic()
         self._response.write(events, now)
         if (since := request.waits_since) is None:

@@ -19,6 +19,8 @@ from sglang_kevlar.server.midstream_errors import StartedResponse
 
 #: Beyond this backlog, the worker's output is not read until the client has caught up.
 MAX_BACKLOG_BYTES = 64 << 10
+#: Chunks of the backlog are joined up to about this size.
+_JOINED_BYTES = 4 << 10
 
 
 class ClientResponse:
@@ -28,7 +30,7 @@ class ClientResponse:
         self._connection = connection
         #: uvicorn's request cycle while chunks may be written directly: the response is chunked, and has no backlog
         self._cycle: Any = None
-        #: the last chunk that was written directly, until ``downstream`` knows of it
+        #: the last chunks that were written directly, until ``downstream`` knows of them
         self._last_direct = b""
         self._backlog: deque[Message | Failure] = deque()
         self._backlog_bytes = 0
@@ -48,13 +50,18 @@ class ClientResponse:
 
     def write(self, chunk: bytes, now: float) -> None:
         """``chunk`` is not empty. ``now``: monotonic time."""
-        cycle = self._cycle
-        if cycle is None or cycle.flow.write_paused:
+        if self._cycle is None or not self.write_chunks(b"%x\r\n%b\r\n" % (len(chunk), chunk), now):
             self._queue({"type": "http.response.body", "body": chunk, "more_body": True}, len(chunk))
-        elif not cycle.disconnected:
-            cycle.transport.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
-            self._last_direct = chunk
-            self._connection.keep_alive.written_at = now  # type: ignore[union-attr]
+
+    def write_chunks(self, chunks: bytes, now: float) -> bool:
+        """Write HTTP chunks, with their framing, straight to the connection. Returns False if that is not possible."""
+        cycle = self._cycle
+        if cycle is None or cycle.flow.write_paused or cycle.disconnected:
+            return False
+        cycle.transport.write(chunks)
+        self._last_direct = chunks
+        self._connection.keep_alive.written_at = now  # type: ignore[union-attr]
+        return True
 
     def finish(self, chunk: bytes = b"") -> None:
         self._queue({"type": "http.response.body", "body": chunk, "more_body": False})
@@ -69,7 +76,11 @@ class ClientResponse:
         if self.has_ended:
             return
         self._stop_direct_writes()
-        self._backlog.append(item)
+        last = self._backlog[-1] if self._backlog else None
+        if isinstance(item, dict) and isinstance(last, dict) and 0 < len(last.get("body", b"")) < _JOINED_BYTES:
+            last.update(item, body=last["body"] + item["body"])  # one system call for both
+        else:
+            self._backlog.append(item)
         self._backlog_bytes += size
         self._has_news.set()
         if self._backlog_bytes > MAX_BACKLOG_BYTES and not self.is_congested:
@@ -77,7 +88,7 @@ class ClientResponse:
             self.on_congestion()
 
     def _stop_direct_writes(self) -> None:
-        self._downstream.note_sent(self._last_direct)
+        self._downstream.note_sent(self._last_direct.partition(b"\r\n")[2].removesuffix(b"\r\n"))
         self._cycle, self._last_direct = None, b""
 
     # ---- for the request's ASGI task -----------------------------------------------------------------------------

@@ -71,6 +71,10 @@ class ChatStream(RelayedStream):
             and (settings.holds_tool_calls or not chat_request.has_tools(request))
         )
 
+    @property
+    def is_verbatim(self) -> bool:
+        return self._hold is None
+
     def forward(self, events: bytes) -> bytes:
         if self._hold is not None and not (events := self._hold.release(events)):
             return events

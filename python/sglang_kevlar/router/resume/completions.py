@@ -96,6 +96,10 @@ class CompletionStream(token_stream.TokenStream):
         traits = _traits(self.request, self._facts)
         return _gives_ids(self.request, self._facts) and token_stream.resumes_without_replay(traits, False)
 
+    @property
+    def is_verbatim(self) -> bool:
+        return not self._hides_ids
+
     def forward(self, events: bytes) -> bytes:
         self.transcript.append(events)
         return _IDS.sub(b"", events) if self._hides_ids else events

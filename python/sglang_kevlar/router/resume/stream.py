@@ -125,6 +125,11 @@ class RelayedStream(ABC):
         return events
 
     @property
+    def is_verbatim(self) -> bool:
+        """Whether `forward` always returns its argument. The relay may then send events before it records them."""
+        return True
+
+    @property
     def has_tokens(self) -> bool:
         """Whether the events so far show that the prefill is done. Asked after each `forward` until it is true."""
         return True
