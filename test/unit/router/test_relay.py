@@ -595,6 +595,7 @@ def test_oversized_body_is_refused():
         ("/generate", {"text": "a", "logprob_start_len": -2}),
         ("/generate", {"text": "a", "sampling_params": [{"regex": 5}]}),
         ("/v1/completions", {"prompt": [1, 1 << 40]}),
+        ("/v1/completions", {"prompt": ["a", ""]}),
         ("/v1/completions", {"prompt": "a", "min_tokens": 2, "stop_token_ids": [-5]}),
     ],
 )
@@ -603,6 +604,7 @@ def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
         async with worker(respond_json) as server, router(server) as ours:
             assert (await ours.ask(path, body)).status == 400 and not server.asked
             assert (await ours.ask("/generate", {"text": "", "image_data": "a"})).status == 200
+            assert (await ours.ask("/v1/completions", {"prompt": ""})).body == ODD_JSON, "the worker refuses it"
 
     asyncio.run(main())
 

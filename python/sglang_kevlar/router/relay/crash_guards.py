@@ -52,8 +52,11 @@ def _has_json_grammar(sampling: Mapping[str, Any]) -> bool:
 
 def _problems(request: Mapping[str, Any], vocab_size: int | None) -> Iterator[str]:
     for name in _PROMPTS:
-        for prompt in _each_prompt(request.get(name)):
-            if prompt in ("", []) and not any(request.get(other) for other in _OTHER_INPUTS):
+        prompts = _each_prompt(request.get(name))
+        # A worker refuses a completion itself if all its prompts are empty.
+        may_be_empty = any(request.get(other) for other in _OTHER_INPUTS) or (name == "prompt" and not any(prompts))
+        for prompt in prompts:
+            if prompt in ("", []) and not may_be_empty:
                 yield f"{name}: the prompt has no tokens"
             yield from _outside_vocabulary(name, prompt, vocab_size)
     if any(isinstance(start, int) and start < -1 for start in _listed(request.get("logprob_start_len"))):
