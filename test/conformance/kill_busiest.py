@@ -20,12 +20,24 @@ import signal
 import sys
 import time
 from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from wait_whole import order
 
 #: seconds over which CPU time is measured
 WINDOW = 0.08
+
+
+def busiest_group(url: str, groups: list[dict[str, Any]], gathered: bool) -> dict[str, Any] | None:
+    """Of the groups in SGLang-Kevlar's status. None unless one group runs all requests of the fault."""
+    for group in groups[1:] if gathered else ():
+        order(url, f"/kevlar/groups/{group['id']}/undrain")
+    working = [group for group in groups if group["running"]]
+    if not working or (len(working) > 1 and int(os.environ.get("KEVLAR_FAULT_REQUESTS", "1")) > 1):
+        return None
+    return max(working, key=lambda group: group["running"])
 
 
 def busiest_rank(url: str, gathered: bool) -> int | None:
@@ -39,12 +51,8 @@ def busiest_rank(url: str, gathered: bool) -> int | None:
             groups = json.load(response)["groups"]
     except (OSError, ValueError, KeyError, TypeError) as error:
         sys.exit(f"no SGLang-Kevlar answers at {url}: {error}")
-    for group in groups[1:] if gathered else ():
-        order(url, f"/kevlar/groups/{group['id']}/undrain")
-    working = [group for group in groups if group["running"]]
-    if not working or (len(working) > 1 and int(os.environ.get("KEVLAR_FAULT_REQUESTS", "1")) > 1):
+    if (busiest := busiest_group(url, groups, gathered)) is None:
         return None
-    busiest = max(working, key=lambda group: group["running"])
     name, pids = f"g{busiest['id']}.rank0", busiest["pids"]
     try:
         pid = Processes(pids["supervisor"]).find(name, pids["ranks"][0]).pid
@@ -56,12 +64,20 @@ def busiest_rank(url: str, gathered: bool) -> int | None:
     return pid
 
 
-def busiest_worker(file: Path) -> int | None:
-    """The process group of the SGLang server that works: by its CPU time, for what `/v1/loads` says is a second old.
-
-    Looked at until one clearly does, for the router's health checks make tokens too.
-    """
+def busiest_worker(url: str, file: Path, gathered: bool) -> int | None:
+    """The process group of the SGLang server that runs the requests."""
     groups = [worker["pid"] for worker in json.loads(file.read_text())]
+    try:
+        with urlopen(f"{url}/kevlar/status", timeout=10) as response:
+            busiest = busiest_group(url, json.load(response)["groups"], gathered)
+    except HTTPError:  # another project's router
+        return busiest_by_cpu_time(groups)
+    return None if busiest is None else groups[busiest["id"]]
+
+
+def busiest_by_cpu_time(groups: list[int]) -> int | None:
+    """`/v1/loads` is a second old. This samples until one process group clearly leads, because a router's health checks
+    generate tokens too."""
     members = {group: members_of(group) for group in groups}
     for _ in range(20):
         before = {group: cpu_seconds(members[group]) for group in groups}
@@ -112,7 +128,7 @@ def main() -> str | None:
     parser.add_argument("--workers", type=Path)
     args = parser.parse_args()
     url = args.url if args.port is None else f"http://127.0.0.1:{args.port}"
-    pid = busiest_worker(args.workers) if args.workers else busiest_rank(url, args.gather)
+    pid = busiest_worker(url, args.workers, args.gather) if args.workers else busiest_rank(url, args.gather)
     if pid is None:
         return "no request is running, or they are not all in one place"
     (os.killpg if args.workers else os.kill)(pid, signal.SIGKILL)

@@ -199,7 +199,7 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
             wait_until_served(workers.urls())
             processes.start("router", router_command(name, port, workers.urls(), others.get(name)))
         if workers is not None:
-            target = ["--workers", str(workers.file)]
+            target = ["--workers", str(workers.file), *(["--gather"] if name in OUR_ROUTERS else [])]
         run_suite(url, target, out / f"{name}.json", options)
     finally:
         if workers is not None:

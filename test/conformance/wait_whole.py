@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -35,12 +37,12 @@ def order(url: str, command: str) -> None:
         pass
 
 
-def gather(url: str) -> bool:
+def gather(url: str, is_ready: Callable[[str], bool]) -> bool:
     """`kill_busiest.py --gather` takes that back."""
     others = json.loads(get(f"{url}/kevlar/status"))["groups"][1:]
     for group in others:
         order(url, f"/kevlar/groups/{group['id']}/undrain")
-    if not groups_ready(url):
+    if not is_ready(url):
         return False
     order(url, "/flush_cache?timeout=10")
     for group in others:
@@ -76,11 +78,11 @@ def main() -> str | None:
     parser.add_argument("--gather", action="store_true")
     parser.add_argument("--timeout", type=float, default=400.0)
     args = parser.parse_args()
+    is_ready = functools.partial(workers_ready, file=args.workers) if args.workers else groups_ready
     deadline = time.monotonic() + args.timeout
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError, ValueError, KeyError):
-            ready = gather if args.gather else groups_ready
-            if workers_ready(args.url, args.workers) if args.workers else ready(args.url):
+            if gather(args.url, is_ready) if args.gather else is_ready(args.url):
                 return None
         time.sleep(0.3)
     return "not whole in time"
