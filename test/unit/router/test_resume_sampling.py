@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import sampling
+from sglang_kevlar.router.resume import sampling, usage
 
 NEW = facts_of({"model_path": "m", "version": "1.0.1"})
 OLD = facts_of({"model_path": "m", "version": "0.5.23"})
@@ -55,3 +55,18 @@ def test_only_a_match_that_ends_in_new_text_stops():
     assert stops.trim("xaby", "ab") == "x"
     assert stops.trim("x123y", r"\d{3}") == "x123y"
     assert sampling.Stops({"stop": "ab", "no_stop_trim": True}).trim("xaby", "ab") == "xab"
+
+
+@pytest.mark.parametrize(
+    ("version", "by_default", "include_usage", "has_usage"),
+    [
+        ("1.0.1", True, None, True),
+        ("1.0.1", True, False, False),
+        ("0.5.23", True, False, True),
+        ("0.5.23", False, None, False),
+        ("0.5.23", False, True, True),
+    ],
+)
+def test_a_resumed_stream_has_usage_by_the_rule_of_its_release(version, by_default, include_usage, has_usage):
+    facts = facts_of({"model_path": "m", "version": version, "stream_response_default_include_usage": by_default})
+    assert usage.wants_usage({"stream_options": {"include_usage": include_usage}}, facts) == has_usage

@@ -26,6 +26,7 @@ from sglang_kevlar.router.resume.stream import (
     Worker,
     WorkerRefusedError,
 )
+from sglang_kevlar.router.resume.usage import wants_usage
 
 #: How often a part that is sampled without a seed is generated again, until it begins as the delivered part does.
 UNSEEDED_TRIES = 3
@@ -99,12 +100,12 @@ class ChatStream(RelayedStream):
 
     async def _generate(self, worker: Worker, client: Client, history: ChatHistory) -> list[Event]:
         """Write the rest of each choice's message. Returns the events that follow, as SGLang orders them."""
-        wants_usage = chat_request.wants_usage(self.request, worker.facts)
+        has_usage = wants_usage(self.request, worker.facts)
         if chat_request.needs_whole_response(self.request, worker.facts):
             attempts = [self._attempt(client, Continuation(dict(self.request)), history.choices, 0)]
             await self._run(worker, attempts[0])
         else:
-            needed = [choice for choice in history.choices if wants_usage or not choice.is_finished]
+            needed = [choice for choice in history.choices if has_usage or not choice.is_finished]
             tasks = [asyncio.create_task(self._resume_choice(worker, client, choice)) for choice in needed]
             try:
                 attempts = await asyncio.gather(*tasks)
@@ -123,7 +124,7 @@ class ChatStream(RelayedStream):
         if attempts:
             extra_events = attempts[0].extra_events[history.extra_events :]
             events += [event if event.get("choices") else event | head for event in extra_events]
-        if wants_usage:
+        if has_usage:
             usages = [attempt.usage for attempt in attempts if attempt.usage]
             if len(usages) < len(attempts):
                 raise CannotResumeError("the worker that resumed it reported no usage")

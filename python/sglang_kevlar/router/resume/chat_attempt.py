@@ -20,6 +20,7 @@ from sglang_kevlar.router.resume.chat_prompt import Continuation
 from sglang_kevlar.router.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.resume.sampling import Stops
 from sglang_kevlar.router.resume.stream import CannotResumeError
+from sglang_kevlar.router.resume.usage import wants_continuous_usage, with_counts
 
 Event = dict[str, Any]
 
@@ -140,7 +141,7 @@ class Attempt:
         self._write = write
         self._has_value_grammar = chat_request.has_value_grammar(request)
         self._has_grammar = chat_request.has_grammar(request)
-        self._wants_continuous_usage = chat_request.wants_continuous_usage(request)
+        self._wants_continuous_usage = wants_continuous_usage(request)
         self._is_checked = not prefix.tokens
         self._stops = Stops(request)
         #: the text around the end of the prompt, while a stop string or pattern may still span that end
@@ -227,7 +228,7 @@ def whole_usage(usage: Event, prefix: Continuation) -> Event:
         reasoning += prefix.completion_tokens if reasoning or prefix.last_kind == REASONING else 0
     prompt = usage["prompt_tokens"] - prefix.tokens
     completion = usage["completion_tokens"] + prefix.completion_tokens
-    whole = _with_counts(usage, prompt, completion, min(reasoning, completion))
+    whole = _with_reasoning_counts(usage, prompt, completion, min(reasoning, completion))
     if (details := usage.get("prompt_tokens_details") or {}).get("cached_tokens"):
         whole["prompt_tokens_details"] = details | {"cached_tokens": min(details["cached_tokens"], prompt)}
     return whole
@@ -236,15 +237,17 @@ def whole_usage(usage: Event, prefix: Continuation) -> Event:
 def total_usage(usages: Sequence[Event]) -> Event:
     """The usage of a response whose choices were requested one by one."""
     completion = sum(usage["completion_tokens"] for usage in usages)
-    return _with_counts(usages[0], usages[0]["prompt_tokens"], completion, sum(map(_reasoning_tokens, usages)))
+    return _with_reasoning_counts(
+        usages[0], usages[0]["prompt_tokens"], completion, sum(map(_reasoning_tokens, usages))
+    )
 
 
 def _reasoning_tokens(usage: Event) -> int:
     return usage.get("reasoning_tokens") or (usage.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
 
 
-def _with_counts(usage: Event, prompt: int, completion: int, reasoning: int) -> Event:
-    usage = usage | {"prompt_tokens": prompt, "completion_tokens": completion, "total_tokens": prompt + completion}
+def _with_reasoning_counts(usage: Event, prompt: int, completion: int, reasoning: int) -> Event:
+    usage = with_counts(usage, prompt, completion)
     if "reasoning_tokens" in usage:
         usage["reasoning_tokens"] = reasoning
     if details := usage.get("completion_tokens_details"):

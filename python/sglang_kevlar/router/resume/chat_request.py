@@ -57,24 +57,11 @@ def needs_whole_response(request: Request, facts: ServerFacts) -> bool:
     )
 
 
-def wants_usage(request: Request, facts: ServerFacts) -> bool:
-    return _stream_option(request, "include_usage") or bool(facts.info.get("stream_response_default_include_usage"))
-
-
-def wants_continuous_usage(request: Request) -> bool:
-    return _stream_option(request, "continuous_usage_stats")
-
-
 def body_with_seed(body: bytes, request: Request, seed: int) -> bytes:
     """Where possible the client's bytes stay as they are, because a body may hold megabytes of images."""
     if request and "seed" not in request and body.startswith(b"{"):
         return b'{"seed":%d,%b' % (seed, body[1:])
     return msgspec.json.encode({**request, "seed": seed})
-
-
-def _stream_option(request: Request, name: str) -> bool:
-    options = request.get("stream_options")
-    return isinstance(options, dict) and bool(options.get(name))
 
 
 def _messages(request: Request) -> list[dict[str, Any]]:

@@ -17,6 +17,7 @@ from sglang_kevlar.router.resume import sampling, sse, token_stream
 from sglang_kevlar.router.resume.choice import Choice, Json, Output, Traits
 from sglang_kevlar.router.resume.continuation import events_of_success
 from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings, Worker
+from sglang_kevlar.router.resume.usage import wants_usage, with_counts
 
 _PATH = "/v1/completions"
 _DEFAULT_MAX_TOKENS = 16
@@ -58,11 +59,6 @@ def _with_fields(body: bytes, request: Json, added: Json) -> bytes:
 def _prompts(request: Json) -> list[str | list[int]]:
     prompt = request["prompt"]
     return [prompt] if isinstance(prompt, str) or isinstance(prompt[0], int) else prompt
-
-
-def _with_counts(usage: Json, prompt_tokens: int, completion_tokens: int) -> Json:
-    counts = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens}
-    return {**usage, **counts, "total_tokens": prompt_tokens + completion_tokens}
 
 
 class CompletionStream(token_stream.TokenStream):
@@ -109,8 +105,7 @@ class CompletionStream(token_stream.TokenStream):
 
     @property
     def _wants_usage(self) -> bool:
-        wanted = (self.request.get("stream_options") or {}).get("include_usage")
-        return bool(self._facts.info.get("stream_response_default_include_usage") if wanted is None else wanted)
+        return wants_usage(self.request, self._facts)
 
     async def _recorded_choices(self) -> list[Choice]:
         request = {name: value for name, value in self.request.items() if name not in token_stream.ATTEMPT_FIELDS}
@@ -165,7 +160,7 @@ class CompletionStream(token_stream.TokenStream):
         choices = self._completions
         prompts = choices[:: int(self.request.get("n") or 1)]
         prompt_tokens = sum(len(choice.prompt_ids or ()) for choice in prompts)
-        usage = _with_counts(template["usage"], prompt_tokens, sum(len(choice.tokens) for choice in choices))
+        usage = with_counts(template["usage"], prompt_tokens, sum(len(choice.tokens) for choice in choices))
         if "cached_tokens" in (details := usage.get("prompt_tokens_details") or {}):
             usage["prompt_tokens_details"] = {**details, "cached_tokens": sum(one.cached_tokens for one in prompts)}
         return {**template, "usage": usage}
@@ -285,7 +280,7 @@ class CompletionChoice(Choice):
         finish = output.finish or {}
         choice["finish_reason"], choice["matched_stop"] = finish.get("type"), finish.get("matched")
         if event.get("usage") and self.has_ids:
-            event["usage"] = _with_counts(event["usage"], len(self.prompt_ids or ()), len(self.tokens))
+            event["usage"] = with_counts(event["usage"], len(self.prompt_ids or ()), len(self.tokens))
         if finish and self.approximate:
             event["kevlar"] = {"approximate": self.approximate}
         return event
