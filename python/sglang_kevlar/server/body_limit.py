@@ -81,7 +81,9 @@ class BodyBudget:
             async for piece in pieces(receive):
                 body += piece
                 counted = self.take(len(body), counted)
-            yield bytes(body)
+            whole = bytes(body)
+            del body  # otherwise both copies last as long as the response
+            yield whole
         finally:
             self.free(counted)
 
