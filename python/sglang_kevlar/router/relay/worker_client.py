@@ -61,6 +61,9 @@ class WorkerClient:
         #: the connections that carry a response now
         self._connections: set[ServerConnection] = set()
         self._reads = True
+        #: Until the first output the attempt holds the prefill throttle, so it reads that output even for a slow
+        #: client.
+        self._has_output = False
         self.event_end = b"\n\n"
         #: the prefill of the last request; empty unless this is a decode worker
         self.prefill = Prompt()
@@ -79,6 +82,10 @@ class WorkerClient:
     def on_first_output(self) -> None:
         self._channel.prompt_tokens.pop(self._rid, None)
         self._channel.prefilled(self._rid)
+        if not self._has_output:
+            self._has_output = True
+            if not self._reads:
+                self.set_reading(False)
 
     def check_first_events(self, events: bytes) -> None:
         """Raises BusyError or ConnectionError if a stream begins with a failure that another try may not have."""
@@ -183,7 +190,7 @@ class WorkerClient:
             if status in BAD_GATEWAY:
                 raise ConnectionError(f"a proxy returned status {status}")
             self._connections.add(connection)
-            if not self._reads:
+            if self._has_output and not self._reads:
                 connection.set_reading(False)
             try:
                 yield status, connection
