@@ -76,8 +76,10 @@ class RelayedRequest(InFlight):
 
     @property
     def migrates_without_loss(self) -> bool:
+        if self.job.http.fields.get("previous_response_id"):  # only its worker has stored that response
+            return False
         if self.response.has_started:
-            return self.stream is not None and self.stream.resumes_exactly_at_once
+            return self.stream is not None and self.stream.is_recorded and self.stream.resumes_exactly_at_once
         return self.job.is_idempotent and not self.entry.had_token
 
     def digest(self) -> bytes:

@@ -49,6 +49,10 @@ class GenerateStream(TokenStream):
         return resumes_without_replay(generate_request.traits(request, facts), not settings.exact_only)
 
     @property
+    def is_recorded(self) -> bool:
+        return super().is_recorded and not self._newest.is_lost
+
+    @property
     def resumes_exactly_at_once(self) -> bool:
         traits = generate_request.traits(self.request, self._facts)
         return resumes_without_replay(traits, may_approximate=False) and not self.request.get("require_reasoning")

@@ -8,16 +8,16 @@ from sglang_kevlar.router.resume.transcript import TranscriptBudget, TranscriptL
 class NewestEvents:
     """The newest event of each choice, uncompressed, within the bounds of a `Transcript`."""
 
-    __slots__ = ("_budget", "_bytes", "_events", "_is_lost")
+    __slots__ = ("_budget", "_bytes", "_events", "is_lost")
 
     def __init__(self, budget: TranscriptBudget) -> None:
         self._budget = budget
         self._events: dict[bytes, bytes] = {}
         self._bytes = 0
-        self._is_lost = False
+        self.is_lost = False
 
     def put(self, index: bytes, event: bytes) -> None:
-        if self._is_lost:
+        if self.is_lost:
             return
         budget, growth = self._budget, len(event) - len(self._events.get(index, b""))
         self._events[index] = event
@@ -25,11 +25,11 @@ class NewestEvents:
         budget.used_bytes += growth
         if self._bytes > budget.stream_bytes or budget.used_bytes > budget.total_bytes:
             self.close()
-            self._is_lost = True
+            self.is_lost = True
 
     def events(self) -> list[bytes]:
         """Raises TranscriptLostError."""
-        if self._is_lost:
+        if self.is_lost:
             raise TranscriptLostError("its events exceed the memory for one stream, or for all (--relay-memory)")
         return list(self._events.values())
 

@@ -135,6 +135,11 @@ class RelayedStream(ABC):
         return True
 
     @property
+    def is_recorded(self) -> bool:
+        """False once the events have exceeded a bound, so that `resume` would raise TranscriptLostError."""
+        return not self.transcript.is_lost
+
+    @property
     def resumes_exactly_at_once(self) -> bool:
         """Whether `resume` is exact and replays nothing. A drain migrates only such streams."""
         return False

@@ -40,6 +40,10 @@ class Transcript:
         #: what was appended last, also after the transcript is lost
         self.last = b""
 
+    @property
+    def is_lost(self) -> bool:
+        return bool(self._lost)
+
     def append(self, events: bytes) -> None:
         self.last = events
         recent = self._recent

@@ -1,0 +1,158 @@
+"""Relay mode at its limits: slow clients, full budgets, many workers and malformed requests."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tracemalloc
+from contextlib import AsyncExitStack
+
+import pytest
+from plain_http import Asked, Write, chunk
+from relay_world import (
+    INFO,
+    count_to,
+    counting,
+    eventually,
+    respond_json,
+    respond_with,
+    router,
+    token_event,
+    tokens_of,
+    worker,
+)
+
+from sglang_kevlar.router.external import prefill_throttle
+from sglang_kevlar.router.external.server_info import facts_of
+from sglang_kevlar.router.relay import client_response, crash_guards, prompt_estimate
+from sglang_kevlar.router.resume import routes, transcript
+from sglang_kevlar.router.resume.stream import ResumeSettings
+from sglang_kevlar.server.body_limit import BodyBudget, again
+
+
+async def hang(*_: object) -> None:
+    await asyncio.sleep(1000)
+
+
+def test_a_client_that_does_not_read_keeps_no_other_stream_from_resuming(monkeypatch):
+    monkeypatch.setattr(prefill_throttle, "MAX_PREFILL_TOKENS", 1)
+    monkeypatch.setattr(client_response, "MAX_BACKLOG_BYTES", 200)
+    has_crashed = False
+
+    async def script(asked: Asked, write: Write) -> None:
+        async def write_slowly(data: bytes) -> None:
+            await write(data)
+            await asyncio.sleep(0.01)
+
+        await (counting() if has_crashed else counting(5, hang))(asked, write_slowly)
+
+    async def main() -> None:
+        nonlocal has_crashed
+        async with worker(script) as server, router(server) as ours:
+            slow = ours.begin("/generate", count_to(30) | {"input_ids": [0] * 100}, read=1)  # the longest goes first
+            await eventually(lambda: ours.relay.serving()[0].paused)
+            other = await ours.begin("/generate", count_to(8)).until(lambda response: len(response.events) == 5)
+            server.crash()
+            has_crashed = True
+            await eventually(lambda: not ours.relay.serving())
+            await server.restart()
+            assert tokens_of(await other.end()) == [*range(1, 9)]
+            (request,) = ours.core.failover.dispatcher.in_flight.values()
+            assert request.events < 30, "the slow client still holds its worker back"
+            slow.read(100)
+            assert tokens_of(await slow.end()) == [*range(1, 31)]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_incremental", [True, False])
+def test_a_drain_lets_a_stream_finish_whose_transcript_is_lost(monkeypatch, is_incremental):
+    monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
+    info = {"incremental_streaming_output": is_incremental}
+
+    async def main() -> None:
+        may_finish = asyncio.Event()
+
+        async def finish(write: Write) -> None:
+            await may_finish.wait()
+            await write(chunk(token_event(51, 50, is_last=True) + b"data: [DONE]\n\n") + b"0\r\n\r\n")
+
+        async with worker(counting(50, finish), **info) as old, worker(counting(), **info) as new, router(old) as ours:
+            ours.relay.settings.budget.total_bytes = 50
+            stream = await ours.begin("/generate", count_to(51)).until(lambda response: len(response.events) == 50)
+            await ours.ask("/workers", {"url": new.url})
+            await ours.until_serving(2)
+            await ours.core.drain_group(0, 0.0)
+            await asyncio.sleep(0.05)
+            may_finish.set()
+            assert tokens_of(await stream.end()) == [*range(1, 52)] and not new.asked
+
+    asyncio.run(main())
+
+
+def test_a_drain_leaves_a_request_on_the_worker_that_has_its_previous_response():
+    async def main() -> None:
+        may_finish = asyncio.Event()
+
+        async def respond_later(asked: Asked, write: Write) -> None:
+            await may_finish.wait()
+            await respond_json(asked, write)
+
+        async with worker(respond_later) as old, worker(respond_with(404)) as new, router(old) as ours:
+            await ours.ask("/workers", {"url": new.url})
+            await ours.until_serving(2)
+            response = ours.begin("/v1/responses", {"input": "a", "previous_response_id": "r", "stream": True})
+            await eventually(lambda: old.asked)
+            await ours.core.drain_group(0, 0.0)
+            await asyncio.sleep(0.05)
+            may_finish.set()
+            assert (await response.end()).status == 200
+
+    asyncio.run(main())
+
+
+def test_a_stored_response_is_found_among_many_workers():
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            scripts = [*[respond_with(404)] * 7, respond_json]
+            workers = [await stack.enter_async_context(worker(script)) for script in scripts]
+            async with router(*workers, policy="round_robin", max_redirects=1) as ours:
+                assert (await ours.ask("/v1/responses/r", method="GET")).status == 200
+
+    asyncio.run(main())
+
+
+def test_a_body_is_in_memory_once_while_its_request_runs():
+    async def main() -> None:
+        receive = again(bytes(1 << 20), hang)
+        tracemalloc.start()
+        try:
+            async with BodyBudget().read(receive) as body:
+                assert tracemalloc.get_traced_memory()[0] < 1.5 * len(body)
+        finally:
+            tracemalloc.stop()
+
+    asyncio.run(main())
+
+
+WRONG_VALUES = (None, True, -1, 1 << 70, 0.5, "", "x", [], [None], [-1], [[]], [{}], [1 << 62], {}, {"type": []})
+FIELDS = """
+    messages prompt text input input_ids system sampling_params n max_tokens min_tokens seed stop tools tool_choice
+    response_format stream_options return_token_ids temperature repetition_penalty regex options require_reasoning
+    custom_logit_processor chat_template_kwargs logprob_start_len rid
+"""
+
+
+@pytest.mark.parametrize("path", ["/generate", "/v1/completions", "/v1/chat/completions", "/v1/responses", "/api/chat"])
+def test_a_field_of_any_type_raises_nothing_before_a_worker_has_seen_it(path):
+    facts, settings = facts_of(INFO), ResumeSettings(transcript.TranscriptBudget(1), exact_only=True)
+    for value in WRONG_VALUES:
+        changes = [{name: value} for name in FIELDS.split()]
+        for change in (*changes, *({"sampling_params": each} for each in changes)):
+            request = {"stream": True, "prompt": "a", "text": "a"} | change
+            if crash_guards.problem(request, None) is None:
+                crash_guards.repair(request)
+                prompt_estimate.estimate(request)
+                routes.is_reliable(path, request, facts, settings)
+                stream = routes.open_stream(path, json.dumps(request).encode(), request, facts, settings)
+                assert json.loads(stream.first_body).keys() >= request.keys(), request
