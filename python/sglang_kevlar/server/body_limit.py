@@ -77,8 +77,14 @@ class BodyBudget:
     async def read(self, receive: Receive) -> AsyncIterator[bytes]:
         """The whole body. Raises RefusedError."""
         body, counted = bytearray(), 0
+
+        async def receive_or_refuse() -> Message:
+            if (message := await receive())["type"] == "http.disconnect":
+                raise RefusedError(400, "the client disconnected before the end of the request's body")
+            return message
+
         try:
-            async for piece in pieces(receive):
+            async for piece in pieces(receive_or_refuse):
                 body += piece
                 counted = self.take(len(body), counted)
             whole = bytes(body)

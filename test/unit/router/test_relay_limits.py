@@ -22,6 +22,7 @@ from relay_world import (
     worker,
 )
 
+from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.router.external import prefill_throttle
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.relay import client_response, crash_guards, prompt_estimate
@@ -156,3 +157,28 @@ def test_a_field_of_any_type_raises_nothing_before_a_worker_has_seen_it(path):
                 routes.is_reliable(path, request, facts, settings)
                 stream = routes.open_stream(path, json.dumps(request).encode(), request, facts, settings)
                 assert json.loads(stream.first_body).keys() >= request.keys(), request
+
+
+@pytest.mark.parametrize("stream", ["false", "0", "Off"])
+def test_a_completion_that_declines_a_stream_with_a_string_reaches_the_worker_unchanged(stream):
+    async def main() -> None:
+        async with worker(respond_json) as server, router(server) as ours:
+            request = {"prompt": "a", "stream": stream}
+            await ours.ask("/v1/completions", request)
+            assert json.loads(server.asked[0].body) == request
+
+    asyncio.run(main())
+
+
+def test_a_body_whose_client_has_left_halfway_is_not_taken_for_a_whole_one():
+    messages = [{"type": "http.request", "body": b"half", "more_body": True}, {"type": "http.disconnect"}]
+
+    async def receive() -> dict:
+        return messages.pop(0)
+
+    async def main() -> None:
+        with pytest.raises(RefusedError, match="disconnected"):
+            async with BodyBudget().read(receive):
+                pass
+
+    asyncio.run(main())

@@ -20,6 +20,8 @@ _OWN_HEADERS = frozenset(
 )
 #: The events of a compressed stream could not be recorded.
 _NOT_FORWARDED = HOP_BY_HOP_HEADERS | {b"accept-encoding"}
+#: the strings that a worker's pydantic models read as false
+_FALSE_STRINGS = ("false", "f", "no", "n", "off", "0")
 
 
 @dataclass(slots=True)
@@ -50,7 +52,8 @@ class HttpRequest:
     @property
     def is_streamed(self) -> bool:
         """Whether the request asks for a stream. Ollama's routes stream by default."""
-        return bool(self.fields.get("stream", self.path in ("/api/chat", "/api/generate")))
+        stream = self.fields.get("stream", self.path in ("/api/chat", "/api/generate"))
+        return stream.lower() not in _FALSE_STRINGS if isinstance(stream, str) else bool(stream)
 
     def header_lines(self, has_own_key: bool) -> bytes:
         """The headers for a worker. ``has_own_key``: the router sends a key of its own."""
