@@ -13,10 +13,10 @@ from typing import Any
 
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.resume import chat_prompt, chat_request, sampling, sse
-from sglang_kevlar.router.resume.chat_attempt import Attempt, Event, ResumedChoice, StillReasoningError, total_usage
+from sglang_kevlar.router.resume.chat_attempt import ChatAttempt, Event, ResumedChoice, StillReasoningError, total_usage
 from sglang_kevlar.router.resume.chat_history import REASONING, ChatHistory, DeliveredChoice, Piece, read_history
 from sglang_kevlar.router.resume.chat_hold import ToolCallHold
-from sglang_kevlar.router.resume.chat_prompt import Continuation
+from sglang_kevlar.router.resume.chat_prompt import ChatPrefix
 from sglang_kevlar.router.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.resume.stream import (
     CannotResumeError,
@@ -33,7 +33,6 @@ UNSEEDED_TRIES = 3
 #: A worker that responds with one of these would refuse a replay too.
 _BUSY_STATUSES = (429, 503)
 
-_FROM_TEXT = "it resumed from its text, whose tokens may be split differently"
 _USAGE_ESTIMATED = "its usage is an estimate"
 
 
@@ -102,7 +101,7 @@ class ChatStream(RelayedStream):
         """Write the rest of each choice's message. Returns the events that follow, as SGLang orders them."""
         has_usage = wants_usage(self.request, worker.facts)
         if chat_request.needs_whole_response(self.request, worker.facts):
-            attempts = [self._attempt(client, Continuation(dict(self.request)), history.choices, 0)]
+            attempts = [self._attempt(client, ChatPrefix(dict(self.request)), history.choices, 0)]
             await self._run(worker, attempts[0])
         else:
             needed = [choice for choice in history.choices if has_usage or not choice.is_finished]
@@ -152,7 +151,7 @@ class ChatStream(RelayedStream):
         starts = list(dict.fromkeys([*starts, self._replay_starts.get(choice.index, 0)] if is_repeatable else starts))
         return starts if is_repeatable else starts + starts[-1:] * (UNSEEDED_TRIES - 1)
 
-    async def _resume_choice(self, worker: Worker, client: Client, choice: DeliveredChoice) -> Attempt:
+    async def _resume_choice(self, worker: Worker, client: Client, choice: DeliveredChoice) -> ChatAttempt:
         request = self._request_of(choice, worker.facts)
         starts = self._starts(choice, worker.facts)
         #: the reasoning that left no event, because it was empty
@@ -181,7 +180,7 @@ class ChatStream(RelayedStream):
             if stop is not None and (finish := attempt.choices[0].finish):
                 finish.update(finish_reason="stop", matched_stop=stop)
             if kept:
-                self._mark(client, _FROM_TEXT)
+                self._mark(client, chat_prompt.WHY_APPROXIMATE)
             return attempt
 
     def _request_of(self, choice: DeliveredChoice, facts: ServerFacts) -> dict[str, Any]:
@@ -195,10 +194,10 @@ class ChatStream(RelayedStream):
 
     async def _prefix(
         self, worker: Worker, request: dict[str, Any], pieces: Sequence[Piece]
-    ) -> tuple[Continuation, str | None]:
+    ) -> tuple[ChatPrefix, str | None]:
         """The continuation after ``pieces``, and the stop string or pattern that has ended them, if any."""
         if not pieces:
-            return Continuation(request), None
+            return ChatPrefix(request), None
         prefix = await chat_prompt.continuation(worker, request, pieces, self.settings.reasoning_markers)
         stop = sampling.Stops(request).match(prefix.text, len(prefix.text) - len(pieces[-1].text))
         if stop is not None or prefix.body.get("max_completion_tokens") == 0:
@@ -206,17 +205,19 @@ class ChatStream(RelayedStream):
             prefix.body.update(max_tokens=0, max_completion_tokens=None, min_tokens=0)
         return prefix, stop
 
-    def _attempt(self, client: Client, prefix: Continuation, choices: Sequence[DeliveredChoice], kept: int) -> Attempt:
+    def _attempt(
+        self, client: Client, prefix: ChatPrefix, choices: Sequence[DeliveredChoice], kept: int
+    ) -> ChatAttempt:
         def write(event: Event) -> None:
             if kept:
-                self._mark(client, _FROM_TEXT)
+                self._mark(client, chat_prompt.WHY_APPROXIMATE)
             if events := self.forward(sse.encode(event)):
                 self._replay_starts[event["choices"][0]["index"]] = kept
                 client.write(events)
 
-        return Attempt(self.request, prefix, [ResumedChoice(choice, kept) for choice in choices], write)
+        return ChatAttempt(self.request, prefix, [ResumedChoice(choice, kept) for choice in choices], write)
 
-    async def _run(self, worker: Worker, attempt: Attempt) -> None:
+    async def _run(self, worker: Worker, attempt: ChatAttempt) -> None:
         await worker.stream(chat_prompt.CHAT_PATH, attempt.prefix.body, attempt.take)
         if not attempt.is_complete:
             raise ConnectionResetError("the worker's response ended without a finish reason")

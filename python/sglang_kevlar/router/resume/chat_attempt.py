@@ -16,7 +16,7 @@ from sglang_kevlar.router.resume.chat_history import (
     logprobs_of,
     pieces_of,
 )
-from sglang_kevlar.router.resume.chat_prompt import Continuation
+from sglang_kevlar.router.resume.chat_prompt import ChatPrefix
 from sglang_kevlar.router.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.resume.sampling import Stops
 from sglang_kevlar.router.resume.stream import CannotResumeError
@@ -119,13 +119,13 @@ class ResumedChoice:
         self.finish = self.finish or choice | {"delta": {REASONING: None}, "logprobs": None}
 
 
-class Attempt:
+class ChatAttempt:
     """One request to a worker, for one choice or, in a replay, for all of them."""
 
     def __init__(
         self,
         request: Mapping[str, Any],
-        prefix: Continuation,
+        prefix: ChatPrefix,
         choices: Sequence[ResumedChoice],
         write: Callable[[Event], None],
     ) -> None:
@@ -217,7 +217,7 @@ class Attempt:
         return False
 
 
-def whole_usage(usage: Event, prefix: Continuation) -> Event:
+def whole_usage(usage: Event, prefix: ChatPrefix) -> Event:
     """``usage`` with the tokens of ``prefix`` moved from the prompt to the completion."""
     if not prefix.tokens:
         return usage

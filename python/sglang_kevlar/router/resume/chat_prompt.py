@@ -23,6 +23,7 @@ from sglang_kevlar.router.resume.stream import CannotResumeError, ReasoningMarke
 
 CHAT_PATH = "/v1/chat/completions"
 GREETING = [{"role": "user", "content": "Hi"}]
+WHY_APPROXIMATE = "it resumed from its text, whose tokens may be split differently"
 
 #: fields that do not change a chat's prompt, and that ``/v1/tokenize`` would refuse or obey
 _NOT_FOR_TOKENIZE = ("stream", "stream_options", "prompt", "add_generation_prompt", "add_special_tokens")
@@ -34,7 +35,7 @@ _INVALID_BYTE_SPLIT = re.compile(f"({_INVALID_BYTE})").split
 
 
 @dataclass(frozen=True)
-class Continuation:
+class ChatPrefix:
     """A request, and the part of the response that its prompt contains. With the defaults it is a replay."""
 
     body: dict[str, Any]
@@ -115,7 +116,7 @@ def marked_texts(pieces: Sequence[Piece], markers: ReasoningMarkers | None, is_o
 
 async def continuation(
     worker: Worker, request: Request, pieces: Sequence[Piece], markers: ReasoningMarkers | None
-) -> Continuation:
+) -> ChatPrefix:
     """Continue ``request`` after ``pieces``, which are reasoning and content. Raises CannotResumeError."""
     prompt = request.get("input_ids") or await tokenize_chat(worker, request)
     if markers and chat_request.separates_reasoning(request, worker.facts):
@@ -149,7 +150,7 @@ async def continuation(
     sampling.reduce_token_limits(body, count)
     sampling.carry_penalties(body, prompt, tokens, worker.facts)
     limit = int(request.get("max_completion_tokens") or request.get("max_tokens") or count)
-    return Continuation(body, text, count, min(count, limit), pieces[-1].kind, len(reasoning) if closed else None)
+    return ChatPrefix(body, text, count, min(count, limit), pieces[-1].kind, len(reasoning) if closed else None)
 
 
 async def _takes_input_ids(worker: Worker, request: Request) -> bool:

@@ -40,7 +40,6 @@ _KNOWN_FIELDS = frozenset(
 #: the options that SGLang passes on as sampling parameters of the same name
 _SAMPLING_OPTIONS = ("temperature", "top_p", "top_k", "stop", "presence_penalty", "frequency_penalty")
 _DEFAULT_NUM_PREDICT = 2048
-_WHY_APPROXIMATE = "it resumed from its text, whose tokens may be split differently"
 
 
 class DeliveredLines(Delivered):
@@ -115,7 +114,7 @@ class OllamaStream(TypedEventStream):
             sampling.carry_penalties(params, prompt, tokens, worker.facts)
             sampling.reduce_token_limits(params, len(tokens))
             prompt += tokens
-            client.mark_approximate(_WHY_APPROXIMATE)
+            client.mark_approximate(chat_prompt.WHY_APPROXIMATE)
         body = {"input_ids": prompt, "sampling_params": params, "stream": True}
         await self._generate(worker, client, delivered, body, continues)
 
@@ -141,7 +140,7 @@ class OllamaStream(TypedEventStream):
         self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], continues: bool
     ) -> None:
         """``continues``: whether the prompt in ``body`` ends with the delivered text, which is otherwise replayed."""
-        mark = {"kevlar": {"approximate": _WHY_APPROXIMATE}} if continues else {}
+        mark = {"kevlar": {"approximate": chat_prompt.WHY_APPROXIMATE}} if continues else {}
         seen = 0
 
         def write(event: Event) -> None:
