@@ -170,7 +170,7 @@ def test_route_table_assigns_each_path_to_its_frontend(monkeypatch: pytest.Monke
 def _status(running: int, state: str = "ready", **changes: Any) -> dict[str, Any]:
     groups = [{"id": 0, "state": state, "running": running}]
     said = {"groups": groups, "held": 1, "kept": {"bytes": 2}, "unprotected": {"requests": 3}}
-    return {**said, "uptime_s": 9.0, "failovers": [], **changes}
+    return {**said, "uptime_s": 9.0, "failovers": [], "mode": {"requests": {"token": 1, "relay": 2}}, **changes}
 
 
 def _failover(at: str, cause: str = "exited", redirected: int = 1, stall: float | None = None, **changes: Any) -> Any:
@@ -188,6 +188,7 @@ def test_statuses_of_all_frontends_are_merged() -> None:
     assert whole["groups"] == [{"id": 0, "state": "starting", "running": 5}]
     assert (whole["held"], whole["kept"], whole["uptime_s"]) == (2, {"bytes": 4}, 1.0)
     assert whole["unprotected"] == {"requests": 6}
+    assert whole["mode"] == {"requests": {"token": 2, "relay": 4}}
     seen = [(one["cause"], one["redirected"], one["stall_ms"]) for one in whole["failovers"]]
     assert seen == [("drained", 1, None), ("reported down", 3, {"p50": 7.0, "max": 7.0})]
 
