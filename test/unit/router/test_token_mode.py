@@ -165,6 +165,22 @@ async def join_other_release(ours: Router, url: str) -> None:
     ours.side.follow_workers()
 
 
+@pytest.mark.parametrize(("field", "mode"), [("messages", "relay"), ("prompt", "token")])
+def test_a_chat_stream_is_relayed_to_an_older_release_that_can_tokenize_chats(field: str, mode: str):
+    body = {"content": {"application/json": {"schema": {"$ref": "#/components/schemas/Tokenize"}}}}
+    schema = {"paths": {"/v1/tokenize": {"post": {"requestBody": body}}}}
+    schema["components"] = {"schemas": {"Tokenize": {"properties": {field: {}}}}}
+    path, old = "/v1/chat/completions", {"version": "0.5.10"}
+
+    async def main() -> None:
+        async with worker(respond_json, **old, **schema) as server, frontend(server, unread=Unparsed()) as ours:
+            await ours.side.joins(WorkerAddress(url=server.url), INFO | old)
+            ours.side.follow_workers()
+            assert (await ours.ask(path, REQUESTS[path] | {"stream": True})).headers[MODE] == mode
+
+    asyncio.run(main())
+
+
 def test_workers_of_another_release_get_the_requests_that_relay_mode_resumes_reliably():
     async def main() -> None:
         async with worker(respond_json) as server, frontend(server, unread=Unparsed()) as ours:

@@ -63,6 +63,10 @@ class TokenModeMiddleware(RelayMiddleware):
 
     def _is_better_relayed(self, request: HttpRequest) -> bool:
         facts = self._compatibility.other_release_facts
+        if facts is not None:
+            # Only the facts of a channel have the fields of the worker's routes.
+            serving = (channel.server for channel in self._relay.serving())
+            facts = next((one for one in serving if one.version == facts.version), facts)
         return facts is not None and is_better_relayed(request, facts, self._relay.settings)
 
     async def _parse_here(self, scope: Scope, receive: Receive, send: Send) -> None:
