@@ -1,0 +1,139 @@
+#!/usr/bin/env python3
+"""Measure the stall of a relayed chat whose worker is killed, against a prefill of its context.
+
+    python benchmark/extra/relay_stall.py [--quick] [--model DIR] [--tokens 2000]
+
+Two unmodified SGLang servers stand behind a router in relay mode. The stall is the chat's longest gap between two
+events from the kill on. The prefill is a request for one token to the surviving server, with as many uncached prompt
+tokens as the chat had at the kill. The target for the stall is 1.5 times the prefill plus one second.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.request import Request, urlopen
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import report
+from load import random_prompt
+from options import parse_with_quick
+from servers import START_TIMEOUT, Launch, Server, exit_on_sigterm, make_model, vocabulary
+
+#: how many tokens the chat has left at the kill
+REMAINING_TOKENS = 200
+TARGET_PREFILLS, TARGET_EXTRA_S = 1.5, 1.0
+
+
+def call(url: str, body: dict[str, Any] | None = None) -> Any:
+    data = None if body is None else json.dumps(body).encode()
+    return urlopen(Request(url, data, {"Content-Type": "application/json"}), timeout=START_TIMEOUT)
+
+
+def groups(router: str) -> list[dict[str, Any]]:
+    with call(f"{router}/kevlar/status") as response:
+        return json.load(response)["groups"]
+
+
+def wait_ready(router: str, workers: list[Server]) -> None:
+    deadline = time.monotonic() + START_TIMEOUT
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError):
+            if all(one.ready() for one in workers) and all(one["state"] == "ready" for one in groups(router)):
+                return
+        time.sleep(0.5)
+    raise RuntimeError("the router and its workers are not ready")
+
+
+def chat_usages(url: str, tokens: int) -> Iterator[dict[str, int]]:
+    """Stream a chat, and yield the usage of each event. Raises RuntimeError unless the response is complete."""
+    body = {"model": "model", "messages": [{"role": "user", "content": "Tell a long story."}], "stream": True}
+    body |= {"max_tokens": tokens, "ignore_eos": True, "temperature": 0.7}
+    body["stream_options"] = {"include_usage": True, "continuous_usage_stats": True}
+    event: dict[str, Any] = {}
+    with call(f"{url}/v1/chat/completions", body) as response:
+        for line in response:
+            if line.startswith(b"data: {") and (event := json.loads(line[6:])).get("usage"):
+                yield event["usage"]
+    if event.get("usage", {}).get("completion_tokens") != tokens:
+        raise RuntimeError(f"the chat is incomplete: {event}")
+
+
+def prefill_seconds(url: str, prompt: list[int]) -> float:
+    started = time.monotonic()
+    with call(f"{url}/generate", {"input_ids": prompt, "sampling_params": {"max_new_tokens": 1}}) as response:
+        response.read()
+    return time.monotonic() - started
+
+
+def measure(router: str, workers: list[Server], args: argparse.Namespace, chance: random.Random) -> dict[str, float]:
+    victim, context, times = None, 0, []
+    for usage in chat_usages(router, args.tokens + REMAINING_TOKENS):
+        if victim is None:
+            victim = next(group["id"] for group in groups(router) if group["running"])
+        if not context and usage["completion_tokens"] >= args.tokens:
+            context = usage["total_tokens"]
+            os.killpg(workers[victim].process.pid, signal.SIGKILL)
+        if context:
+            times.append(time.monotonic())
+    prefill = prefill_seconds(workers[1 - victim].url, random_prompt(chance, context, vocabulary(args.model)))
+    return {"context": context, "stall": max(b - a for a, b in itertools.pairwise(times)), "prefill": prefill}
+
+
+def run(args: argparse.Namespace, logs: Path, values: list[dict[str, float]]) -> None:
+    router, chance = f"http://127.0.0.1:{args.port}", random.Random(0)
+    ports = (args.port + 10, args.port + 20)
+    command = [sys.executable, "-m", "sglang_kevlar.launch_router", "--router-mode", "relay", "--port", str(args.port)]
+    command += ["--worker-urls", *(f"http://127.0.0.1:{port}" for port in ports)]
+    flags = ("--served-model-name", "model", "--reasoning-parser", "qwen3", "--sleep-on-idle")
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Launch(command, logs / "router"))
+        workers: dict[int, Server] = {}
+        for _ in range(args.rounds):
+            # A killed worker restarts only now, because its startup would compete with the measurement.
+            for port in ports:
+                if port not in workers or workers[port].process.poll() is not None:
+                    workers[port] = stack.enter_context(Server(args.model, port, logs / str(port), *flags, stock=True))
+            wait_ready(router, list(workers.values()))
+            values.append(measure(router, list(workers.values()), args, chance))
+            print(values[-1], file=sys.stderr, flush=True)
+
+
+def table(values: list[dict[str, float]]) -> str:
+    rows = []
+    for one in values:
+        seconds = (one["stall"], one["prefill"], TARGET_PREFILLS * one["prefill"] + TARGET_EXTRA_S)
+        rows.append([one["context"], *(f"{each:.2f}" for each in seconds)])
+    return report.markdown(["context, tokens", "stall, s", "prefill, s", "target, s"], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--tokens", type=int, default=2000, help="generated tokens at the kill")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--port", type=int, default=30640, help="below net.ipv4.ip_local_port_range")
+    args = parse_with_quick(parser, tokens=50, rounds=1)
+    exit_on_sigterm()
+    args.model = args.model or make_model()
+    values: list[dict[str, float]] = []
+    with report.keeping("relay_stall", args, values) as machine:
+        with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
+            run(args, Path(directory), values)
+    print(f"{report.describe(machine)}\n\n{table(values)}")
+
+
+if __name__ == "__main__":
+    main()
